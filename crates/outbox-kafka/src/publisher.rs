@@ -1,4 +1,4 @@
-//! The publisher: encode, hand over, report.
+//! The public publisher, which encodes events, sends them on the worker thread and reports their outcomes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -18,9 +18,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use crate::config::{KafkaConfig, SaslMechanism};
+use crate::connection::ConnectionManager;
 use crate::encode::encode;
-use crate::limits::{self, Limits};
-use crate::link::{Link, closed, unavailable};
+use crate::error::{closed, unavailable};
+use crate::ordered::limits::{self, Limits};
+use crate::probe::{check_cluster, probe};
 use crate::topic;
 use crate::transmit::{Item, transmit};
 use crate::worker::{self, Worker};
@@ -32,15 +34,15 @@ const MAX_EXAMINED_TOPICS: usize = 20;
 pub struct KafkaPublisher {
     shared: Arc<Shared>,
     template: TopicTemplate,
-    /// The calls under way. Each is a task of its own, so that a dropped call leaves nothing half done.
+    /// The calls in progress. Each runs as a separate task, so dropping the caller's future does not interrupt it.
     calls: TaskTracker,
-    /// `None` with the caller's client.
+    /// `None` if the application supplied the client, in which case the shared worker is used.
     worker: Option<Worker>,
 }
 
 struct Shared {
     config: KafkaConfig,
-    link: Link,
+    connection: ConnectionManager,
     limits: Limits,
 }
 
@@ -63,7 +65,7 @@ impl KafkaPublisher {
     /// `aws_credentials` is called with `aws_region` for each new broker connection. Other mechanisms never call it.
     ///
     /// # Errors
-    /// Every invalid field of the config.
+    /// Returns all validation errors, each naming its field.
     pub fn connect_with<F, Fut>(config: KafkaConfig, aws_credentials: F) -> Result<Self, Errors<ConfigError>>
     where
         F: Fn(String) -> Fut + Send + Sync + 'static,
@@ -76,7 +78,7 @@ impl KafkaPublisher {
     fn validated(config: KafkaConfig, msk_iam: Option<AuthConfig>) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
             (Ok(template), Ok(())) => {
-                Ok(Self::new(config, template, Link::new(None, msk_iam), Some(Worker::default())))
+                Ok(Self::new(config, template, ConnectionManager::new(None, msk_iam), Some(Worker::default())))
             }
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
@@ -88,31 +90,36 @@ impl KafkaPublisher {
 
     /// Uses an existing client with its own TLS, credentials or proxy.
     ///
-    /// Ignores `brokers`, `client_id`, `tls` and its files, and `sasl` and its credentials. The client's `request_timeout` must be
-    /// at most `confirm_timeout`; otherwise every event is `Misconfigured`. [`Publisher::close`] closes this
-    /// publisher's producers and leaves the client open.
+    /// Ignores `brokers`, `client_id`, `tls` and its files, and `sasl` and its credentials. The client's
+    /// `request_timeout` must be at most `confirm_timeout`; otherwise every event is `Misconfigured`.
+    /// [`Publisher::close`] closes this publisher's producers and leaves the client open.
     ///
     /// # Errors
     /// Returns all validation errors, each naming its field.
     pub fn from_client(client: Kafka, options: KafkaConfig) -> Result<Self, Errors<ConfigError>> {
         let template = options.check_publishing()?;
-        Ok(Self::new(options, template, Link::new(Some(client), None), None))
+        Ok(Self::new(options, template, ConnectionManager::new(Some(client), None), None))
     }
 
-    fn new(config: KafkaConfig, template: TopicTemplate, link: Link, worker: Option<Worker>) -> Self {
-        let shared = Arc::new(Shared { config, link, limits: Limits::default() });
+    fn new(
+        config: KafkaConfig,
+        template: TopicTemplate,
+        connection: ConnectionManager,
+        worker: Option<Worker>,
+    ) -> Self {
+        let shared = Arc::new(Shared { config, connection, limits: Limits::default() });
         Self { shared, template, calls: TaskTracker::new(), worker }
     }
 
-    /// Describes each topic that cannot take ordered batches, with the remedy. For a template, examines up to 20 topics
-    /// that contain its literal text.
+    /// Returns a message with the cause and fix for each topic that cannot use ordered batches. For a template,
+    /// examines up to 20 topics that contain its literal text.
     ///
     /// # Errors
-    /// As [`Publisher::check`].
+    /// Returns the same errors as [`Publisher::check`].
     pub async fn unbatched_topics(&self) -> Result<Vec<String>, PublishError> {
         let template = self.template.clone();
         self.on_worker(|shared| async move {
-            let (session, config) = (shared.link.session(&shared.config).await?, &shared.config);
+            let (session, config) = (shared.connection.session(&shared.config).await?, &shared.config);
             if config.topic_max_bytes.is_some() {
                 return Ok(Vec::new());
             }
@@ -170,7 +177,7 @@ impl KafkaPublisher {
         if items.is_empty() {
             return report;
         }
-        let deadline = Instant::now() + self.patience();
+        let deadline = Instant::now() + self.max_publish_time();
         let sending = self.on_worker(|shared| async move { shared.send(items, deadline).await });
         // The task ends by the deadline itself; this is a backstop for an overloaded runtime.
         let outcomes = match timeout_at(deadline + self.shared.config.connect_timeout, sending).await {
@@ -184,8 +191,8 @@ impl KafkaPublisher {
         report
     }
 
-    /// The longest that a publish takes: connecting and finding topics, then waiting for the answers.
-    fn patience(&self) -> Duration {
+    /// The maximum duration of a publish: connecting, fetching topic metadata and waiting for acknowledgements.
+    fn max_publish_time(&self) -> Duration {
         let config = &self.shared.config;
         config.confirm_timeout.saturating_add(config.connect_timeout.saturating_mul(3))
     }
@@ -220,10 +227,10 @@ impl Publisher for KafkaPublisher {
     async fn check(&self) -> Result<(), PublishError> {
         let topic = self.template.is_static().then(|| self.template.as_str().to_owned());
         self.on_worker(|shared| async move {
-            let session = shared.link.session(&shared.config).await?;
+            let session = shared.connection.session(&shared.config).await?;
             match topic {
-                Some(topic) => session.probe(Some(&topic), &shared.config).await,
-                None => session.check_cluster(&shared.config).await,
+                Some(topic) => probe(&session, Some(&topic), &shared.config).await,
+                None => check_cluster(&session, &shared.config).await,
             }
         })
         .await?
@@ -231,10 +238,10 @@ impl Publisher for KafkaPublisher {
 
     async fn close(&self) {
         self.calls.close();
-        if timeout(self.patience(), self.calls.wait()).await.is_err() {
+        if timeout(self.max_publish_time(), self.calls.wait()).await.is_err() {
             tracing::warn!("closing the connection to kafka while events are outstanding");
         }
-        self.shared.link.close(&self.shared.config).await;
+        self.shared.connection.close(&self.shared.config).await;
     }
 }
 
@@ -246,7 +253,7 @@ impl fmt::Debug for KafkaPublisher {
 
 impl Shared {
     async fn send(&self, items: Vec<Item>, deadline: Instant) -> Vec<Outcome> {
-        match self.link.session(&self.config).await {
+        match self.connection.session(&self.config).await {
             Ok(session) => transmit(&session, &self.limits, &items, deadline, &self.config).await,
             Err(error) => vec![Err(error); items.len()],
         }

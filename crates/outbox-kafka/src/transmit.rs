@@ -1,4 +1,7 @@
-//! Sends the records of one call in waves that the pacer admits, and resends rejected batches one record at a time.
+//! Sends the records of one call and waits for their acknowledgements.
+//!
+//! Records are sent in *waves*: groups of consecutive records that fit into the pacer's window. If the broker rejects a
+//! batch, its records are resent one at a time.
 
 use std::error::Error as _;
 use std::ops::Range;
@@ -12,14 +15,14 @@ use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::KafkaConfig;
+use crate::connection::{KeyHash, ProducerKind, QUOTA_EXCEEDED, Session, max_batch_bytes};
 use crate::encode::batch_bytes;
-use crate::error::{Stage, Verdict, classify, with_remedy};
-use crate::limits::Limits;
-use crate::link::Session;
+use crate::error::{Classification, Stage, classify, with_remedy};
+use crate::ordered::limits::Limits;
 use crate::ordered::{Batches, Partition};
-use crate::producers::{KeyHash, Lane, max_batch_bytes};
+use crate::probe::probe;
 
-/// The client takes 4,096 commands per turn, and may seal a batch between turns.
+/// The client's send loop handles 4,096 commands per iteration, and may seal a batch between iterations.
 const MAX_ORDERED_RECORDS: usize = 4_000;
 
 /// An encoded event.
@@ -31,7 +34,7 @@ pub(crate) struct Item {
 
 type Queued = Result<DeliveryHandle, PublishError>;
 
-/// One outcome for each record, in order. Everything has an end before `deadline`, which also bounds each wait.
+/// Sends the records and returns their outcomes in the same order. Records that are unfinished at `deadline` fail.
 pub(crate) async fn transmit(
     session: &Session,
     limits: &Limits,
@@ -40,9 +43,9 @@ pub(crate) async fn transmit(
     config: &KafkaConfig,
 ) -> Vec<Outcome> {
     let all = |error: &PublishError| vec![Err(error.clone()); items.len()];
-    // The topic is asked for below; here only whether anybody is there.
-    if session.is_doubtful()
-        && let Err(error) = session.probe(None, config).await
+    // Check only that the cluster responds. Each wave looks up its own topics.
+    if session.needs_probe()
+        && let Err(error) = probe(session, None, config).await
         && error.kind() == ErrorKind::Unavailable
     {
         return all(&error);
@@ -68,18 +71,19 @@ pub(crate) async fn transmit(
         session.pacer.acknowledged(acknowledged.map(|(_, bytes)| bytes).sum());
         outcomes.extend(wave);
     }
-    // Keeps the pacer's measurement current.
+    // Called for its side effect, which updates the pacer's throttle measurement.
     session.is_throttled();
-    call.explain_silence(&mut outcomes).await;
+    call.scope_timeouts_to_topics(&mut outcomes).await;
     outcomes
 }
 
 fn not_sent(is_throttled: bool) -> PublishError {
-    let cause = if is_throttled { crate::link::QUOTA_EXCEEDED } else { "earlier records took too long" };
+    let cause = if is_throttled { QUOTA_EXCEEDED } else { "earlier records took too long" };
     PublishError::new(ErrorKind::Throttled, format!("{cause}; nothing was sent"))
 }
 
-/// Seals the open batches, which the first poll of a flush does. Waiting would include the records of other calls.
+/// Closes the open batches so that the client sends them. The first poll of a flush does this; awaiting the flush would
+/// also wait for the records of other calls.
 fn seal(producer: &Producer) {
     let _ = producer.flush().now_or_never();
 }
@@ -93,8 +97,8 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Sends the items in `range`. `earlier` has the outcomes of all items before it, and `unusable` the topics that have
-    /// failed in this call.
+    /// Sends the items in `range`. `earlier` has the outcomes of all items before it, and `unusable` the topics that
+    /// have failed in this call.
     async fn send_wave(
         &self,
         range: Range<usize>,
@@ -105,20 +109,20 @@ impl Call<'_> {
         let (start, items) = (range.start, &self.items[range]);
         let topics: HashSet<&str> = items.iter().map(|item| item.record.topic.as_str()).collect();
         let usable: Vec<&str> = topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect();
-        unusable.extend(self.session.find(usable, self.config).await);
+        unusable.extend(self.session.refresh_topics(usable, self.config).await);
         let is_first = |item: &Item| item.previous.is_none_or(|at| earlier.get(at).is_some_and(Result::is_ok));
-        let mut queued = self.queue_runs(items, start, is_first, unusable).await;
+        let mut queued = self.queue_ordered_batches(items, start, is_first, unusable).await;
 
-        let lane = |at: usize| Lane::Batched.for_size(sizes[start + at]);
+        let kind_of = |at: usize| ProducerKind::Batched.for_size(sizes[start + at]);
         let rest: Vec<usize> = (0..items.len()).filter(|at| queued[*at].is_none() && is_first(&items[*at])).collect();
-        let handles = self.queue(rest.iter().map(|at| (&items[*at].record, lane(*at))), unusable).await;
+        let handles = self.queue(rest.iter().map(|at| (&items[*at].record, kind_of(*at))), unusable).await;
         rest.into_iter().zip(handles).for_each(|(at, handle)| queued[at] = Some(handle));
 
         let (mut outcomes, mut suspects) = (Vec::with_capacity(items.len()), Vec::new());
         for (at, (queued, item)) in queued.into_iter().zip(items).enumerate() {
-            let stage = if lane(at) == Lane::Batched { Stage::Queued } else { Stage::QueuedAlone };
+            let stage = if kind_of(at) == ProducerKind::Batched { Stage::Queued } else { Stage::QueuedAlone };
             let queued = queued.unwrap_or_else(|| Err(PublishError::deferred()));
-            let (outcome, was_rejected) = self.answer(queued, &item.record, stage).await;
+            let (outcome, was_rejected) = self.await_outcome(queued, &item.record, stage).await;
             if was_rejected && is_first(item) {
                 suspects.push(at);
             }
@@ -126,14 +130,14 @@ impl Call<'_> {
             outcomes.push(if was_rejected && !is_first(item) { Err(PublishError::deferred()) } else { outcome });
         }
         if !suspects.is_empty() {
-            self.send_alone(items, suspects, &mut outcomes).await;
+            self.resend_alone(items, suspects, &mut outcomes).await;
         }
         outcomes
     }
 
-    /// Queues one batch per partition, with as many records of each aggregate as fit. Leaves out the topics that have no
-    /// aggregate with several records. `start` is the index of the first item in the call.
-    async fn queue_runs(
+    /// Queues one batch per partition, with as many records of each aggregate as fit. Skips topics in which no
+    /// aggregate has more than one record. `start` is the index of `items[0]` within the call.
+    async fn queue_ordered_batches(
         &self,
         items: &[Item],
         start: usize,
@@ -145,7 +149,7 @@ impl Call<'_> {
             items.iter().filter(|item| !is_first(item)).map(|item| item.record.topic.as_str()).collect();
         let topics: Vec<&str> = topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect();
         let limits = self.limits.get(&self.session.admin, topics, self.config).await;
-        let Ok(producer) = self.session.producer(Lane::Batched, self.config).await else { return queued };
+        let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await else { return queued };
 
         // Nothing below may await: the client's send loop shares this thread and must see all records at once.
         let topic = |(name, limit): (&'_ str, usize)| {
@@ -179,22 +183,23 @@ impl Call<'_> {
     /// Queues records in order and starts sending them. A record that is not queued is never sent.
     async fn queue(
         &self,
-        records: impl Iterator<Item = (&Record, Lane)>,
+        records: impl Iterator<Item = (&Record, ProducerKind)>,
         unusable: &mut HashMap<String, PublishError>,
     ) -> Vec<Queued> {
         let mut queued = Vec::with_capacity(records.size_hint().0);
         let mut stopped: Option<PublishError> = None;
-        for (record, lane) in records {
-            let refused = stopped.as_ref().or_else(|| unusable.get(&record.topic));
-            if let Some(error) = refused {
+        for (record, kind) in records {
+            let earlier_error = stopped.as_ref().or_else(|| unusable.get(&record.topic));
+            if let Some(error) = earlier_error {
                 queued.push(Err(error.clone()));
                 continue;
             }
-            let outcome = self.enqueue(record, lane).await;
+            let outcome = self.enqueue(record, kind).await;
             if let Err(error) = &outcome {
                 match error.kind() {
                     ErrorKind::Rejected => {}
-                    // What held one of a topic up holds all of it up: waiting again for each would take for ever.
+                    // The error applies to all records of this topic. Waiting for it again for each would take too
+                    // long.
                     ErrorKind::Misconfigured if error.topic().is_some() => {
                         unusable.insert(record.topic.clone(), error.clone());
                     }
@@ -203,14 +208,14 @@ impl Call<'_> {
             }
             queued.push(outcome);
         }
-        if let Ok(producer) = self.session.producer(Lane::Batched, self.config).await {
+        if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
             seal(producer);
         }
         queued
     }
 
-    async fn enqueue(&self, record: &Record, lane: Lane) -> Result<DeliveryHandle, PublishError> {
-        let producer = self.session.producer(lane, self.config).await?;
+    async fn enqueue(&self, record: &Record, kind: ProducerKind) -> Result<DeliveryHandle, PublishError> {
+        let producer = self.session.producer(kind, self.config).await?;
         match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
             Ok(outcome) => outcome.map_err(|error| self.not_queued(&error, record)),
             Err(_) => {
@@ -219,14 +224,14 @@ impl Call<'_> {
         }
     }
 
-    /// The outcome of a record, and whether it has to be sent alone to know more.
-    async fn answer(
+    /// Waits for a record's outcome. Also returns whether its batch was rejected, so that it must be resent alone.
+    async fn await_outcome(
         &self,
-        waiting: Result<DeliveryHandle, PublishError>,
+        delivery: Result<DeliveryHandle, PublishError>,
         record: &Record,
         stage: Stage,
     ) -> (Outcome, bool) {
-        let mut handle = match waiting {
+        let mut handle = match delivery {
             Ok(handle) => handle,
             Err(error) => return (Err(error), false),
         };
@@ -238,45 +243,47 @@ impl Call<'_> {
         match result {
             Ok(Ok(_)) => (Ok(Receipt::confirmed()), false),
             Ok(Err(error)) => {
-                let verdict = classify(&error, stage);
-                (Err(self.failed(verdict, error, record)), verdict.send_alone)
+                let classification = classify(&error, stage);
+                (Err(self.failed(classification, error, record)), classification.resend_alone)
             }
             Err(_) => {
-                self.session.doubt();
+                self.session.require_probe();
                 let detail = "queued, but the acknowledgement timed out";
                 (Err(PublishError::new(ErrorKind::Unconfirmed, detail)), false)
             }
         }
     }
 
-    /// Sends each suspect in a batch of its own, so that the broker's refusal can be tied to the event.
-    async fn send_alone(&self, items: &[Item], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
-        let alone: Vec<(&Record, Lane)> = suspects.iter().map(|index| (&items[*index].record, Lane::Single)).collect();
+    /// Resends each record of a rejected batch in a batch of its own, to identify the record that the broker rejects.
+    async fn resend_alone(&self, items: &[Item], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
+        let alone: Vec<(&Record, ProducerKind)> =
+            suspects.iter().map(|index| (&items[*index].record, ProducerKind::Single)).collect();
         let queued = self.queue(alone.iter().copied(), &mut HashMap::default()).await;
-        for ((index, waiting), (record, _)) in suspects.into_iter().zip(queued).zip(alone) {
-            // One that did not even get into the buffer keeps its outcome: it was sent once already.
-            if waiting.is_ok() {
-                outcomes[index] = self.answer(waiting, record, Stage::QueuedAlone).await.0;
+        for ((index, delivery), (record, _)) in suspects.into_iter().zip(queued).zip(alone) {
+            // A record that cannot be queued again keeps its earlier outcome, because it has already been sent once.
+            if delivery.is_ok() {
+                outcomes[index] = self.await_outcome(delivery, record, Stage::QueuedAlone).await.0;
             }
         }
     }
 
-    /// A leader that can't be reached or does not answer is no event's fault, and no reason to keep what goes to other topics.
-    async fn explain_silence(&self, outcomes: &mut [Outcome]) {
-        let silent: Vec<usize> = (0..outcomes.len()).filter(|at| is_silence(&outcomes[*at])).collect();
-        if silent.is_empty() {
+    /// Restricts delivery timeouts to their topics if the cluster still responds. An unreachable or unresponsive
+    /// partition leader is not caused by an event and must not block other topics.
+    async fn scope_timeouts_to_topics(&self, outcomes: &mut [Outcome]) {
+        let timed_out: Vec<usize> = (0..outcomes.len()).filter(|at| is_delivery_timeout(&outcomes[*at])).collect();
+        if timed_out.is_empty() {
             return;
         }
-        // Any word of the cluster's will do, a refusal too.
-        match timeout_at(self.deadline, self.session.probe(None, self.config)).await {
+        // Any response, including an error, shows that the cluster is reachable.
+        match timeout_at(self.deadline, probe(self.session, None, self.config)).await {
             Err(_) => return,
             Ok(Err(error)) if error.kind() == ErrorKind::Unavailable => return,
             Ok(_) => {}
         }
-        for at in silent {
+        for at in timed_out {
             if let Err(error) = &mut outcomes[at] {
-                let silence = PublishError::new(ErrorKind::Unconfirmed, error.report());
-                *error = silence.with_topic(&*self.items[at].record.topic);
+                let unconfirmed = PublishError::new(ErrorKind::Unconfirmed, error.report());
+                *error = unconfirmed.with_topic(&*self.items[at].record.topic);
             }
         }
     }
@@ -285,15 +292,15 @@ impl Call<'_> {
         self.failed(classify(error, Stage::Queueing), error.clone(), record)
     }
 
-    fn failed(&self, verdict: Verdict, error: KrafkaError, record: &Record) -> PublishError {
-        self.session.note(&error);
-        if matches!(verdict.kind, ErrorKind::Unavailable | ErrorKind::Unconfirmed) {
-            self.session.doubt();
+    fn failed(&self, classification: Classification, error: KrafkaError, record: &Record) -> PublishError {
+        self.session.record_error(&error);
+        if matches!(classification.kind, ErrorKind::Unavailable | ErrorKind::Unconfirmed) {
+            self.session.require_probe();
         }
         let topic = &record.topic;
-        let detail = match verdict.kind {
-            ErrorKind::Misconfigured if verdict.only_topic => {
-                self.session.forget(topic);
+        let detail = match classification.kind {
+            ErrorKind::Misconfigured if classification.only_topic => {
+                self.session.invalidate_topic(topic);
                 format!("topic `{topic}` rejected the event")
             }
             ErrorKind::Rejected => {
@@ -304,15 +311,17 @@ impl Call<'_> {
             ErrorKind::Unavailable => format!("not sent to topic `{topic}`"),
             _ => format!("topic `{topic}` did not accept the event"),
         };
-        let publish_error = PublishError::new(verdict.kind, detail).with_source(with_remedy(error));
-        // An unknown error code may be the broker's answer to every record.
-        let publish_error = if verdict.kind == ErrorKind::Failed { publish_error.ambiguous() } else { publish_error };
-        if verdict.only_topic { publish_error.with_topic(topic) } else { publish_error }
+        let publish_error = PublishError::new(classification.kind, detail).with_source(with_remedy(error));
+        // The broker may return an unknown error code for every record, so it does not prove that this one is at fault.
+        let publish_error =
+            if classification.kind == ErrorKind::Failed { publish_error.ambiguous() } else { publish_error };
+        if classification.only_topic { publish_error.with_topic(topic) } else { publish_error }
     }
 }
 
-/// Not answered in time, however often the client asked, or never sent for want of a leader.
-fn is_silence(outcome: &Outcome) -> bool {
+/// Whether the client's delivery timeout expired, because its retries got no acknowledgement or the partition had no
+/// leader.
+fn is_delivery_timeout(outcome: &Outcome) -> bool {
     outcome.as_ref().is_err_and(|error| {
         matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable)
             && error

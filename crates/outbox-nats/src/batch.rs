@@ -1,18 +1,19 @@
-//! JetStream's fast batch protocol with gap mode `fail`, in which a stream stores a prefix of a batch. Pure.
+//! JetStream's fast batch protocol with gap mode `fail`, in which a stream stores a prefix of a batch. Performs no I/O.
 //!
 //! The protocol is specified in ADR-50 of the NATS architecture repository, and needs nats-server 2.14.
 
 use serde::Deserialize;
 
-use crate::answer::{NO_RESPONDERS, Refusal};
+use crate::response::{ApiError, NO_RESPONDERS};
 
-/// Ends every reply subject of a batch.
+/// The last token of every reply subject in a batch.
 pub(crate) const SUFFIX: &str = "$FI";
 
-/// The stream does not have `allow_batched`.
+/// The JetStream error code for a stream that does not have `allow_batched`.
 const NOT_ENABLED: u64 = 10205;
 
-/// Messages per flow control reply. The replies are ignored, because `max_in_flight` bounds the unacknowledged messages.
+/// Messages per flow control reply. The replies are ignored, because `max_in_flight` bounds the unacknowledged
+/// messages.
 const FLOW: u16 = 1_000;
 
 /// Returns the part of a reply subject that follows the batch ID. Positions start at 1.
@@ -30,7 +31,7 @@ pub(crate) fn position(reply_subject: &str) -> Option<usize> {
     reply_subject.strip_suffix(SUFFIX)?.rsplit('.').nth(2)?.parse().ok()
 }
 
-/// What a batch revealed about its stream.
+/// Whether a stream accepts batches, as far as the replies to one batch show.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Support {
     /// The stream with this name accepts batches.
@@ -41,15 +42,15 @@ pub(crate) enum Support {
 
 /// The result of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ending {
+pub(crate) struct BatchResult {
     /// The length of the prefix that is known to be stored.
     pub(crate) stored: usize,
-    /// Reported only for a batch of one message.
+    /// Whether the stream reported a duplicate, which it does only for a batch of one message.
     pub(crate) duplicate: bool,
     pub(crate) support: Support,
 }
 
-impl Ending {
+impl BatchResult {
     pub(crate) const fn unacknowledged(support: Support) -> Self {
         Self { stored: 0, duplicate: false, support }
     }
@@ -57,60 +58,66 @@ impl Ending {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Response {
+struct BatchResponse {
     /// Present in flow control, gap and error notices, all of which precede the acknowledgement.
     r#type: Option<String>,
     stream: String,
     seq: u64,
     count: Option<usize>,
     duplicate: bool,
-    error: Option<Refusal>,
+    error: Option<ApiError>,
 }
 
-/// Follows the replies to one batch.
+/// Tracks the replies to one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Progress {
     length: usize,
-    /// The number of messages before the first that was refused.
-    unrefused: usize,
+    /// The number of messages before the first rejected one.
+    before_first_error: usize,
 }
 
 impl Progress {
     pub(crate) const fn new(length: usize) -> Self {
-        Self { length, unrefused: length }
+        Self { length, before_first_error: length }
     }
 
-    /// Takes a reply to the message at `position`, and returns the result if the batch has ended.
-    pub(crate) fn reply(&mut self, position: usize, status: Option<u16>, payload: &[u8]) -> Option<Ending> {
+    /// Handles a reply to the message at `position`, and returns the result if the batch has ended.
+    pub(crate) fn reply(&mut self, position: usize, status: Option<u16>, payload: &[u8]) -> Option<BatchResult> {
         if status == Some(NO_RESPONDERS) {
-            return self.refused(position, Support::Unknown);
+            return self.record_error(position, Support::Unknown);
         }
-        let Response { r#type: None, stream, seq, count, duplicate, error } = serde_json::from_slice(payload).ok()?
+        let BatchResponse { r#type: None, stream, seq, count, duplicate, error } =
+            serde_json::from_slice(payload).ok()?
         else {
             return None;
         };
         match (error.map(|error| error.err_code), count) {
             (Some(0), _) => None,
-            (Some(NOT_ENABLED), _) => self.refused(position, Support::Missing),
-            (Some(_), _) => self.refused(position, Support::Unknown),
+            (Some(NOT_ENABLED), _) => self.record_error(position, Support::Missing),
+            (Some(_), _) => self.record_error(position, Support::Unknown),
             (None, _) if stream.is_empty() => None,
             // A batch skips a duplicate even if its original is not replicated yet. Only a message that the batch
             // stored itself, which gives it a sequence, proves that everything before it in the log is committed.
-            (None, Some(_)) if seq == 0 => Some(Ending::unacknowledged(Support::Stream(stream))),
-            (None, Some(count)) => {
-                Some(Ending { stored: count.min(self.unrefused), duplicate, support: Support::Stream(stream) })
-            }
+            (None, Some(_)) if seq == 0 => Some(BatchResult::unacknowledged(Support::Stream(stream))),
+            (None, Some(count)) => Some(BatchResult {
+                stored: count.min(self.before_first_error),
+                duplicate,
+                support: Support::Stream(stream),
+            }),
             // An older server treats each message as an ordinary one.
-            (None, None) => {
-                (seq > 0).then(|| Ending { stored: usize::from(position == 1), duplicate, support: Support::Missing })
-            }
+            (None, None) => (seq > 0).then(|| BatchResult {
+                stored: usize::from(position == 1),
+                duplicate,
+                support: Support::Missing,
+            }),
         }
     }
 
-    /// The message after a refused one ends the batch with an acknowledgement, unless it is refused too.
-    fn refused(&mut self, position: usize, support: Support) -> Option<Ending> {
-        self.unrefused = self.unrefused.min(position.saturating_sub(1));
-        (position == self.length).then(|| Ending::unacknowledged(support))
+    /// Records a rejected message. The next message ends the batch with an acknowledgement unless it is rejected too,
+    /// so an error ends the batch only at the last position.
+    fn record_error(&mut self, position: usize, support: Support) -> Option<BatchResult> {
+        self.before_first_error = self.before_first_error.min(position.saturating_sub(1));
+        (position == self.length).then(|| BatchResult::unacknowledged(support))
     }
 }
 
@@ -118,24 +125,25 @@ impl Progress {
 mod tests {
     use super::*;
 
-    const REFUSED: &str = r#"{"error":{"code":400,"err_code":10054},"stream":"S","seq":0}"#;
+    const ERROR: &str = r#"{"error":{"code":400,"err_code":10054},"stream":"S","seq":0}"#;
 
     /// Returns the stored prefix of a batch of five messages.
     fn stored(replies: &[(usize, &str)]) -> Option<usize> {
         let mut progress = Progress::new(5);
-        let ending = replies.iter().find_map(|(position, reply)| progress.reply(*position, None, reply.as_bytes()));
-        ending.map(|ending| ending.stored)
+        let batch_result =
+            replies.iter().find_map(|(position, reply)| progress.reply(*position, None, reply.as_bytes()));
+        batch_result.map(|batch_result| batch_result.stored)
     }
 
     #[test]
-    fn only_an_acknowledgement_with_a_sequence_confirms_a_prefix() {
+    fn batch_prefix_is_confirmed_only_by_an_ack_with_a_sequence_number() {
         let all = r#"{"stream":"S","seq":9,"batch":"b","count":5}"#;
-        assert_eq!(stored(&[(1, r#"{"type":"ack","seq":3,"msgs":500}"#), (2, "{}"), (3, REFUSED)]), None);
+        assert_eq!(stored(&[(1, r#"{"type":"ack","seq":3,"msgs":500}"#), (2, "{}"), (3, ERROR)]), None);
         assert_eq!(stored(&[(5, all)]), Some(5));
-        assert_eq!(stored(&[(3, REFUSED), (5, all)]), Some(2));
+        assert_eq!(stored(&[(3, ERROR), (5, all)]), Some(2));
         assert_eq!(stored(&[(4, r#"{"stream":"S","seq":9,"batch":"b","count":3}"#)]), Some(3));
         assert_eq!(stored(&[(5, r#"{"stream":"S","seq":0,"batch":"b","count":5}"#)]), Some(0));
-        assert_eq!(stored(&[(4, REFUSED), (5, REFUSED)]), Some(0));
+        assert_eq!(stored(&[(4, ERROR), (5, ERROR)]), Some(0));
     }
 
     #[test]

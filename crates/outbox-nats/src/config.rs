@@ -1,4 +1,6 @@
-//! What can be set about the publisher, with the reason for each default.
+//! Publisher configuration, its defaults and its validation.
+
+mod address;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,35 +10,40 @@ use outbox_core::wire::Format;
 use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
 
-use crate::address::{self, Servers};
-use crate::login::Login;
+use self::address::Servers;
+use crate::auth::Credentials;
 
-/// The standard port on localhost.
+/// The default server URL: the standard port on localhost.
 pub const DEFAULT_URL: &str = "nats://localhost:4222";
-/// Two tokens, so that streams and consumers can filter by aggregate type, event type or both.
+/// The default subject template. It has two tokens so that streams and consumers can filter by aggregate type, event
+/// type or both.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}.{event_type}";
-/// Allows a loaded stream several seconds to acknowledge. Twice this plus the connect timeout stays below the relay's
-/// 30 s publish timeout.
+/// The default acknowledgement timeout, which gives a loaded stream several seconds. Twice this value plus the connect
+/// timeout stays below the relay's publish timeout of 30 s.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Allows for slow DNS resolution as well as the handshake.
+/// The default connect timeout, which allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The server's own default for `max_payload`: <https://docs.nats.io/running-a-nats-service/configuration>.
+/// The default body size limit, equal to the server's default `max_payload`:
+/// <https://docs.nats.io/running-a-nats-service/configuration>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
-/// About one second of work for a stream that flushes each message to disk (about 1,250 messages per second).
+/// The default limit on unacknowledged events. It is about one second of work for a stream that flushes each message to
+/// disk (about 1,250 messages per second).
 pub const DEFAULT_MAX_IN_FLIGHT: usize = 1000;
 
-/// What a server reads as one line of the protocol (`max_control_line`, 4096 by default), less the reply subject and
-/// the two sizes that stand beside the subject. A longer line closes the connection.
+/// The server's protocol line limit (`max_control_line`, 4,096 bytes by default), minus space for the reply subject and
+/// two size fields. The server closes the connection on a longer line.
 pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
-/// The client library keeps as many answers of a subscription.
+/// The limit on `inbox_prefix`.
+///
 /// With the longest subject, the reply subject must still fit into the server's control line of 4,096 bytes.
 const MAX_INBOX_PREFIX_BYTES: usize = 40;
+/// The number of messages that the client library buffers for a subscription, such as the reply inbox.
 const MAX_IN_FLIGHT: usize = 65_536;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A server takes no larger `max_payload`.
+/// The largest `max_payload` that a server accepts.
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// A space ends a subject in the protocol, so it is refused in templates like a wildcard.
+/// A space ends a subject in the protocol, so templates must not contain one, just as they must not contain wildcards.
 const SUBJECT: TopicSyntax = TopicSyntax::new(MAX_SUBJECT_BYTES).with_separator('.').with_wildcards(&['*', '>', ' ']);
 
 /// NATS publisher settings. Durations and sizes are strings with units when deserialized.
@@ -44,11 +51,12 @@ const SUBJECT: TopicSyntax = TopicSyntax::new(MAX_SUBJECT_BYTES).with_separator(
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NatsConfig {
-    /// `nats://user:password@host:port`, or `tls://` for TLS from the start; several servers of one cluster separated
-    /// by commas. User and password are URL-encoded; a name alone is a token. Default [`DEFAULT_URL`].
+    /// `nats://user:password@host:port`, or `tls://` to require TLS. Separate the URLs of several cluster nodes with
+    /// commas. The user and password are URL-encoded, and a user without a password is treated as a token. Default
+    /// [`DEFAULT_URL`].
     pub url: String,
-    /// Template of the subject, at most 4000 bytes when rendered. A stream must capture it: the publisher never
-    /// declares any. Default [`DEFAULT_TOPIC`].
+    /// Subject template, at most 4,000 bytes when rendered. An existing stream must capture the subject: the publisher
+    /// never creates streams. Default [`DEFAULT_TOPIC`].
     pub topic: String,
     /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
@@ -57,13 +65,13 @@ pub struct NatsConfig {
     pub expected_stream: Option<String>,
     /// File with a user's JWT and seed (`nsc generate creds`), reloaded on every connect. Default none.
     pub creds_file: Option<PathBuf>,
-    /// User; requires `password` or `password_file`. Default none.
+    /// The username. Requires `password` or `password_file`. Default none.
     pub user: Option<String>,
-    /// Its password. Default none.
+    /// The password for `user`. Default none.
     pub password: Option<String>,
     /// File that holds the password, reloaded on every connect. Default none.
     pub password_file: Option<PathBuf>,
-    /// Token instead of a user. Default none.
+    /// An authentication token, as an alternative to `user`. Default none.
     pub token: Option<String>,
     /// File that holds the token, reloaded on every connect. Default none.
     pub token_file: Option<PathBuf>,
@@ -123,7 +131,7 @@ impl Default for NatsConfig {
     }
 }
 
-/// Shows everything but the URL, the user, the password and the token.
+/// Omits the URL, credentials and other connection settings.
 impl fmt::Debug for NatsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NatsConfig")
@@ -138,11 +146,11 @@ impl fmt::Debug for NatsConfig {
     }
 }
 
-/// How to connect, as far as the config alone says it.
+/// The validated server addresses and credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Access {
+pub(crate) struct ConnectParams {
     pub(crate) servers: Servers,
-    pub(crate) login: Login,
+    pub(crate) credentials: Credentials,
 }
 
 impl NatsConfig {
@@ -151,7 +159,7 @@ impl NatsConfig {
         Self { url: url.into(), topic: topic.into(), ..Self::default() }
     }
 
-    /// Sets the subject's template.
+    /// Sets the subject template.
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = topic.into();
@@ -273,31 +281,31 @@ impl NatsConfig {
         self
     }
 
-    /// Checks what concerns publishing and leaves out how to connect.
+    /// Validates the publishing settings and returns the parsed subject template.
     pub(crate) fn check_publishing(&self) -> Result<TopicTemplate, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut need = |ok: bool, field: &'static str, problem: String| {
+        let mut require = |ok: bool, field: &'static str, problem: String| {
             if !ok {
                 errors.push(ConfigError::new(field, problem));
             }
         };
         for (field, value) in [("confirm_timeout", self.confirm_timeout), ("connect_timeout", self.connect_timeout)] {
             let ok = (Duration::from_millis(100)..=MAX_TIMEOUT).contains(&value);
-            need(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
+            require(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
         }
-        need(
+        require(
             (1..=MAX_MESSAGE_BYTES).contains(&self.max_message_bytes),
             "max_message_bytes",
             format!("must be 1B to 64MiB, got {} bytes", self.max_message_bytes),
         );
-        need(
+        require(
             (1..=MAX_IN_FLIGHT).contains(&self.max_in_flight),
             "max_in_flight",
             format!("must be 1 to {MAX_IN_FLIGHT}, got {}", self.max_in_flight),
         );
         if let Some(stream) = &self.expected_stream {
             let fits = |c: char| c.is_ascii_graphic() && !['.', '*', '>', '/', '\\'].contains(&c);
-            need(
+            require(
                 !stream.is_empty() && stream.chars().all(fits),
                 "expected_stream",
                 "must be a stream name: printable ASCII without spaces, `.`, `*`, `>`, `/` and `\\`".to_owned(),
@@ -305,8 +313,8 @@ impl NatsConfig {
         }
         let topic = TopicTemplate::parse(&self.topic, SUBJECT);
         match &topic {
-            Err(error) => need(false, "topic", error.to_string()),
-            Ok(_) => need(
+            Err(error) => require(false, "topic", error.to_string()),
+            Ok(_) => require(
                 has_no_empty_token(&self.topic),
                 "topic",
                 format!("must not contain an empty token (a leading or trailing `.`, or `..`), got `{}`", self.topic),
@@ -318,72 +326,75 @@ impl NatsConfig {
         }
     }
 
-    /// Checks how to connect. No error text shows a URL or a secret.
-    pub(crate) fn check_connecting(&self) -> Result<Access, Vec<ConfigError>> {
+    /// Validates the connection settings. Errors never contain a URL or a secret.
+    pub(crate) fn check_connecting(&self) -> Result<ConnectParams, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut refuse = |field: &'static str, problem: &str| {
+        let mut reject = |field: &'static str, problem: &str| {
             errors.push(ConfigError::new(field, problem));
         };
         let parsed = address::parse(&self.url);
         match &parsed {
-            Err(problem) => refuse("url", problem),
+            Err(problem) => reject("url", problem),
             Ok((servers, _)) => {
                 if !servers.tls && self.tls_first {
-                    refuse("url", "must be tls:// when tls_first is set");
+                    reject("url", "must be tls:// when tls_first is set");
                 }
                 if !servers.tls && (self.ca_file.is_some() || self.cert_file.is_some()) {
-                    refuse("url", "must be tls:// when ca_file or cert_file is set");
+                    reject("url", "must be tls:// when ca_file or cert_file is set");
                 }
             }
         }
         if self.cert_file.is_some() != self.key_file.is_some() {
-            refuse("cert_file", "must be set together with key_file");
+            reject("cert_file", "must be set together with key_file");
         }
         let is_literal =
             |token: &str| !token.is_empty() && token.chars().all(|c| c.is_ascii_graphic() && !"*>".contains(c));
         if self.inbox_prefix.len() > MAX_INBOX_PREFIX_BYTES || !self.inbox_prefix.split('.').all(is_literal) {
-            refuse(
+            reject(
                 "inbox_prefix",
                 &format!("must be a subject without wildcards, of at most {MAX_INBOX_PREFIX_BYTES} bytes"),
             );
         }
-        let in_url = parsed.as_ref().ok().and_then(|(_, login)| login.clone());
-        let login = self.login(in_url).unwrap_or_else(|(field, problem)| {
-            refuse(field, &problem);
-            Login::Anonymous
+        let in_url = parsed.as_ref().ok().and_then(|(_, credentials)| credentials.clone());
+        let credentials = self.credentials(in_url).unwrap_or_else(|(field, problem)| {
+            reject(field, &problem);
+            Credentials::Anonymous
         });
         match parsed {
-            Ok((servers, _)) if errors.is_empty() => Ok(Access { servers, login }),
+            Ok((servers, _)) if errors.is_empty() => Ok(ConnectParams { servers, credentials }),
             _ => Err(errors),
         }
     }
 
-    /// The one way to log in that the config names.
-    fn login(&self, in_url: Option<Login>) -> Result<Login, (&'static str, String)> {
+    /// Returns the configured credentials, or an error if more than one authentication method is set.
+    fn credentials(&self, in_url: Option<Credentials>) -> Result<Credentials, (&'static str, String)> {
         let user = match (&self.user, &self.password, &self.password_file) {
             (None, None, None) => None,
             (Some(user), Some(password), None) => {
-                Some(Login::Password { user: user.clone(), password: password.clone() })
+                Some(Credentials::Password { user: user.clone(), password: password.clone() })
             }
-            (Some(user), None, Some(file)) => Some(Login::PasswordFile { user: user.clone(), file: file.clone() }),
+            (Some(user), None, Some(file)) => {
+                Some(Credentials::PasswordFile { user: user.clone(), file: file.clone() })
+            }
             _ => return Err(("user", "must be set together with either password or password_file".to_owned())),
         };
-        let token = self.token.clone().map(Login::Token);
-        let token_file = self.token_file.clone().map(Login::TokenFile);
-        let creds = self.creds_file.clone().map(Login::CredsFile);
+        let token = self.token.clone().map(Credentials::Token);
+        let token_file = self.token_file.clone().map(Credentials::TokenFile);
+        let creds = self.creds_file.clone().map(Credentials::CredsFile);
         let all = [
             ("creds_file", creds),
             ("user", user),
             ("token", token),
             ("token_file", token_file),
-            ("nkey", self.nkey.clone().map(Login::Nkey)),
+            ("nkey", self.nkey.clone().map(Credentials::Nkey)),
             ("the credentials in `url`", in_url),
         ];
-        let mut given = all.into_iter().filter_map(|(name, login)| Some((name, login?))).collect::<Vec<_>>();
+        let mut given =
+            all.into_iter().filter_map(|(name, credentials)| Some((name, credentials?))).collect::<Vec<_>>();
         match given.as_slice() {
-            [] => Ok(Login::Anonymous),
+            [] => Ok(Credentials::Anonymous),
             [_] => Ok(given.remove(0).1),
-            // The first of them is a field of its own: only one can stand in the URL.
+            // The URL's credentials are listed last, so the first of several entries is always a field name.
             [(first, _), others @ ..] => {
                 let others: Vec<_> = others.iter().map(|(name, _)| *name).collect();
                 Err((first, format!("conflicts with {}; use one authentication method", others.join(" and "))))
@@ -392,7 +403,7 @@ impl NatsConfig {
     }
 }
 
-/// Fields of events are never empty, so only the template's own text can make an empty token.
+/// Event fields are never empty, so only the template's literal text can produce an empty token.
 fn has_no_empty_token(template: &str) -> bool {
     let (mut plain, mut inside) = (String::new(), false);
     for c in template.chars() {

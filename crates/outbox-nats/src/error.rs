@@ -1,98 +1,110 @@
-//! Who is to blame: from what the server or the client library said to the kind that the relay acts on.
+//! Classifies client library and server errors into the error kinds that the relay acts on.
 
-use outbox_core::ErrorKind;
+use outbox_core::{ErrorKind, PublishError};
 
-use crate::answer::Refusal;
+use crate::response::ApiError;
 
-/// What happened instead of a confirm.
+/// The reason that a message was not acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault<'a> {
-    /// No connection, or none that could be logged in: nothing was sent.
+    /// The connection is down or authentication failed. Nothing was sent.
     Unreachable,
-    /// Others are in flight up to `max_in_flight` and were not answered in time: nothing was sent.
+    /// `max_in_flight` messages remained unacknowledged until the timeout. Nothing was sent.
     WindowFull,
-    /// The connection took nothing in time: nothing was sent.
-    Stuck,
-    /// Sent, and no answer within the time-out.
+    /// The client did not accept the message before the timeout. Nothing was sent.
+    WriteBlocked,
+    /// The message was sent, but no acknowledgement arrived before the timeout.
     TimedOut,
-    /// Sent, and the connection broke before the answer.
+    /// The message was sent, but the connection was lost before the acknowledgement.
     Lost,
-    /// Nobody listens on the subject.
+    /// No stream captures the subject.
     NoStream,
-    /// JetStream's own refusal.
-    Refused(&'a Refusal),
-    /// The server does not let us publish on this subject.
+    /// JetStream rejected the message with this error.
+    JetStream(&'a ApiError),
+    /// The server denied publishing on this subject.
     PublishDenied,
-    /// The server does not let us receive answers.
-    AnswersDenied,
-    /// The client library finds the message larger than the server's `max_payload`.
+    /// The server denied the subscription to the reply inbox.
+    RepliesDenied,
+    /// The client rejected the message because it exceeds the server's `max_payload`.
     TooLarge,
 }
 
-/// What the relay should act on.
+/// The kind and scope of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
-    /// Only this event's subject is at fault, not the whole destination.
+    /// Whether the error affects only this event's subject rather than the whole destination.
     pub(crate) only_topic: bool,
 }
 
-/// The one place where faults become kinds.
-pub(crate) fn classify(fault: Fault<'_>) -> Verdict {
-    let all = |kind| Verdict { kind, only_topic: false };
-    let topic = Verdict { kind: ErrorKind::Misconfigured, only_topic: true };
+/// Maps a fault to an error kind and scope.
+pub(crate) fn classify(fault: Fault<'_>) -> Classification {
+    let all = |kind| Classification { kind, only_topic: false };
+    let topic = Classification { kind: ErrorKind::Misconfigured, only_topic: true };
     match fault {
-        Fault::Unreachable | Fault::Stuck => all(ErrorKind::Unavailable),
+        Fault::Unreachable | Fault::WriteBlocked => all(ErrorKind::Unavailable),
         Fault::WindowFull => all(ErrorKind::Throttled),
         Fault::TimedOut | Fault::Lost => all(ErrorKind::Unconfirmed),
         Fault::NoStream | Fault::PublishDenied => topic,
-        Fault::AnswersDenied => all(ErrorKind::Misconfigured),
+        Fault::RepliesDenied => all(ErrorKind::Misconfigured),
         Fault::TooLarge => all(ErrorKind::Rejected),
-        Fault::Refused(refusal) => match refusal.err_code {
-            // Larger than the stream's max_msg_size; headers over 64 KiB.
+        Fault::JetStream(api_error) => match api_error.err_code {
+            // The message exceeds the stream's `max_msg_size`, or its headers exceed 64 KiB.
             10054 | 10097 => all(ErrorKind::Rejected),
-            // No JetStream for this account, or on this server.
+            // JetStream is not enabled for this account or server.
             10035 | 10039 | 10076 => all(ErrorKind::Misconfigured),
-            // Stream gone, another than expected, sealed, offline; one that takes only counters.
+            // The stream is missing, sealed, offline or not the expected one, or it accepts only counters.
             10056 | 10059 | 10060 | 10109 | 10118 | 10169 | 10185 | 10194 => topic,
-            // A limit of the account or the server, or JetStream as a whole is unavailable.
+            // An account or server limit was reached, or JetStream as a whole is unavailable.
             10002 | 10008 | 10023 | 10028 | 10047 => all(ErrorKind::Throttled),
-            // A message with this id is still being replicated. Server 2.11 also reports this, for the whole duplicate
-            // window, about an id that a full stream refused.
-            10158 => Verdict { kind: ErrorKind::Unconfirmed, ..topic },
-            _ => match refusal.code {
+            // A message with this ID is still being replicated. Server 2.11 also returns this error, for the whole
+            // duplicate window, for an ID that a full stream rejected.
+            10158 => Classification { kind: ErrorKind::Unconfirmed, ..topic },
+            _ => match api_error.code {
                 401 | 403 | 404 => topic,
                 // Includes a full stream (10077).
-                408 | 429 | 500..=599 => Verdict { kind: ErrorKind::Throttled, ..topic },
-                409 => Verdict { kind: ErrorKind::Unconfirmed, ..topic },
+                408 | 429 | 500..=599 => Classification { kind: ErrorKind::Throttled, ..topic },
+                409 => Classification { kind: ErrorKind::Unconfirmed, ..topic },
                 _ => all(ErrorKind::Failed),
             },
         },
     }
 }
 
-/// What a server's error line (`-ERR`) means for those who wait.
+/// A permission violation reported in a server's `-ERR` line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Denial<'a> {
-    /// Publishing on this subject.
+    /// Publishing on this subject was denied.
     Publish(&'a str),
-    /// Receiving on this subject.
+    /// Subscribing to this subject was denied.
     Subscription(&'a str),
 }
 
-/// Reads `Permissions Violation for Publish to "billing.y"` (2.9 to 2.15).
-pub(crate) fn denial(words: &str) -> Option<Denial<'_>> {
-    let at = words.to_ascii_lowercase().find("permissions violation for ")?;
-    let rest = &words[at + "permissions violation for ".len()..];
-    let (what, rest) = rest.split_once(" to \"")?;
-    // A subject can hold a quotation mark, and only a queue's name may follow it.
+/// Parses an error such as `Permissions Violation for Publish to "billing.y"`, as sent by servers 2.9 to 2.15.
+pub(crate) fn parse_denial(server_error: &str) -> Option<Denial<'_>> {
+    let at = server_error.to_ascii_lowercase().find("permissions violation for ")?;
+    let rest = &server_error[at + "permissions violation for ".len()..];
+    let (operation, rest) = rest.split_once(" to \"")?;
+    // A subject may contain quotation marks, so search from the end. Only a queue name can follow the subject.
     let end = rest.rfind("\" using queue \"").or_else(|| rest.rfind('"'))?;
     let subject = &rest[..end];
-    match what.to_ascii_lowercase().as_str() {
+    match operation.to_ascii_lowercase().as_str() {
         "publish" => Some(Denial::Publish(subject)),
         "subscription" => Some(Denial::Subscription(subject)),
         _ => None,
     }
+}
+
+pub(crate) fn rejected(detail: String) -> PublishError {
+    PublishError::new(ErrorKind::Rejected, detail)
+}
+
+pub(crate) fn unavailable(detail: &str) -> PublishError {
+    PublishError::new(classify(Fault::Unreachable).kind, detail)
+}
+
+pub(crate) fn closed() -> PublishError {
+    unavailable("the publisher is closed")
 }
 
 #[cfg(test)]
@@ -100,27 +112,28 @@ mod tests {
     use super::*;
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
     use Fault::{
-        AnswersDenied, Lost, NoStream, PublishDenied, Refused, Stuck, TimedOut, TooLarge, Unreachable, WindowFull,
+        JetStream, Lost, NoStream, PublishDenied, RepliesDenied, TimedOut, TooLarge, Unreachable, WindowFull,
+        WriteBlocked,
     };
 
     #[test]
-    fn every_fault_has_its_kind() {
+    fn faults_map_to_expected_kind_and_scope() {
         fn check(fault: Fault<'_>, kind: ErrorKind, only_topic: bool) {
-            assert_eq!(classify(fault), Verdict { kind, only_topic }, "{fault:?}");
+            assert_eq!(classify(fault), Classification { kind, only_topic }, "{fault:?}");
         }
         check(Unreachable, Unavailable, false);
-        check(Stuck, Unavailable, false);
+        check(WriteBlocked, Unavailable, false);
         check(WindowFull, Throttled, false);
         check(TimedOut, Unconfirmed, false);
         check(Lost, Unconfirmed, false);
         check(NoStream, Misconfigured, true);
         check(PublishDenied, Misconfigured, true);
-        check(AnswersDenied, Misconfigured, false);
+        check(RepliesDenied, Misconfigured, false);
         check(TooLarge, Rejected, false);
 
         let refused = |code, err_code, kind, only_topic| {
-            let refusal = Refusal { code, err_code, description: String::new() };
-            check(Refused(&refusal), kind, only_topic);
+            let api_error = ApiError { code, err_code, description: String::new() };
+            check(JetStream(&api_error), kind, only_topic);
         };
         refused(400, 10054, Rejected, false); // message size exceeds maximum allowed
         refused(400, 10097, Rejected, false); // header size exceeds maximum allowed of 64k
@@ -152,8 +165,8 @@ mod tests {
     }
 
     #[test]
-    fn a_denial_names_what_and_where() {
-        let check = |words: &str, expected| assert_eq!(denial(words), expected, "{words}");
+    fn permission_violation_is_parsed_into_operation_and_subject() {
+        let check = |server_error: &str, expected| assert_eq!(parse_denial(server_error), expected, "{server_error}");
         check(r#"Permissions Violation for Publish to "billing.y""#, Some(Denial::Publish("billing.y")));
         check(r#"permissions violation for publish to "a"b""#, Some(Denial::Publish("a\"b")));
         check(r#"Permissions Violation for Subscription to "_INBOX.x.*""#, Some(Denial::Subscription("_INBOX.x.*")));

@@ -1,13 +1,14 @@
-//! Bootstrap servers and the addresses that they advertise.
+//! Bootstrap servers, advertised addresses and clients supplied by the application.
 
 use std::time::Duration;
 
+use krafka::Kafka;
 use outbox_core::{ErrorKind, Publisher};
-use outbox_kafka::KafkaConfig;
+use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_testkit::kafka_gateway::Gateway;
 use outbox_testkit::services::process::free_port;
 
-use crate::broker::{Topic, address, connect, until};
+use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listener_scheme_is_accepted() {
@@ -17,7 +18,7 @@ async fn listener_scheme_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unreachable_advertised_address_is_named() {
+async fn error_names_the_unreachable_advertised_address() {
     let Some(address) = address() else { return };
     let closed = format!("127.0.0.1:{}", free_port().unwrap());
     let gateway = Gateway::start(&address, &closed).await.unwrap();
@@ -29,4 +30,33 @@ async fn unreachable_advertised_address_is_named() {
         error.report().contains(&format!("advertises {closed}"))
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn supplied_client_is_validated_and_left_open() {
+    let Some(address) = address() else { return };
+    let topic = Topic::created(&address).await;
+    let second = Duration::from_secs(1);
+    let client = |timeout| Kafka::builder(&address).request_timeout(timeout).connect_timeout(second).connect();
+    let options = KafkaConfig::default().with_topic(&topic.name);
+    let supplied = client(Duration::from_secs(10)).await.unwrap();
+    let publisher = KafkaPublisher::from_client(supplied.clone(), options.clone()).unwrap();
+    publisher.check().await.unwrap();
+    let batch = events(20);
+    assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
+    publisher.close().await;
+    assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
+    let again = KafkaPublisher::from_client(supplied, options.clone()).unwrap();
+    let more = events(20);
+    assert!(publish(&again, &more).await.iter().all(Result::is_ok), "the client must remain usable");
+    assert_eq!(arrived_ids(&topic.arrived(40).await), ids(batch.iter().chain(&more)));
+
+    let slow = client(Duration::from_secs(60)).await.unwrap();
+    let mismatched = KafkaPublisher::from_client(slow, options.clone()).unwrap();
+    let outcome = publish(&mismatched, &batch).await.remove(0);
+    assert_eq!(error(&outcome).kind(), ErrorKind::Misconfigured);
+    assert!(error(&outcome).report().contains("request_timeout"), "{}", error(&outcome).report());
+    let supplied = client(second).await.unwrap();
+    let errors = KafkaPublisher::from_client(supplied, options.with_topic("a b")).unwrap_err();
+    assert_eq!(errors.iter().map(|error| &error.field).collect::<Vec<_>>(), ["topic"]);
 }

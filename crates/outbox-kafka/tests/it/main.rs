@@ -1,23 +1,22 @@
-//! The publisher against a real broker, and against one that answers as told where no real one can be brought to.
+//! Integration tests of the publisher against real Kafka brokers, and against a fake broker for faults that a real one
+//! cannot produce on demand.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
-mod answers;
-mod authentication;
-mod batches;
-mod broker;
+mod auth;
+mod bad_events;
+mod conformance;
 mod connecting;
-mod contract;
-mod health_check;
-mod java_client;
+mod fixture;
 mod limits;
-mod managed;
 mod old_broker;
 mod ordered;
-mod outage;
+mod outages;
 mod partitions;
+mod probe;
 mod relay_config;
 mod remedies;
+mod responses;
 mod security;
 mod tls;
-mod topics;
+mod topology;

@@ -1,4 +1,4 @@
-//! Ordered batches: the broker stores a prefix of each aggregate's events, whatever fails.
+//! Ordered batches: after any failure, the broker has stored a prefix of each aggregate's events.
 
 use krafka::Kafka;
 use krafka::admin::{ConfigOp, ConfigResource};
@@ -9,16 +9,16 @@ use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::create_topic;
 use tokio::task::block_in_place;
 
-use crate::broker::{PARTITIONS, Topic, address, connect, error, events, publish, until};
+use crate::fixture::{PARTITIONS, Topic, address, connect, error, events, publish, until};
 
-/// Events of one aggregate, with payloads of these sizes.
-fn run(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
+/// Returns events of one aggregate, with payloads of these sizes.
+fn aggregate_events(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
     let sizes: Vec<usize> = sizes.into_iter().collect();
-    let mut run = events(i64::try_from(sizes.len()).unwrap());
-    for (event, bytes) in run.iter_mut().zip(sizes) {
+    let mut batch = events(i64::try_from(sizes.len()).unwrap());
+    for (event, bytes) in batch.iter_mut().zip(sizes) {
         (event.aggregate_id, event.payload) = ("one".to_owned(), Payload::bytes("x".repeat(bytes), "text/plain"));
     }
-    run
+    batch
 }
 
 async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
@@ -29,7 +29,7 @@ async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome
 #[track_caller]
 fn prefix(outcomes: &[Outcome]) -> usize {
     let length = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
-    assert!(outcomes[length..].iter().all(Result::is_err), "an event passed event {length}");
+    assert!(outcomes[length..].iter().all(Result::is_err), "a later event overtook event {length}");
     length
 }
 
@@ -55,7 +55,7 @@ async fn assert_stored(topic: &Topic, expected: &[Envelope]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_call_stores_hundreds_of_events_of_one_aggregate() {
     let Some(address) = address() else { return };
-    let (topic, events) = (Topic::created(&address).await, run([300; 700]));
+    let (topic, events) = (Topic::created(&address).await, aggregate_events([300; 700]));
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     assert_eq!(prefix(&in_order(&publisher, &events).await), 700);
     assert_stored(&topic, &events).await;
@@ -63,28 +63,28 @@ async fn one_call_stores_hundreds_of_events_of_one_aggregate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_passes_an_event_above_the_topic_limit() {
+async fn later_events_do_not_overtake_an_oversized_event() {
     let Some(address) = address() else { return };
     let topic = Topic::bare(&address).await;
     let limit = [("max.message.bytes", "20000")];
     block_in_place(|| create_topic(&address, &topic.name, PARTITIONS.cast_unsigned(), &limit)).unwrap();
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
-    let events = run((0..200).map(|at| if at == 70 { 30_000 } else { 300 }));
+    let events = aggregate_events((0..200).map(|at| if at == 70 { 30_000 } else { 300 }));
     let (done, failure) = drain(&publisher, &events).await;
     assert_eq!((done, failure.unwrap().kind()), (70, ErrorKind::Rejected));
     assert_stored(&topic, &events[..70]).await;
 
     let pipelined = publish(&publisher, &events[70..]).await;
-    assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events pass");
+    assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events overtake");
 }
 
 /// The publisher still has the old limit, so the broker rejects its batches and the client splits them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_passes_an_event_above_a_limit_that_was_just_lowered() {
+async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowered() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
-    let events = run((0..1_500).map(|at| if at == 1_000 { 150_000 } else { 300 }));
+    let events = aggregate_events((0..1_500).map(|at| if at == 1_000 { 150_000 } else { 300 }));
     assert_eq!(prefix(&in_order(&publisher, &events[..2]).await), 2);
 
     let admin = Kafka::builder(&address).connect().await.unwrap().admin();
@@ -105,10 +105,11 @@ async fn nothing_passes_an_event_above_a_limit_that_was_just_lowered() {
 
 /// The fake broker has no `DescribeConfigs`, like a cluster that denies it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unknown_limit_means_one_event_per_aggregate_unless_it_is_configured() {
+async fn unreadable_topic_limit_disables_batching_unless_configured() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
-    let (config, events) = (KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders"), run([300; 10]));
+    let (config, events) =
+        (KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders"), aggregate_events([300; 10]));
     let publisher = connect(config.clone());
     assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
     assert!(!publisher.can_batch_in_order(&events[0]));
@@ -125,7 +126,7 @@ async fn rejected_batch_resends_only_the_first_event() {
     assert!(broker.create_topic("orders", 1));
     broker.on_times(ApiKey::Produce, 1, |_| Control::Error(ErrorCode::InvalidRecord));
     let config = KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders").with_topic_max_bytes(1 << 20);
-    let outcomes = in_order(&connect(config), &run([300; 2_000])).await;
+    let outcomes = in_order(&connect(config), &aggregate_events([300; 2_000])).await;
     assert_eq!((prefix(&outcomes), broker.all_records("orders").unwrap().len()), (1, 1));
     assert!(outcomes[1..].iter().all(|outcome| error(outcome).is_deferred()));
 }

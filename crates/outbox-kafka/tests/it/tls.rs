@@ -1,7 +1,6 @@
 //! Certificate validation in both directions. Each test puts its own TLS terminator in front of the shared broker.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
@@ -13,20 +12,15 @@ use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
-use crate::broker::{Topic, arrived_ids, connect, error, events, ids, publish, until};
+use crate::fixture::tls::acceptor;
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, until};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A broker behind an end of TLS.
-struct Secured {
+/// The shared broker behind a TLS terminator.
+struct TlsBroker {
     address: String,
     topic: Topic,
     files: TempDir,
@@ -34,13 +28,13 @@ struct Secured {
     accepting: JoinHandle<()>,
 }
 
-impl Secured {
-    /// `clients`: the authority whose clients alone are let in.
+impl TlsBroker {
+    /// Starts the terminator. If `clients` is given, it requires a client certificate issued by that CA.
     async fn start(identity: &Identity, clients: Option<&Authority>) -> Option<Self> {
         let acceptor = acceptor(identity, clients);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
-        let broker = crate::broker::address()?;
+        let broker = crate::fixture::address()?;
         let gateway = Gateway::start(&broker, &address).await.unwrap();
         let upstream = gateway.address.clone();
         let topic = Topic::created(&broker).await;
@@ -50,8 +44,8 @@ impl Secured {
                 tokio::spawn(async move {
                     let mut client = match acceptor.accept(client).into_fallible().await {
                         Ok(client) => client,
-                        // What some of these tests want. Closed at once, with the client's first request unread, the
-                        // connection would be reset and the alert with the cause lost on the way.
+                        // Some tests expect the handshake to fail. Drain the socket, because closing it with the
+                        // client's first request unread would reset the connection and lose the TLS alert.
                         Err((_, mut socket)) => {
                             let _ = socket.shutdown().await;
                             let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
@@ -80,8 +74,8 @@ impl Secured {
         self.config().with_ca_file(self.file("ca.pem", &authority.pem()))
     }
 
-    /// Events pass.
-    async fn lets_in(&self, config: KafkaConfig) {
+    /// Asserts that events are delivered and the health check succeeds.
+    async fn assert_publishes(&self, config: KafkaConfig) {
         let publisher = connect(config);
         let batch = events(20);
         let outcomes = publish(&publisher, &batch).await;
@@ -91,8 +85,8 @@ impl Secured {
         assert_eq!(arrived_ids(&self.topic.arrived(20).await), ids(&batch));
     }
 
-    /// Publish and check fail with one of `causes`, without waiting for `confirm_timeout`.
-    async fn refuses(&self, config: KafkaConfig, kind: ErrorKind, causes: &[&str]) {
+    /// Asserts that publishing and the health check fail with one of `causes`, without waiting for `confirm_timeout`.
+    async fn assert_fails(&self, config: KafkaConfig, kind: ErrorKind, causes: &[&str]) {
         let publisher = connect(config.with_confirm_timeout(HOUR));
         for _ in 0..2 {
             let outcome = publish(&publisher, &events(1)).await.remove(0);
@@ -107,110 +101,93 @@ impl Secured {
     }
 }
 
-impl Drop for Secured {
+impl Drop for TlsBroker {
     fn drop(&mut self) {
         self.accepting.abort();
     }
 }
 
-pub(crate) fn acceptor(identity: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
-    let builder = match clients {
-        None => builder.unwrap().with_no_client_auth(),
-        Some(authority) => {
-            let mut roots = RootCertStore::empty();
-            roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
-            builder.unwrap().with_client_cert_verifier(verifier)
-        }
-    };
-    let chain = vec![CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).unwrap()];
-    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).unwrap();
-    TlsAcceptor::from(Arc::new(builder.with_single_cert(chain, key).unwrap()))
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_authority_of_ones_own_is_trusted_when_it_is_named() {
+async fn private_ca_is_trusted_only_when_configured() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    secured.refuses(secured.config(), ErrorKind::Unavailable, &["UnknownIssuer"]).await;
-    secured
-        .refuses(secured.trusting(&Authority::new()), ErrorKind::Unavailable, &["UnknownIssuer", "BadSignature"])
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    server.assert_fails(server.config(), ErrorKind::Unavailable, &["UnknownIssuer"]).await;
+    server
+        .assert_fails(server.trusting(&Authority::new()), ErrorKind::Unavailable, &["UnknownIssuer", "BadSignature"])
         .await;
-    secured.lets_in(secured.trusting(&authority)).await;
+    server.assert_publishes(server.trusting(&authority)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_for_another_host_is_refused() {
+async fn reject_certificate_for_another_host() {
     let authority = Authority::new();
     let identity = authority.issue("elsewhere.test", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    secured
-        .refuses(secured.trusting(&authority), ErrorKind::Unavailable, &["not valid for name", "NotValidForName"])
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    server
+        .assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &["not valid for name", "NotValidForName"])
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_certificate_is_refused() {
+async fn reject_expired_certificate() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Expired);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    secured.refuses(secured.trusting(&authority), ErrorKind::Unavailable, &["expired", "Expired"]).await;
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    server.assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &["expired", "Expired"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_certificate_opens_what_is_closed_without() {
+async fn mutual_tls_requires_a_trusted_client_certificate() {
     let (authority, clients) = (Authority::new(), Authority::new());
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, Some(&clients)).await else { return };
+    let Some(server) = TlsBroker::start(&identity, Some(&clients)).await else { return };
     let with = |identity: &Identity| {
-        let cert = secured.file("client.pem", &identity.cert_pem);
-        secured.trusting(&authority).with_client_certificate(cert, secured.file("client.key", &identity.key_pem))
+        let cert = server.file("client.pem", &identity.cert_pem);
+        server.trusting(&authority).with_client_certificate(cert, server.file("client.key", &identity.key_pem))
     };
-    // The client library loses the alert now and then.
+    // The client library sometimes loses the TLS alert.
     let lost = "the client certificate may be missing or rejected";
     let required = ["CertificateRequired", lost];
-    secured.refuses(secured.trusting(&authority), ErrorKind::Unavailable, &required).await;
-    let stranger = Authority::new().issue("relay", Validity::Valid);
+    server.assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &required).await;
+    let untrusted = Authority::new().issue("relay", Validity::Valid);
     let unknown = ["UnknownCA", "DecryptError", lost];
-    secured.refuses(with(&stranger), ErrorKind::Unavailable, &unknown).await;
-    secured.lets_in(with(&clients.issue("relay", Validity::Valid))).await;
+    server.assert_fails(with(&untrusted), ErrorKind::Unavailable, &unknown).await;
+    server.assert_publishes(with(&clients.issue("relay", Validity::Valid))).await;
 }
 
-/// The choice of a crypto provider is the application's, before our first connection and after it.
+/// The application must be able to install its crypto provider even after the publisher's first connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it() {
+async fn publisher_uses_the_application_crypto_provider_and_installs_none() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    let connects = async || connect(secured.trusting(&authority)).check().await.unwrap();
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let connects = async || connect(server.trusting(&authority)).check().await.unwrap();
     connects().await;
     let provider = InstalledProvider::install();
     connects().await;
     assert!(provider.was_used());
 }
 
-/// A file that is not there yet is named, and read when it is there.
+/// The error names the missing file, and a later connection attempt reads it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_file_is_named_and_used_once_it_is_there() {
+async fn missing_ca_file_is_reported_and_loaded_once_created() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    let file = secured.files.path().join("later.pem");
-    let publisher = connect(secured.config().with_ca_file(&file));
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let file = server.files.path().join("later.pem");
+    let publisher = connect(server.config().with_ca_file(&file));
     let check = publisher.check().await.unwrap_err();
     assert_eq!(check.kind(), ErrorKind::Misconfigured);
     assert!(check.report().contains("later.pem"), "{}", check.report());
-    secured.file("later.pem", &authority.pem());
+    server.file("later.pem", &authority.pem());
     until(|| async { publisher.check().await.is_ok() }).await;
 }
 
-/// Nobody talks TLS at the other end.
+/// The shared broker's listener is plaintext, so the handshake must fail without waiting for `confirm_timeout`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_without_tls_is_unavailable_soon() {
-    let Some(address) = crate::broker::address() else { return };
+async fn tls_connection_to_a_plaintext_broker_fails_fast() {
+    let Some(address) = crate::fixture::address() else { return };
     let publisher = connect(KafkaConfig::new(&address).with_tls().with_confirm_timeout(HOUR));
     let check = publisher.check().await.unwrap_err();
     assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());

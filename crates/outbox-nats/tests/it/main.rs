@@ -1,14 +1,15 @@
-//! The publisher against real servers.
+//! Integration tests of the publisher against real NATS servers.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
-mod contract;
-mod credentials;
+mod auth;
+mod bad_events;
+mod conformance;
+mod connecting;
+mod fixture;
 mod limits;
-mod managed;
 mod ordered;
 mod outages;
 mod permissions;
-mod server;
-mod streams;
 mod tls;
+mod topology;

@@ -1,4 +1,4 @@
-//! Servers that are killed, paused and started again, and connections that are cut.
+//! Server crashes, pauses and restarts, and dropped connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,20 +8,21 @@ use outbox_nats::NatsPublisher;
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::nats::{Options, Version};
 
-use crate::server::{
-    LINES, Place, arrived_ids, assert_all_ok, error, events, ids, own, publish, publish_until_confirmed, until, url,
+use crate::fixture::{
+    Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, own_server, publish, publish_until_confirmed,
+    until, url,
 };
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
-    for line in LINES {
-        let Some(mut server) = own(line, Options::default()) else { return };
-        let place = Place::with_stream(&server.url()).await;
+async fn publisher_reconnects_after_server_kill_and_loses_no_acknowledged_event() {
+    for version in VERSIONS {
+        let Some(mut server) = own_server(version, Options::default()) else { return };
+        let namespace = Namespace::with_stream(&server.url()).await;
         let short = Duration::from_secs(2);
-        let publisher = Arc::new(NatsPublisher::connect(place.config().with_connect_timeout(short)).unwrap());
+        let publisher = Arc::new(NatsPublisher::connect(namespace.config().with_connect_timeout(short)).unwrap());
         let mut confirmed = Vec::new();
         for _ in 0..3 {
             let batch = events(500);
@@ -36,15 +37,15 @@ async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
                 match outcome {
                     Ok(_) => confirmed.push(event.clone()),
                     Err(error) => {
-                        let free = matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable);
-                        assert!(free, "{}", error.report());
+                        let is_outage = matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable);
+                        assert!(is_outage, "{}", error.report());
                     }
                 }
             }
-            // Nothing is sent once the check has failed, and the answer comes at once.
+            // After the health check has failed, publishing fails immediately without sending anything.
             let check = publisher.check().await.unwrap_err();
             assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
-            assert!(check.report().contains("refused"), "the cause is named: {}", check.report());
+            assert!(check.report().contains("refused"), "the error must name the cause: {}", check.report());
             for outcome in publish(&*publisher, &events(10)).await {
                 assert_eq!(error(&outcome).kind(), ErrorKind::Unavailable);
                 let report = error(&outcome).report();
@@ -56,20 +57,20 @@ async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
             assert_all_ok(&publish(&*publisher, &batch).await);
             confirmed.extend(batch);
         }
-        let place = Place { jetstream: Place::bare(&server.url()).await.jetstream, ..place };
-        let arrived = arrived_ids(&place.arrived().await);
+        let namespace = Namespace { jetstream: Namespace::bare(&server.url()).await.jetstream, ..namespace };
+        let arrived = arrived_ids(&namespace.arrived().await);
         let mut expected = ids(&confirmed);
         expected.dedup();
-        assert_eq!(arrived, expected, "each once: the stream drops second copies");
+        assert_eq!(arrived, expected, "each event must be stored exactly once");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_starts_while_the_server_is_away() {
-    let Some(mut server) = own(Version::New, Options::default()) else { return };
-    let place = Place::with_stream(&server.url()).await;
+async fn publisher_starts_while_the_server_is_down() {
+    let Some(mut server) = own_server(Version::New, Options::default()) else { return };
+    let namespace = Namespace::with_stream(&server.url()).await;
     tokio::task::block_in_place(|| server.stop()).unwrap();
-    let publisher = place.publisher();
+    let publisher = namespace.publisher();
     let batch = events(1);
     assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
     tokio::task::block_in_place(|| server.start_again()).unwrap();
@@ -77,11 +78,11 @@ async fn it_starts_while_the_server_is_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_server_is_unconfirmed_in_time_and_then_goes_on() {
-    let Some(server) = own(Version::New, Options::default()) else { return };
-    let place = Place::with_stream(&server.url()).await;
+async fn publish_to_a_paused_server_is_unconfirmed_and_recovers_on_resume() {
+    let Some(server) = own_server(Version::New, Options::default()) else { return };
+    let namespace = Namespace::with_stream(&server.url()).await;
     let short = Duration::from_millis(800);
-    let config = place.config().with_confirm_timeout(short).with_connect_timeout(short);
+    let config = namespace.config().with_confirm_timeout(short).with_connect_timeout(short);
     let publisher = NatsPublisher::connect(config).unwrap();
     publish_until_confirmed(&publisher, &events(1)[0]).await;
     server.pause().unwrap();
@@ -94,17 +95,17 @@ async fn a_paused_server_is_unconfirmed_in_time_and_then_goes_on() {
     for event in &batch {
         publish_until_confirmed(&publisher, event).await;
     }
-    assert_eq!(place.arrived().await.len(), 51, "second copies are dropped");
+    assert_eq!(namespace.arrived().await.len(), 51, "duplicates must be discarded");
 }
 
-/// A server of several is down: the others are found, also when one of them hangs.
+/// The publisher reaches a working server although one listed server refuses connections and another hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_server_of_the_list_is_taken() {
+async fn publisher_fails_over_to_the_next_listed_server() {
     let Some(url) = url(Version::New) else { return };
-    let place = Place::with_stream(&url).await;
+    let namespace = Namespace::with_stream(&url).await;
     let hanging = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();
     hanging.set_mode(outbox_testkit::proxy::Mode::Blackhole);
-    let mut config = place.config().with_connect_timeout(Duration::from_secs(3));
+    let mut config = namespace.config().with_connect_timeout(Duration::from_secs(3));
     config.url = format!("nats://127.0.0.1:1,{},{url}", hanging.url_for(&url));
     let publisher = NatsPublisher::connect(config).unwrap();
     let batch = events(5);
@@ -112,34 +113,34 @@ async fn the_next_server_of_the_list_is_taken() {
     assert_all_ok(&publish(&publisher, &batch).await);
 }
 
-/// The window is shared by all calls, and what does not get its turn was not sent.
+/// All calls share the in-flight window. Events that get no permit in time are not sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_window_throttles_and_sends_nothing() {
-    let Some(server) = own(Version::New, Options::default()) else { return };
-    let place = Place::with_stream(&server.url()).await;
-    let config = place.config().with_max_in_flight(10).with_confirm_timeout(Duration::from_millis(700));
+async fn full_window_throttles_events_without_sending_them() {
+    let Some(server) = own_server(Version::New, Options::default()) else { return };
+    let namespace = Namespace::with_stream(&server.url()).await;
+    let config = namespace.config().with_max_in_flight(10).with_confirm_timeout(Duration::from_millis(700));
     let publisher = NatsPublisher::connect(config).unwrap();
     let all = events(200);
-    // On a busy machine not all get their turn at the first try; the stream drops second copies.
+    // On a busy machine, some events may be throttled at first. Retrying is safe because the stream deduplicates.
     until(|| async { publish(&publisher, &all).await.iter().all(Result::is_ok) }).await;
     server.pause().unwrap();
     let batch = events(200);
     let outcomes = publish(&publisher, &batch).await;
     server.resume().unwrap();
-    let of = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
-    let (throttled, unconfirmed) = (of(ErrorKind::Throttled), of(ErrorKind::Unconfirmed));
+    let count = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
+    let (throttled, unconfirmed) = (count(ErrorKind::Throttled), count(ErrorKind::Unconfirmed));
     assert_eq!(throttled + unconfirmed, 200, "{outcomes:?}");
     assert!((10..=20).contains(&unconfirmed), "{unconfirmed}");
-    until(|| async { place.arrived().await.len() == 200 + unconfirmed }).await;
+    until(|| async { namespace.arrived().await.len() == 200 + unconfirmed }).await;
 }
 
 /// The client reconnects without waiting for a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_connection_is_mended_at_once() {
+async fn dropped_connection_is_restored_immediately() {
     let Some(url) = url(Version::New) else { return };
-    let place = Place::with_stream(&url).await;
+    let namespace = Namespace::with_stream(&url).await;
     let proxy = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();
-    let mut config = place.config().with_confirm_timeout(HOUR).with_connect_timeout(HOUR);
+    let mut config = namespace.config().with_confirm_timeout(HOUR).with_connect_timeout(HOUR);
     config.url = proxy.url_for(&url);
     let publisher = NatsPublisher::connect(config).unwrap();
     for _ in 0..10 {
@@ -150,5 +151,5 @@ async fn a_cut_connection_is_mended_at_once() {
             publish_until_confirmed(&publisher, event).await;
         }
     }
-    assert_eq!(place.arrived().await.len(), 200);
+    assert_eq!(namespace.arrived().await.len(), 200);
 }

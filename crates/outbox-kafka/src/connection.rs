@@ -1,0 +1,128 @@
+//! Holds one session at a time. The session is opened on demand and replaced after a fatal error.
+
+mod producers;
+mod session;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use krafka::Kafka;
+use krafka::auth::AuthConfig;
+use outbox_core::PublishError;
+use tokio::sync::Mutex;
+
+pub(crate) use self::producers::{KeyHash, ProducerKind, max_batch_bytes};
+use self::session::NO_CONNECTION;
+pub(crate) use self::session::{QUOTA_EXCEEDED, Session, with_timeout};
+use crate::auth::security;
+use crate::config::{KafkaConfig, split_scheme};
+use crate::error::closed;
+use crate::tls::{TLS_RELOAD_INTERVAL, with_client_certificate_hint};
+
+/// Holds the current session and opens a new one when necessary.
+pub(crate) struct ConnectionManager {
+    /// The client that the application supplied, if any. The publisher shares its connections and owns only the
+    /// producers that it creates.
+    client: Option<Kafka>,
+    /// Holds the caller's AWS credentials provider.
+    msk_iam: Option<AuthConfig>,
+    state: Mutex<ManagerState>,
+}
+
+#[derive(Default)]
+struct ManagerState {
+    session: Option<Arc<Session>>,
+    /// The time and error of the last failed attempt, shared with the callers that waited for it.
+    failed: Option<(Instant, PublishError)>,
+    closed: bool,
+}
+
+impl ConnectionManager {
+    pub(crate) fn new(client: Option<Kafka>, msk_iam: Option<AuthConfig>) -> Self {
+        Self { client, msk_iam, state: Mutex::default() }
+    }
+
+    /// Returns the current session, connecting if necessary. Concurrent callers share one connection attempt.
+    pub(crate) async fn session(&self, config: &KafkaConfig) -> Result<Arc<Session>, PublishError> {
+        let requested_at = Instant::now();
+        let mut state = self.state.lock().await;
+        if state.closed {
+            return Err(closed());
+        }
+        match state.session.take() {
+            Some(session) if !session.is_broken() => {
+                state.session = Some(Arc::clone(&session));
+                return Ok(session);
+            }
+            Some(broken) => close_in_background(broken, config.confirm_timeout),
+            None => {}
+        }
+        if let Some((at, error)) = &state.failed
+            && *at >= requested_at
+        {
+            return Err(error.clone());
+        }
+        match self.open(config).await {
+            Ok(session) => {
+                let session = Arc::new(session);
+                state.session = Some(Arc::clone(&session));
+                state.failed = None;
+                tracing::info!(brokers = %config.brokers.join(","), "connected to kafka");
+                Ok(session)
+            }
+            Err(error) => {
+                state.failed = Some((Instant::now(), error.clone()));
+                Err(error)
+            }
+        }
+    }
+
+    async fn open(&self, config: &KafkaConfig) -> Result<Session, PublishError> {
+        let (limit, started) = (config.connect_timeout * 2, Instant::now());
+        let kafka = with_timeout(self.client(config), limit, NO_CONNECTION)
+            .await
+            .map_err(|error| with_client_certificate_hint(error, config))?;
+        let remaining = limit.saturating_sub(started.elapsed());
+        // Time out before the relay's probe timeout, which equals `limit` by default and would hide the cause.
+        Session::open(kafka, config, remaining.min(limit * 3 / 4)).await
+    }
+
+    async fn client(&self, config: &KafkaConfig) -> krafka::Result<Kafka> {
+        if let Some(client) = &self.client {
+            return Ok(client.clone());
+        }
+        let brokers: Vec<&str> = config.brokers.iter().map(|broker| split_scheme(broker).1).collect();
+        Kafka::builder(brokers.join(","))
+            .client_id(&config.client_id)
+            .security(security(config, self.msk_iam.as_ref())?)
+            .connect_timeout(config.connect_timeout)
+            .request_timeout(config.confirm_timeout)
+            .tls_reload_interval(config.tls.then_some(TLS_RELOAD_INTERVAL))
+            .connect()
+            .await
+    }
+
+    /// Closes the session and prevents new ones from being opened.
+    pub(crate) async fn close(&self, config: &KafkaConfig) {
+        let session = {
+            let mut state = self.state.lock().await;
+            state.closed = true;
+            state.session.take()
+        };
+        if let Some(session) = session {
+            session.close(config.connect_timeout).await;
+        }
+    }
+}
+
+impl fmt::Debug for ConnectionManager {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConnectionManager").field("own_client", &self.client.is_some()).finish_non_exhaustive()
+    }
+}
+
+/// Closes a broken session without delaying its replacement. Records in flight have until `limit` to complete.
+fn close_in_background(session: Arc<Session>, limit: Duration) {
+    tokio::spawn(async move { session.close(limit).await });
+}

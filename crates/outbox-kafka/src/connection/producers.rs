@@ -1,0 +1,119 @@
+//! The producers of one session. They differ in how records share batches and requests.
+
+use std::time::Duration;
+
+use krafka::producer::{Acks, Producer, ProducerBuilder, murmur2};
+use krafka::{CloseOptions, Kafka, PartitionId};
+use tokio::sync::OnceCell;
+
+use crate::config::{Compression, KafkaConfig, Partitioner};
+use crate::ordered::MAX_PIECE_BYTES;
+
+/// Keeps a batch open while a call queues its records. The call then flushes, so a record waits this long only if the
+/// buffer is full.
+const MAX_LINGER: Duration = Duration::from_secs(1);
+/// The size of the largest ordered batch. Two fit into a request.
+const MAX_BATCH_BYTES: usize = 4 * MAX_PIECE_BYTES;
+/// Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
+const MAX_REQUEST_BYTES: usize = 1_000_000;
+/// An allowance for the framing of a request.
+const REQUEST_OVERHEAD_BYTES: usize = 16 * 1024;
+/// The size of the producer buffer, unless two maximum-size messages need more. Events are throttled when it is full.
+const MIN_BUFFER_BYTES: usize = 32 * 1024 * 1024;
+
+/// Selects the producer that sends a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProducerKind {
+    Batched,
+    /// One record per batch, to find the record for which the broker rejected a batch.
+    Single,
+    /// One record per batch, in requests that may exceed [`MAX_REQUEST_BYTES`].
+    Large,
+}
+
+impl ProducerKind {
+    /// Returns this kind, or `Large` if a record of this size does not fit into a normal request.
+    pub(crate) const fn for_size(self, bytes: usize) -> Self {
+        if bytes > MAX_REQUEST_BYTES - REQUEST_OVERHEAD_BYTES { Self::Large } else { self }
+    }
+}
+
+/// Creates each producer on first use.
+pub(crate) struct Producers {
+    kafka: Kafka,
+    by_kind: [OnceCell<Producer>; 3],
+}
+
+impl Producers {
+    pub(crate) fn new(kafka: Kafka) -> Self {
+        Self { kafka, by_kind: Default::default() }
+    }
+
+    pub(crate) async fn get(&self, kind: ProducerKind, config: &KafkaConfig) -> krafka::Result<&Producer> {
+        self.by_kind[kind as usize].get_or_try_init(|| Box::pin(self.builder(kind, config).build())).await
+    }
+
+    pub(crate) fn existing(&self, kind: ProducerKind) -> Option<&Producer> {
+        self.by_kind[kind as usize].get()
+    }
+
+    fn builder(&self, kind: ProducerKind, config: &KafkaConfig) -> ProducerBuilder {
+        let compression = match config.compression {
+            Compression::None => krafka::Compression::None,
+            Compression::Gzip => krafka::Compression::Gzip,
+            Compression::Snappy => krafka::Compression::Snappy,
+            Compression::Lz4 => krafka::Compression::Lz4,
+            Compression::Zstd => krafka::Compression::Zstd,
+        };
+        // Compression adds up to 1% to data that it cannot shrink.
+        let largest_request = config.max_message_bytes + config.max_message_bytes / 100 + REQUEST_OVERHEAD_BYTES;
+        let (linger, batch_bytes, request_bytes) = match kind {
+            ProducerKind::Batched => {
+                (MAX_LINGER.min(config.connect_timeout / 5), max_batch_bytes(config), MAX_REQUEST_BYTES)
+            }
+            ProducerKind::Single => (Duration::ZERO, 1, MAX_REQUEST_BYTES),
+            ProducerKind::Large => (Duration::ZERO, 1, largest_request),
+        };
+        self.kafka
+            .producer()
+            .acks(Acks::All)
+            .idempotent(true)
+            .compression(compression)
+            .linger(linger)
+            .batch_size(batch_bytes)
+            .max_request_size(request_bytes)
+            .buffer_memory(MIN_BUFFER_BYTES.max(2 * largest_request))
+            .delivery_timeout(config.confirm_timeout + linger)
+            .max_block(config.connect_timeout)
+            .partitioner(KeyHash(config.partitioner))
+            .metrics_push(false)
+    }
+
+    pub(crate) async fn close(&self, limit: Duration) {
+        let closing = self.by_kind.iter().filter_map(OnceCell::get).map(|producer| async move {
+            if let Err(error) = producer.close_with(CloseOptions::new().timeout(limit)).await {
+                tracing::warn!(%error, "closed a kafka producer with events still in flight");
+            }
+        });
+        futures_util::future::join_all(closing).await;
+    }
+}
+
+/// The size at which the client seals a batch.
+pub(crate) fn max_batch_bytes(config: &KafkaConfig) -> usize {
+    MAX_BATCH_BYTES.min(config.max_message_bytes)
+}
+
+/// Maps a key to its partition.
+pub(crate) struct KeyHash(pub(crate) Partitioner);
+
+impl krafka::producer::Partitioner for KeyHash {
+    fn partition(&self, _topic: &str, key: Option<&[u8]>, partition_count: usize) -> PartitionId {
+        let hash = match self.0 {
+            Partitioner::Murmur2 => murmur2(key.unwrap_or_default()) & 0x7fff_ffff,
+            // librdkafka's `consistent` partitioner. Its default, `consistent_random`, differs only for empty keys.
+            Partitioner::Crc32 => crc32fast::hash(key.unwrap_or_default()),
+        };
+        PartitionId::try_from(hash as usize % partition_count.max(1)).unwrap_or_default()
+    }
+}

@@ -1,0 +1,266 @@
+//! A connected client with its producers, its topic cache and its health.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use krafka::admin::{AdminClient, DescribeTopicsOptions, ListTopicsOptions, TopicDescription};
+use krafka::producer::Producer;
+use krafka::{Kafka, KrafkaError};
+use outbox_core::{ErrorKind, PublishError};
+use tokio::time::timeout;
+
+use super::producers::{ProducerKind, Producers};
+use crate::config::KafkaConfig;
+use crate::error::{Stage, classify, unavailable, with_remedy};
+use crate::pacer::Pacer;
+
+/// The age at which a topic's partition count is refreshed, so that no record is partitioned by a count older than 5 s.
+const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
+
+pub(crate) const QUOTA_EXCEEDED: &str =
+    "kafka is throttling this client because it exceeds a quota (producer_byte_rate or request_percentage)";
+/// The size limit of the topic cache, which saves a metadata request per batch. The cache is cleared when it is full.
+const MAX_CACHED_TOPICS: usize = 10_000;
+
+pub(super) const NO_CONNECTION: &str = "no connection to kafka";
+
+/// A Kafka client, its idempotent producers and the topic metadata cached through it.
+pub(crate) struct Session {
+    kafka: Kafka,
+    pub(crate) admin: AdminClient,
+    producers: Producers,
+    pub(crate) pacer: Pacer,
+    /// When each usable topic was last described.
+    described_topics: Mutex<HashMap<String, Instant>>,
+    /// Set after a request got no response. A health check must then run before more records are queued. Otherwise they
+    /// would wait in the client for an unavailable broker, and it would be unknown whether they were sent.
+    probe_required: AtomicBool,
+    /// Set after a fatal producer or authentication error. The session must then be replaced.
+    broken: AtomicBool,
+}
+
+impl Session {
+    pub(super) async fn open(kafka: Kafka, config: &KafkaConfig, limit: Duration) -> Result<Self, PublishError> {
+        let producers = Producers::new(kafka.clone());
+        // The request for a producer ID is the first one that goes to an advertised address.
+        if let Err(error) = with_timeout(producers.get(ProducerKind::Batched, config), limit, NO_CONNECTION).await {
+            return Err(with_advertised_addresses(error, &kafka).await);
+        }
+        Ok(Self {
+            admin: kafka.admin(),
+            kafka,
+            producers,
+            pacer: Pacer::new(),
+            described_topics: Mutex::default(),
+            probe_required: AtomicBool::new(false),
+            broken: AtomicBool::new(false),
+        })
+    }
+
+    pub(crate) async fn producer(&self, kind: ProducerKind, config: &KafkaConfig) -> Result<&Producer, PublishError> {
+        match self.producers.existing(kind) {
+            Some(producer) => Ok(producer),
+            None => {
+                with_timeout(self.producers.get(kind, config), config.connect_timeout, "cannot create a producer").await
+            }
+        }
+    }
+
+    /// Whether a broker has delayed this client recently because of a quota.
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.pacer.observe(self.kafka.metrics().connections.throttle_delay_ms)
+    }
+
+    /// Fetches metadata for uncached and stale topics, and returns an error for each topic that is unusable.
+    pub(crate) async fn refresh_topics<'t>(
+        &self,
+        topics: impl IntoIterator<Item = &'t str>,
+        config: &KafkaConfig,
+    ) -> HashMap<String, PublishError> {
+        let requested_at = Instant::now();
+        let stale: HashSet<&str> = {
+            let described_topics = self.described_topics();
+            topics
+                .into_iter()
+                .filter(|topic| described_topics.get(*topic).is_none_or(|at| requested_at - *at >= MAX_TOPIC_AGE))
+                .collect()
+        };
+        if stale.is_empty() {
+            return HashMap::new();
+        }
+        let found = match self.describe_topics(&stale, config).await {
+            Ok(found) => found,
+            Err(error) => return stale.into_iter().map(|topic| (topic.to_owned(), error.clone())).collect(),
+        };
+        let mut unusable = HashMap::new();
+        for (topic, partitions) in found {
+            let synced = async { self.sync_partition_count(&topic, partitions?, config).await };
+            match synced.await {
+                Ok(()) => self.cache_topic(topic, requested_at),
+                Err(error) => drop(unusable.insert(topic, error)),
+            }
+        }
+        unusable
+    }
+
+    /// Makes the client partition by the topic's current count. On its own, it never refreshes a cached count.
+    async fn sync_partition_count(&self, topic: &str, count: usize, config: &KafkaConfig) -> Result<(), PublishError> {
+        let producer = self.producer(ProducerKind::Batched, config).await?;
+        let refreshed = async {
+            let cached = producer.partitions_for(topic).await?.len();
+            if cached == count {
+                return Ok(count);
+            }
+            // This is the only public call that forces a refresh without reading from a partition.
+            self.admin.list_topics(ListTopicsOptions::default().timeout(config.connect_timeout)).await?;
+            tracing::warn!(
+                topic,
+                from = cached,
+                to = count,
+                "the partition count changed; aggregates move to other partitions"
+            );
+            Ok(producer.partitions_for(topic).await?.len())
+        };
+        match timeout(config.connect_timeout, refreshed).await {
+            Ok(Ok(cached)) if cached == count => Ok(()),
+            Ok(Ok(_)) => {
+                let detail = format!("brokers disagree about the partition count of topic `{topic}`; nothing was sent");
+                Err(PublishError::new(ErrorKind::Throttled, detail).with_topic(topic))
+            }
+            Ok(Err(error)) => Err(self.topic_error(topic, error)),
+            Err(_) => Err(self.attribute_to_quota(unavailable(format!(
+                "cannot fetch topic metadata within {:?}",
+                config.connect_timeout
+            )))),
+        }
+    }
+
+    /// Returns the partition count of each topic, bypassing the cache.
+    pub(crate) async fn describe_topics(
+        &self,
+        topics: &HashSet<&str>,
+        config: &KafkaConfig,
+    ) -> Result<Vec<(String, Result<usize, PublishError>)>, PublishError> {
+        let options = DescribeTopicsOptions::default().timeout(config.connect_timeout);
+        let request = self.admin.describe_topics(topics, options);
+        let found = with_timeout(request, config.connect_timeout, "cannot fetch topic metadata").await;
+        let found = found.inspect_err(|_| self.require_probe()).map_err(|error| self.attribute_to_quota(error))?;
+        let partition_count = |(topic, found): (String, krafka::Result<TopicDescription>)| {
+            let found = found.map(|topic| topic.partitions.len()).map_err(|error| self.topic_error(&topic, error));
+            (topic, found)
+        };
+        Ok(found.into_iter().map(partition_count).collect())
+    }
+
+    /// A broker that enforces a quota also delays metadata requests on the same connection.
+    fn attribute_to_quota(&self, error: PublishError) -> PublishError {
+        if error.kind() == ErrorKind::Unavailable && self.is_throttled() {
+            PublishError::new(ErrorKind::Throttled, format!("{QUOTA_EXCEEDED}; {}", error.report()))
+        } else {
+            error
+        }
+    }
+
+    fn topic_error(&self, topic: &str, error: KrafkaError) -> PublishError {
+        self.record_error(&error);
+        self.invalidate_topic(topic);
+        let classification = classify(&error, Stage::Preparing);
+        if classification.kind == ErrorKind::Unavailable {
+            self.require_probe();
+        }
+        let detail = format!("topic `{topic}` can't be used");
+        let publish_error = PublishError::new(classification.kind, detail).with_source(with_remedy(error));
+        if classification.only_topic { publish_error.with_topic(topic) } else { publish_error }
+    }
+
+    pub(crate) fn needs_probe(&self) -> bool {
+        self.probe_required.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn require_probe(&self) {
+        self.probe_required.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn mark_responsive(&self) {
+        self.probe_required.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_broken(&self) -> bool {
+        self.broken.load(Ordering::Relaxed)
+    }
+
+    /// Marks the session as broken after a fatal error, such as a fenced producer or failed authentication. The next
+    /// session gets a new producer ID and reloads its files.
+    pub(crate) fn record_error(&self, error: &KrafkaError) {
+        if error.is_fatal() {
+            self.broken.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn invalidate_topic(&self, topic: &str) {
+        self.described_topics().remove(topic);
+    }
+
+    fn cache_topic(&self, topic: String, described: Instant) {
+        let mut described_topics = self.described_topics();
+        if described_topics.len() >= MAX_CACHED_TOPICS {
+            described_topics.clear();
+        }
+        described_topics.insert(topic, described);
+    }
+
+    fn described_topics(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
+        self.described_topics.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) async fn close(&self, limit: Duration) {
+        self.producers.close(limit).await;
+    }
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Session")
+            .field("probe_required", &self.probe_required)
+            .field("broken", &self.broken)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The bootstrap server has responded, so a connection failure concerns the addresses that it advertises.
+async fn with_advertised_addresses(error: PublishError, kafka: &Kafka) -> PublishError {
+    if error.kind() != ErrorKind::Unavailable {
+        return error;
+    }
+    // Only a consumer exposes the cached broker list. Neither call sends a request.
+    let Ok(consumer) = kafka.consumer_without_group().metrics_push(false).build().await else { return error };
+    let brokers = consumer.fetch_metadata(None).await.map(|metadata| metadata.brokers).unwrap_or_default();
+    if let Err(error) = consumer.close().await {
+        tracing::debug!(%error, "failed to close the metadata consumer");
+    }
+    let addresses: Vec<&str> = brokers.iter().map(|broker| broker.address()).collect();
+    unavailable(format!(
+        "{}; the bootstrap server responded and advertises {}; check that the relay can reach `advertised.listeners`",
+        error.report(),
+        addresses.join(", ")
+    ))
+}
+
+/// Applies a timeout to a request that carries no records, and classifies its error.
+pub(crate) async fn with_timeout<T>(
+    request: impl Future<Output = krafka::Result<T>>,
+    limit: Duration,
+    context: &str,
+) -> Result<T, PublishError> {
+    match timeout(limit, request).await {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(error)) => {
+            let kind = classify(&error, Stage::Preparing).kind;
+            Err(PublishError::new(kind, context).with_source(with_remedy(error)))
+        }
+        Err(_) => Err(unavailable(format!("{context} within {limit:?}"))),
+    }
+}

@@ -1,0 +1,122 @@
+//! Runs the publisher conformance suite with and without compression.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use krafka::error::ErrorCode;
+use krafka::testing::{ApiKey, Control, FakeBroker};
+use outbox_core::{Capabilities, Publisher};
+use outbox_kafka::{Compression, KafkaConfig};
+use outbox_testkit::kafka_gateway::Gateway;
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
+use tokio::sync::OnceCell;
+
+use crate::fixture::{Topic, address, connect};
+
+mod uncompressed {
+    outbox_testkit::publisher_suite!(super::none);
+}
+
+mod lz4 {
+    outbox_testkit::publisher_suite!(super::lz4_compression);
+}
+
+/// A timeout that is long enough for a healthy broker on a busy machine but keeps the suite fast.
+const SHORT: Duration = Duration::from_millis(1500);
+
+async fn none() -> Option<Harness> {
+    proxied(Compression::None).await
+}
+
+async fn lz4_compression() -> Option<Harness> {
+    proxied(Compression::Lz4).await
+}
+
+/// Creates a topic on the shared broker, which publishers reach only through the fault proxy.
+pub(crate) async fn proxied(compression: Compression) -> Option<Harness> {
+    let broker = address()?;
+    let proxy = FaultProxy::start(&broker).await.unwrap();
+    let gateway = Gateway::start(&broker, &proxy.addr().to_string()).await.unwrap();
+    proxy.set_upstream(&gateway.address);
+    let topic = Topic::created(&broker).await;
+    let config = KafkaConfig::new(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);
+    Some(Harness { topic, proxy, config, gateway, fake: OnceCell::new() })
+}
+
+pub(crate) struct Harness {
+    pub(crate) topic: Topic,
+    pub(crate) proxy: FaultProxy,
+    pub(crate) config: KafkaConfig,
+    pub(crate) gateway: Gateway,
+    pub(crate) fake: OnceCell<FakeBroker>,
+}
+
+impl Harness {
+    fn short_timeouts(&self) -> KafkaConfig {
+        self.config.clone().with_confirm_timeout(SHORT).with_connect_timeout(SHORT)
+    }
+}
+
+#[async_trait]
+impl PublisherHarness for Harness {
+    fn claims(&self) -> Capabilities {
+        Capabilities::CAUTIOUS.with_max_event_bytes((1 << 20) - 1024)
+    }
+
+    async fn publisher(&self) -> Arc<dyn Publisher> {
+        Arc::new(connect(self.config.clone()))
+    }
+
+    /// Uses the client library's fake broker, because no real one returns an unexplained error on demand.
+    async fn failing(&self) -> Option<Arc<dyn Publisher>> {
+        let broker = self.fake.get_or_init(|| async { FakeBroker::start().await.unwrap() }).await;
+        assert!(broker.create_topic("failing", 1));
+        broker.on(ApiKey::Produce, |_| Control::Error(ErrorCode::InvalidRequest));
+        Some(Arc::new(connect(KafkaConfig::new(broker.bootstrap_servers()).with_topic("failing"))))
+    }
+
+    async fn impatient(&self) -> Arc<dyn Publisher> {
+        Arc::new(connect(self.short_timeouts()))
+    }
+
+    /// A single real broker never lacks replicas, so the client library's fake cluster reports it.
+    async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
+        let cluster = self.fake.get_or_try_init(|| FakeBroker::start_cluster(2)).await.unwrap();
+        for (topic, leader) in [("changed", 0), ("full", 1)] {
+            assert!(cluster.create_topic(topic, 1) && cluster.set_leader(topic, 0, leader));
+        }
+        cluster.on(ApiKey::Produce, |request| {
+            if request.node_id == 1 { Control::Error(ErrorCode::NotEnoughReplicas) } else { Control::Pass }
+        });
+        Some(Arc::new(connect(KafkaConfig::new(cluster.bootstrap_servers()).with_topic("{event_type}"))))
+    }
+
+    async fn lost(&self) -> Option<Arc<dyn Publisher>> {
+        Some(Arc::new(connect(self.config.clone().with_topic(format!("{}-missing", self.topic.name)))))
+    }
+
+    async fn arrived(&self, count: usize) -> Vec<Arrived> {
+        self.topic.arrived(count).await
+    }
+
+    async fn set_fault(&self, fault: Fault) -> bool {
+        match fault {
+            Fault::None => {
+                self.proxy.cut();
+                self.proxy.set_mode(Mode::Pass);
+            }
+            Fault::Refuse => self.proxy.set_mode(Mode::Refuse),
+            Fault::Blackhole => self.proxy.set_mode(Mode::Blackhole),
+            Fault::CutReplies => self.proxy.set_mode(Mode::CutReplies),
+            Fault::Latency(delay) => self.proxy.set_mode(Mode::Latency(delay)),
+        }
+        true
+    }
+
+    /// The shared broker has no authentication. Password redaction is tested in `responses`.
+    fn secrets(&self) -> Vec<String> {
+        Vec::new()
+    }
+}

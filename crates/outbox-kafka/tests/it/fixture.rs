@@ -1,0 +1,176 @@
+//! Shared test fixtures: uniquely named topics, sample events and polling.
+
+pub(crate) mod java_client;
+pub(crate) mod managed;
+pub(crate) mod tls;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use krafka::admin::{DeleteTopicsOptions, DescribeTopicsOptions};
+use krafka::consumer::{AutoOffsetReset, Consumer};
+use krafka::{ConsumerRecord, Kafka};
+use outbox_core::{Envelope, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
+use outbox_kafka::{KafkaConfig, KafkaPublisher};
+use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE, PATIENCE};
+use outbox_testkit::services::kafka::{create_topic, record_count, shared_or_skip};
+use tokio::sync::Mutex;
+use uuid::Uuid;
+
+pub(crate) const PARTITIONS: i32 = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns the shared broker's `host:port`, or records that the test is skipped. Blocks, because it may start the
+/// broker.
+pub(crate) fn address() -> Option<String> {
+    let url = tokio::task::block_in_place(shared_or_skip)?;
+    Some(url.trim_start_matches("kafka://").to_owned())
+}
+
+/// A uniquely named topic, read directly from the broker so that proxy faults do not affect the reader.
+pub(crate) struct Topic {
+    pub(crate) name: String,
+    broker: String,
+    client: Kafka,
+    reader: Mutex<Reader>,
+}
+
+#[derive(Default)]
+struct Reader {
+    consumer: Option<Consumer>,
+    records: Vec<ConsumerRecord>,
+}
+
+impl Topic {
+    /// Picks a name without creating the topic.
+    pub(crate) async fn bare(broker: &str) -> Self {
+        let client = Kafka::builder(broker).connect().await.unwrap();
+        let name = format!("t-{}", Uuid::now_v7().simple());
+        Self { name, broker: broker.to_owned(), client, reader: Mutex::default() }
+    }
+
+    /// Picks a name and creates the topic.
+    pub(crate) async fn created(broker: &str) -> Self {
+        let topic = Self::bare(broker).await;
+        topic.create(&topic.name).await;
+        topic
+    }
+
+    pub(crate) async fn create(&self, name: &str) {
+        let (broker, name) = (self.broker.clone(), name.to_owned());
+        let create = move || create_topic(&broker, &name, PARTITIONS.cast_unsigned(), &[]);
+        tokio::task::spawn_blocking(create).await.unwrap().unwrap();
+    }
+
+    pub(crate) async fn delete(&self) {
+        let name = [self.name.as_str()];
+        let deleted = self.client.admin().delete_topics(name, DeleteTopicsOptions::default()).await.unwrap();
+        deleted[&self.name].as_ref().unwrap();
+        // The controller responds before the broker has applied the deletion.
+        until(|| async {
+            let found = self.client.admin().describe_topics(name, DescribeTopicsOptions::default()).await.unwrap();
+            found[&self.name].is_err()
+        })
+        .await;
+    }
+
+    /// Returns all records of the topic as soon as there are at least `count`, or when [`PATIENCE`] has elapsed.
+    pub(crate) async fn records(&self, count: usize) -> Vec<ConsumerRecord> {
+        let mut reader = self.reader.lock().await;
+        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        loop {
+            self.read_to_the_end(&mut reader).await;
+            if reader.records.len() >= count || tokio::time::Instant::now() >= deadline {
+                return reader.records.clone();
+            }
+            ticks.tick().await;
+        }
+    }
+
+    async fn read_to_the_end(&self, reader: &mut Reader) {
+        let count = || record_count(&self.broker, &self.name, PARTITIONS.cast_unsigned());
+
+        if reader.consumer.is_none() {
+            let consumer = self.client.consumer_without_group();
+            let consumer = consumer.auto_offset_reset(AutoOffsetReset::Earliest).build().await.unwrap();
+            consumer.assign(&self.name, (0..PARTITIONS).collect()).await.unwrap();
+            reader.consumer = Some(consumer);
+        }
+        let consumer = reader.consumer.as_ref().unwrap();
+        let deadline = tokio::time::Instant::now() + PATIENCE;
+        // Count again after each poll. Otherwise new records could be mistaken for the unread records of another
+        // partition.
+        while reader.records.len() < tokio::task::block_in_place(count).unwrap() {
+            assert!(tokio::time::Instant::now() < deadline, "read only {} records", reader.records.len());
+            reader.records.extend(consumer.poll(Duration::from_secs(1)).await.unwrap());
+        }
+    }
+
+    pub(crate) async fn arrived(&self, count: usize) -> Vec<Arrived> {
+        self.records(count).await.iter().map(arrived).collect()
+    }
+}
+
+fn arrived(record: &ConsumerRecord) -> Arrived {
+    let text = |value: &Option<bytes::Bytes>| String::from_utf8(value.as_ref().unwrap().to_vec()).unwrap();
+    let headers: BTreeMap<_, _> = record.headers.iter().map(|(name, value)| (name.clone(), text(value))).collect();
+    assert_eq!(record.headers.len(), headers.len(), "duplicate header name");
+    assert_eq!(text(&record.key), headers["aggregate-id"], "the key must be the aggregate ID");
+    Arrived { event_id: headers["event-id"].clone(), headers, body: record.value.clone().unwrap() }
+}
+
+pub(crate) fn connect(config: KafkaConfig) -> KafkaPublisher {
+    KafkaPublisher::connect(config).unwrap()
+}
+
+/// Returns `count` events, each of a different aggregate.
+pub(crate) fn events(count: i64) -> Vec<Envelope> {
+    let event = |number: i64| {
+        Envelope::new(
+            number,
+            EventId::from_uuid(Uuid::now_v7()),
+            NewEvent::new(
+                AGGREGATE_TYPE,
+                format!("aggregate-{number}"),
+                EVENT_TYPE,
+                Payload::raw_json(format!("{{\"number\":{number}}}")),
+            ),
+        )
+        .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_709_251_199))
+    };
+    (1..=count).map(event).collect()
+}
+
+pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
+    let report = tokio::time::timeout(PATIENCE, publisher.publish(events)).await;
+    report.expect("publish did not return").into_outcomes(events.len())
+}
+
+/// Polls until the condition holds. Panics after [`PATIENCE`].
+pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    let polling = async {
+        while !condition().await {
+            ticks.tick().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, polling).await.expect("timed out waiting for the condition");
+}
+
+pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
+    let mut ids: Vec<_> = events.into_iter().map(|event| event.event_id.to_string()).collect();
+    ids.sort_unstable();
+    ids
+}
+
+pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
+    let mut ids: Vec<_> = arrived.iter().map(|message| message.event_id.clone()).collect();
+    ids.sort_unstable();
+    ids
+}
+
+#[track_caller]
+pub(crate) fn error(outcome: &Outcome) -> &PublishError {
+    outcome.as_ref().expect_err("expected the publish to fail")
+}

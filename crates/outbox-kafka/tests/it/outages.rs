@@ -1,0 +1,96 @@
+//! Broker crashes while events are in flight.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use outbox_core::{Envelope, ErrorKind, Publisher};
+use outbox_kafka::KafkaConfig;
+use outbox_testkit::services::kafka::{Kafka, Options};
+use outbox_testkit::services::require_or_skip;
+
+use crate::fixture::{Topic, connect, events, publish, until};
+
+const AGGREGATES: i64 = 500;
+const ROUNDS: i64 = 40;
+const EVENTS: usize = 20_000;
+const KILLS: usize = 3;
+
+/// Publishes 20,000 events while the broker is killed three times. Like the relay, the test sends an aggregate's next
+/// event only after the previous one is acknowledged.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn own_broker_killed_three_times_loses_nothing_and_keeps_order() {
+    let started = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default())));
+    let Some(mut broker) = started else { return };
+    let topic = Topic::created(&broker.address()).await;
+    let second = Duration::from_secs(1);
+    let config = KafkaConfig::new(broker.address()).with_topic(&topic.name);
+    let publisher = Arc::new(connect(config.with_confirm_timeout(2 * second).with_connect_timeout(second)));
+    let confirmed = Arc::new(AtomicUsize::new(0));
+    let sending = {
+        let (publisher, confirmed) = (Arc::clone(&publisher), Arc::clone(&confirmed));
+        tokio::spawn(async move { send_all(&*publisher, &confirmed).await })
+    };
+    let mut kinds = HashSet::new();
+    for kill in 1..=KILLS {
+        until(|| async { confirmed.load(Ordering::Relaxed) >= EVENTS * kill / (KILLS + 1) }).await;
+        tokio::task::block_in_place(|| broker.kill9()).unwrap();
+        until(|| async { publisher.check().await.is_err() }).await;
+        kinds.insert(publisher.check().await.unwrap_err().kind());
+        tokio::task::block_in_place(|| broker.start_again()).unwrap();
+    }
+    let (sent, failures) = sending.await.unwrap();
+    kinds.extend(failures.keys());
+    let transient = [ErrorKind::Unavailable, ErrorKind::Unconfirmed];
+    assert!(kinds.iter().all(|kind| transient.contains(kind)), "unexpected kind in {kinds:?}");
+    assert!(failures.values().sum::<usize>() > 0, "no publish failed during the kills");
+
+    let arrived = topic.arrived(EVENTS).await;
+    let mut seen = HashSet::new();
+    let mut last_round: HashMap<String, i64> = HashMap::new();
+    for message in &arrived {
+        if seen.insert(message.event_id.clone()) {
+            let number = sent[&message.event_id];
+            let before = last_round.insert(message.headers["aggregate-id"].clone(), number);
+            assert!(before.is_none_or(|before| before < number), "out of order: {number} after {before:?}");
+        }
+    }
+    assert_eq!(seen.len(), EVENTS, "events were lost ({} duplicates)", arrived.len() - seen.len());
+    println!("{EVENTS} events, {} duplicates, failures: {failures:?}", arrived.len() - EVENTS);
+    publisher.close().await;
+}
+
+/// Sends one event per aggregate in each round, retrying until all are acknowledged. Returns the round of each event ID
+/// and the number of failures of each kind.
+async fn send_all(
+    publisher: &dyn Publisher,
+    confirmed: &AtomicUsize,
+) -> (HashMap<String, i64>, HashMap<ErrorKind, usize>) {
+    let (mut sent, mut failures) = (HashMap::new(), HashMap::new());
+    for round in 1..=ROUNDS {
+        let mut remaining: Vec<Envelope> = events(AGGREGATES);
+        sent.extend(remaining.iter().map(|event| (event.event_id.to_string(), round)));
+        while !remaining.is_empty() {
+            let outcomes = publish(publisher, &remaining).await;
+            let mut retries = Vec::new();
+            for (event, outcome) in remaining.into_iter().zip(outcomes) {
+                match outcome {
+                    Ok(_) => {
+                        confirmed.fetch_add(1, Ordering::Relaxed);
+                    }
+                    Err(error) => {
+                        *failures.entry(error.kind()).or_default() += 1;
+                        retries.push(event);
+                    }
+                }
+            }
+            remaining = retries;
+            if !remaining.is_empty() {
+                // Like the relay, wait for a successful health check before retrying.
+                until(|| async { publisher.check().await.is_ok() }).await;
+            }
+        }
+    }
+    (sent, failures)
+}

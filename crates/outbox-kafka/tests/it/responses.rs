@@ -1,0 +1,257 @@
+//! Responses that a real broker cannot produce on demand: lost acknowledgements, specific error codes and failed
+//! authentication. These tests use the client library's fake broker, which speaks the real protocol.
+
+use std::time::Duration;
+
+use krafka::error::ErrorCode;
+use krafka::testing::{ApiKey, Control, FakeBroker};
+use outbox_core::{Envelope, ErrorKind, Headers, Payload, Publisher};
+use outbox_kafka::{KafkaConfig, KafkaPublisher, SaslMechanism};
+
+use crate::fixture::{connect, error, events, publish, until};
+
+const TOPIC: &str = "orders";
+/// The timeout for operations that are expected to fail. Operations that must succeed use a longer timeout or are
+/// retried, because a busy machine may exceed this one.
+const SHORT: Duration = Duration::from_secs(1);
+
+async fn broker(partitions: i32) -> FakeBroker {
+    let broker = FakeBroker::start().await.unwrap();
+    assert!(broker.create_topic(TOPIC, partitions));
+    broker
+}
+
+fn config(broker: &FakeBroker) -> KafkaConfig {
+    KafkaConfig::new(broker.bootstrap_servers()).with_topic(TOPIC)
+}
+
+/// Returns a publisher whose operations time out quickly.
+fn with_short_timeouts(broker: &FakeBroker) -> KafkaPublisher {
+    connect(config(broker).with_confirm_timeout(SHORT).with_connect_timeout(SHORT))
+}
+
+/// Like `with_short_timeouts`, but connects before the test injects a fault. On a busy machine, connecting may take
+/// several attempts.
+async fn connected_with_short_timeouts(broker: &FakeBroker) -> KafkaPublisher {
+    let publisher = with_short_timeouts(broker);
+    until(|| async { publish(&publisher, &events(1)).await[0].is_ok() }).await;
+    publisher
+}
+
+fn stored(broker: &FakeBroker) -> usize {
+    broker.all_records(TOPIC).unwrap().len()
+}
+
+fn lose_responses(broker: &FakeBroker, times: u32, fault: &Control) {
+    let lose = Control::ApplyThen(Box::new(fault.clone()));
+    broker.on_times(ApiKey::Produce, times, move |_| lose.clone());
+}
+
+/// The client retries with the same sequence number, so the broker acknowledges the batch without storing it twice.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_acknowledgement_is_retried_without_duplicates() {
+    let broker = broker(1).await;
+    lose_responses(&broker, 1, &Control::Disconnect);
+    let outcomes = publish(&connect(config(&broker)), &events(20)).await;
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!((stored(&broker), broker.request_count(ApiKey::Produce)), (20, 2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_acknowledgement_is_unconfirmed() {
+    for fault in [Control::Silence, Control::Disconnect, Control::Error(ErrorCode::RequestTimedOut)] {
+        let broker = broker(1).await;
+        let publisher = connected_with_short_timeouts(&broker).await;
+        let before = stored(&broker);
+        lose_responses(&broker, 1000, &fault);
+        for outcome in publish(&publisher, &events(20)).await {
+            assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{fault:?}: {}", error(&outcome).report());
+            // If the broker still responds to other requests, the error must pause the topic and use no attempt.
+            let must_pause = matches!(fault, Control::Error(_));
+            assert!(!must_pause || error(&outcome).topic().is_some(), "{fault:?}: {}", error(&outcome).report());
+        }
+        assert_eq!(stored(&broker), before + 20, "{fault:?}: each record must be stored once");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broker_errors_are_classified_and_name_their_code() {
+    use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unconfirmed};
+    let check = async |code: ErrorCode, is_stored: bool, kind: ErrorKind, only_topic: bool| {
+        let broker = broker(1).await;
+        let refuse = Control::Error(code);
+        let refuse = if is_stored { Control::ApplyThen(Box::new(refuse)) } else { refuse };
+        // The client retries a retriable error until the timeout. Any other error ends the call.
+        let publisher =
+            if code.is_retriable() { connected_with_short_timeouts(&broker).await } else { connect(config(&broker)) };
+        broker.on(ApiKey::Produce, move |_| refuse.clone());
+        let batch = events(2);
+        for (event, outcome) in batch.iter().zip(publish(&publisher, &batch).await) {
+            let error = error(&outcome);
+            assert_eq!(error.kind(), kind, "{code:?}: {}", error.report());
+            assert_eq!(error.topic(), only_topic.then_some(&*publisher.topic(event)), "{code:?}");
+            assert!(error.report().contains(&format!("{code:?}")), "{code:?}: {}", error.report());
+        }
+        broker.clear_hooks();
+        println!("{code:?}: waiting for the publisher to recover");
+        until(|| async { publish(&publisher, &events(2)).await.iter().all(Result::is_ok) }).await;
+    };
+    check(ErrorCode::TopicAuthorizationFailed, false, Misconfigured, true).await;
+    check(ErrorCode::UnknownTopicOrPartition, false, Misconfigured, true).await;
+    check(ErrorCode::InvalidTimestamp, false, Misconfigured, true).await;
+    check(ErrorCode::ClusterAuthorizationFailed, false, Misconfigured, false).await;
+    check(ErrorCode::NotEnoughReplicas, false, Throttled, true).await;
+    check(ErrorCode::NotEnoughReplicasAfterAppend, true, Unconfirmed, true).await;
+    check(ErrorCode::NotLeaderForPartition, false, Unconfirmed, true).await;
+    check(ErrorCode::UnknownServerError, true, Unconfirmed, false).await;
+    check(ErrorCode::MessageTooLarge, false, Rejected, false).await;
+    check(ErrorCode::InvalidRecord, false, Rejected, false).await;
+    check(ErrorCode::InvalidRequest, false, Failed, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topic_deleted_between_publishes_is_misconfigured_until_recreated() {
+    let broker = broker(3).await;
+    let publisher = with_short_timeouts(&broker);
+    until(|| async { publish(&publisher, &events(9)).await.iter().all(Result::is_ok) }).await;
+    assert!(broker.delete_topic(TOPIC));
+    for _ in 0..2 {
+        for outcome in publish(&publisher, &events(9)).await {
+            let error = error(&outcome);
+            assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(TOPIC)), "{}", error.report());
+        }
+    }
+    assert!(broker.create_topic(TOPIC, 3));
+    until(|| async { publish(&publisher, &events(9)).await.iter().all(Result::is_ok) }).await;
+}
+
+/// The broker rejects a batch without naming the invalid record. When each is resent alone, only that record is
+/// rejected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_record_is_isolated_from_its_rejected_batch() {
+    let broker = broker(1).await;
+    // The first request carries all ten records. The following requests carry one each, in order.
+    broker.on(ApiKey::Produce, |request| match request.api_call_index {
+        0 | 4 => Control::Error(ErrorCode::InvalidRecord),
+        _ => Control::Pass,
+    });
+    let outcomes = publish(&connect(config(&broker)), &events(10)).await;
+    let refused: Vec<_> = (0..10).filter(|index| outcomes[*index].is_err()).collect();
+    assert_eq!(refused, [3], "{outcomes:?}");
+    let culprit = error(&outcomes[3]);
+    assert_eq!(culprit.kind(), ErrorKind::Rejected);
+    assert!(culprit.report().contains("bytes for topic `orders`"), "{}", culprit.report());
+    assert_eq!((stored(&broker), broker.request_count(ApiKey::Produce)), (9, 11));
+}
+
+/// Another producer has the same producer ID, as can happen after a cluster is restored. The publisher must open a new
+/// session with a new ID.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fenced_producer_is_replaced() {
+    let broker = broker(1).await;
+    let publisher = connect(config(&broker));
+    broker.on_times(ApiKey::Produce, 2, |_| Control::Error(ErrorCode::InvalidProducerEpoch));
+    for outcome in publish(&publisher, &events(5)).await {
+        assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{}", error(&outcome).report());
+    }
+    let outcomes = publish(&publisher, &events(5)).await;
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!(broker.request_count(ApiKey::InitProducerId), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denied_producer_id_request_is_misconfigured() {
+    let broker = broker(1).await;
+    broker.on(ApiKey::InitProducerId, |_| Control::Error(ErrorCode::ClusterAuthorizationFailed));
+    let publisher = connect(config(&broker));
+    let outcome = publish(&publisher, &events(1)).await.remove(0);
+    assert_eq!((error(&outcome).kind(), error(&outcome).topic()), (ErrorKind::Misconfigured, None), "{outcome:?}");
+    assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Misconfigured);
+    assert_eq!(stored(&broker), 0);
+}
+
+/// The batch exceeds the client's buffer. Records that do not fit must be throttled instead of waiting indefinitely.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_behind_an_unacknowledged_record_are_throttled() {
+    let broker = broker(1).await;
+    broker.on(ApiKey::Produce, |_| Control::Silence);
+    let mut batch = events(40);
+    for event in &mut batch {
+        event.payload = Payload::bytes(vec![b'x'; 1_000_000], "text/plain");
+    }
+    let config = config(&broker).with_confirm_timeout(Duration::from_secs(3)).with_connect_timeout(SHORT);
+    let publisher = connect(config);
+    until(|| async { publisher.check().await.is_ok() }).await;
+    let outcomes = publish(&publisher, &batch).await;
+    let count = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
+    assert_eq!((count(ErrorKind::Unconfirmed), count(ErrorKind::Throttled)), (1, 39), "{outcomes:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sasl_failure_names_the_cause_and_omits_the_password() {
+    let broker = broker(1).await;
+    broker.require_sasl_plain("relay", "right-password");
+    let with = |password: &str| config(&broker).with_sasl(SaslMechanism::Plain, "relay", password);
+    let outcomes = publish(&connect(with("right-password")), &events(3)).await;
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+
+    let refused = connect(with("wrong-password"));
+    let outcomes = publish(&refused, &events(3)).await;
+    let check = refused.check().await.unwrap_err();
+    for error in outcomes.iter().map(error).chain([&check]) {
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.report());
+        assert!(error.report().contains("SASL"), "{}", error.report());
+        for text in [error.report(), format!("{error:?}"), format!("{refused:?}")] {
+            assert!(!text.contains("password"), "{text}");
+        }
+    }
+    assert_eq!(stored(&broker), 3);
+}
+
+/// The publisher must compute the same size as the broker, and reject an event exactly when its batch exceeds the
+/// limit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_size_limit_matches_the_stored_batch_size_exactly() {
+    let largest = |batch: &[Envelope], limit: usize| {
+        let (broker, batch) = (broker(1), batch.to_vec());
+        async move {
+            let broker = broker.await;
+            let outcome = publish(&connect(config(&broker).with_max_message_bytes(limit)), &batch).await.remove(0);
+            let log = broker.with_state(|state| state.topics[TOPIC].partitions[0].log.clone());
+            (outcome, log.first().map(bytes::Bytes::len))
+        }
+    };
+    for padding in [0, 1, 57, 58, 1000, 8000, 70_000] {
+        let mut batch = events(1);
+        batch[0].headers = Headers::from([("padding".into(), "p".repeat(padding)), ("ü".into(), String::new())]);
+        let (outcome, written) = largest(&batch, 1 << 20).await;
+        let (written, limit) = (written.unwrap(), written.unwrap().max(2048));
+        assert!(outcome.is_ok());
+        assert!(largest(&batch, limit).await.0.is_ok(), "{written} bytes must be accepted");
+        if limit == written {
+            let (outcome, stored_bytes) = largest(&batch, written - 1).await;
+            assert!(error(&outcome).report().contains(&format!("{written} bytes")), "{outcome:?}");
+            assert_eq!((error(&outcome).kind(), stored_bytes), (ErrorKind::Rejected, None));
+        }
+    }
+}
+
+/// `close` returns although the broker never responds.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn close_returns_while_acknowledgements_are_outstanding() {
+    let broker = broker(1).await;
+    let publisher = std::sync::Arc::new(connected_with_short_timeouts(&broker).await);
+    let before = broker.request_count(ApiKey::Produce);
+    broker.on(ApiKey::Produce, |_| Control::Silence);
+    let call = {
+        let publisher = std::sync::Arc::clone(&publisher);
+        tokio::spawn(async move { publish(&*publisher, &events(5)).await })
+    };
+    assert!(broker.wait_for_requests(ApiKey::Produce, before + 1, Duration::from_secs(30)).await);
+    for _ in 0..2 {
+        tokio::time::timeout(Duration::from_secs(60), publisher.close()).await.expect("close did not return");
+    }
+    for outcome in call.await.unwrap() {
+        assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{outcome:?}");
+    }
+}

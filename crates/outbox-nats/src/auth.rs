@@ -1,0 +1,85 @@
+//! Credentials for the server: a password, token, NKey or credentials file. Files are read on every connect, so rotated
+//! credentials take effect without a restart.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use async_nats::ConnectOptions;
+
+/// How the publisher authenticates.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Credentials {
+    /// No credentials. A client certificate may still identify the publisher.
+    Anonymous,
+    Password {
+        user: String,
+        password: String,
+    },
+    PasswordFile {
+        user: String,
+        file: PathBuf,
+    },
+    Token(String),
+    TokenFile(PathBuf),
+    /// A file with a user JWT and its seed, as written by `nsc generate creds`.
+    CredsFile(PathBuf),
+    Nkey(String),
+}
+
+impl Credentials {
+    /// Adds the credentials to the options, reading them from their file if necessary.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or contains no credentials. The error names the file and never contains a
+    /// secret.
+    pub(crate) async fn apply(&self, options: ConnectOptions) -> std::io::Result<ConnectOptions> {
+        Ok(match self.clone() {
+            Self::Anonymous => options,
+            Self::Nkey(seed) => options.nkey(seed),
+            Self::Password { user, password } => options.user_and_password(user, password),
+            Self::PasswordFile { user, file } => options.user_and_password(user, read_line(&file).await?),
+            Self::Token(token) => options.token(token),
+            Self::TokenFile(file) => options.token(read_line(&file).await?),
+            Self::CredsFile(file) => {
+                let text = read_text(&file).await?;
+                // Discard the library's error, because it may quote the file's contents.
+                options.credentials(&text).map_err(|_| {
+                    let problem = format!("{} does not contain a user JWT and seed", file.display());
+                    std::io::Error::new(std::io::ErrorKind::InvalidData, problem)
+                })?
+            }
+        })
+    }
+}
+
+/// Shows the authentication method and file path, but no secret.
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Anonymous => f.write_str("Anonymous"),
+            Self::Password { .. } => f.write_str("Password"),
+            Self::PasswordFile { file, .. } => f.debug_tuple("PasswordFile").field(file).finish(),
+            Self::Nkey(_) => f.write_str("Nkey"),
+            Self::Token(_) => f.write_str("Token"),
+            Self::TokenFile(file) => f.debug_tuple("TokenFile").field(file).finish(),
+            Self::CredsFile(file) => f.debug_tuple("CredsFile").field(file).finish(),
+        }
+    }
+}
+
+/// Reads a single-line secret and strips the trailing newline.
+async fn read_line(file: &Path) -> std::io::Result<String> {
+    Ok(read_text(file).await?.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+async fn read_text(file: &Path) -> std::io::Result<String> {
+    let bytes = read_bytes(file).await?;
+    String::from_utf8(bytes)
+        .map_err(|_| std::io::Error::new(std::io::ErrorKind::InvalidData, format!("{}: not UTF-8", file.display())))
+}
+
+/// Reads a file on the blocking thread pool. Errors name the file.
+pub(crate) async fn read_bytes(file: &Path) -> std::io::Result<Vec<u8>> {
+    let path = file.to_owned();
+    tokio::task::spawn_blocking(move || outbox_tls::read(&path)).await?
+}

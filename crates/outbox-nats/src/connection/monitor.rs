@@ -1,0 +1,77 @@
+//! Tracks disconnections and asynchronous server errors, and fails the pending replies that they affect.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use async_nats::{ClientError, Event, ServerError};
+
+use super::pending::PendingReplies;
+use crate::batch;
+use crate::error::{Denial, parse_denial};
+
+/// Connection health derived from the client's events. A client that the application supplied provides no events.
+#[derive(Debug, Default)]
+pub(super) struct Monitor {
+    pub(super) pending: Arc<PendingReplies>,
+    /// Set when the client has stopped reconnecting or the publisher has abandoned the session.
+    ended: AtomicBool,
+    /// Set when the server has denied the subscription to the reply inbox.
+    replies_denied: AtomicBool,
+    /// Set when the server has denied the subscription to batch replies, whose subjects have more tokens.
+    batch_replies_denied: AtomicBool,
+    /// The most recent server error, which may explain a later failure.
+    last_server_error: Mutex<Option<String>>,
+}
+
+impl Monitor {
+    /// Handles a connection event from the client.
+    pub(super) fn on_event(&self, event: &Event) {
+        match event {
+            // Messages in flight on the old connection will not be acknowledged on the new one.
+            Event::Disconnected => self.pending.fail_all(),
+            Event::Closed | Event::ClientError(ClientError::MaxReconnects) => self.end(),
+            Event::ServerError(ServerError::Other(server_error)) => match parse_denial(server_error) {
+                Some(Denial::Publish(subject)) => self.pending.deny_publish(subject, server_error),
+                Some(Denial::Subscription(subject)) if subject.ends_with(batch::SUFFIX) => {
+                    self.batch_replies_denied.store(true, Ordering::Relaxed);
+                    self.pending.deny_batches();
+                }
+                Some(Denial::Subscription(_)) => {
+                    // A denied subscription stays inactive even if permission is granted later, so end the session.
+                    self.record_error(server_error);
+                    self.replies_denied.store(true, Ordering::Relaxed);
+                    self.pending.deny_replies(server_error);
+                    self.ended.store(true, Ordering::Relaxed);
+                }
+                None => self.record_error(server_error),
+            },
+            Event::ServerError(ServerError::AuthorizationViolation) => self.record_error("authorization violation"),
+            _ => {}
+        }
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn are_replies_denied(&self) -> bool {
+        self.replies_denied.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn are_batch_replies_denied(&self) -> bool {
+        self.batch_replies_denied.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn end(&self) {
+        self.ended.store(true, Ordering::Relaxed);
+        self.pending.fail_all();
+    }
+
+    fn record_error(&self, server_error: &str) {
+        *self.last_server_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(server_error.to_owned());
+    }
+
+    pub(super) fn last_server_error(&self) -> Option<String> {
+        self.last_server_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}

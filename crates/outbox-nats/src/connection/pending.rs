@@ -1,0 +1,216 @@
+//! Matches replies to the messages in flight, using the token in each reply subject.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::batch::{BatchResult, Progress, Support};
+use crate::response::{self, Response};
+
+/// The reply to a message, or the server error that prevents one.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Reply {
+    /// JetStream's response to a single event.
+    Event(Response),
+    Batch(BatchResult),
+    /// The unparsed reply to an API request or an echo message.
+    Raw {
+        status: Option<u16>,
+        payload: Bytes,
+    },
+    /// The server denied publishing on this subject. Holds the server's error text.
+    PublishDenied(String),
+    /// The server denied the subscription to the reply inbox. Holds the server's error text.
+    RepliesDenied(String),
+}
+
+/// The kind of reply that completes an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Expected {
+    /// A JetStream response. Other replies are ignored.
+    Ack,
+    /// The final reply to a batch.
+    Batch(Progress),
+    /// Any message on the reply subject.
+    AnyMessage,
+}
+
+#[derive(Debug)]
+struct Entry {
+    subject: String,
+    expects: Expected,
+    sender: oneshot::Sender<Reply>,
+}
+
+/// The replies that one session is waiting for. `max_in_flight` bounds the number of entries for events, and each entry
+/// is removed when its waiter is dropped.
+#[derive(Debug, Default)]
+pub(crate) struct PendingReplies {
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    next_token: u64,
+    entries: HashMap<u64, Entry>,
+}
+
+/// Waits for one reply. Dropping the waiter removes its entry.
+#[derive(Debug)]
+pub(crate) struct Waiter {
+    pending: Arc<PendingReplies>,
+    token: u64,
+    receiver: oneshot::Receiver<Reply>,
+}
+
+impl PendingReplies {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers an expected reply. Call this before sending the message.
+    pub(crate) fn register(self: &Arc<Self>, subject: &str, expects: Expected) -> Waiter {
+        let (sender, receiver) = oneshot::channel();
+        let mut state = self.lock();
+        let token = state.next_token;
+        state.next_token += 1;
+        state.entries.insert(token, Entry { subject: subject.to_owned(), expects, sender });
+        Waiter { pending: Arc::clone(self), token, receiver }
+    }
+
+    /// Delivers a reply to its waiter. Late replies and replies of an unexpected kind are ignored.
+    pub(crate) fn deliver(&self, token: u64, status: Option<u16>, payload: Bytes) {
+        let mut state = self.lock();
+        let Some(entry) = state.entries.get(&token) else { return };
+        let reply = match entry.expects {
+            Expected::AnyMessage => Reply::Raw { status, payload },
+            Expected::Batch(_) => return,
+            Expected::Ack => match response::parse(status, &payload) {
+                Some(response) => Reply::Event(response),
+                None => return,
+            },
+        };
+        Self::resolve(&mut state, token, reply);
+    }
+
+    /// Handles a reply to the message at `position` of a batch.
+    pub(crate) fn deliver_batch(&self, token: u64, position: usize, status: Option<u16>, payload: &[u8]) {
+        let mut state = self.lock();
+        if let Some(Entry { expects: Expected::Batch(progress), .. }) = state.entries.get_mut(&token)
+            && let Some(batch_result) = progress.reply(position, status, payload)
+        {
+            Self::resolve(&mut state, token, Reply::Batch(batch_result));
+        }
+    }
+
+    /// Ends all batches, because the server refuses to deliver their replies.
+    pub(crate) fn deny_batches(&self) {
+        let mut state = self.lock();
+        for (_, entry) in state.entries.extract_if(|_, entry| matches!(entry.expects, Expected::Batch(_))) {
+            let _ = entry.sender.send(Reply::Batch(BatchResult::unacknowledged(Support::Missing)));
+        }
+    }
+
+    /// Fails all entries for a subject on which the server has denied publishing. The error does not identify a
+    /// message, and no later message on that subject can have been accepted.
+    pub(crate) fn deny_publish(&self, subject: &str, server_error: &str) {
+        let mut state = self.lock();
+        let on_subject = |(token, entry): (&u64, &Entry)| (entry.subject == subject).then_some(*token);
+        let tokens: Vec<u64> = state.entries.iter().filter_map(on_subject).collect();
+        for token in tokens {
+            Self::resolve(&mut state, token, Reply::PublishDenied(server_error.to_owned()));
+        }
+    }
+
+    /// Fails all entries, because the server has denied the subscription to the reply inbox.
+    pub(crate) fn deny_replies(&self, server_error: &str) {
+        let mut state = self.lock();
+        let tokens: Vec<u64> = state.entries.keys().copied().collect();
+        for token in tokens {
+            Self::resolve(&mut state, token, Reply::RepliesDenied(server_error.to_owned()));
+        }
+    }
+
+    /// Fails all entries, because the connection was lost and their replies will never arrive.
+    pub(crate) fn fail_all(&self) {
+        self.lock().entries.clear();
+    }
+
+    fn resolve(state: &mut State, token: u64, reply: Reply) {
+        if let Some(entry) = state.entries.remove(&token) {
+            // Sending fails only if the waiter is being dropped concurrently.
+            let _ = entry.sender.send(reply);
+        }
+    }
+}
+
+impl Waiter {
+    /// The token that identifies this waiter in the reply subject.
+    pub(crate) fn token(&self) -> u64 {
+        self.token
+    }
+
+    /// Waits for the reply. Returns `None` if the connection is lost first.
+    pub(crate) async fn reply(&mut self) -> Option<Reply> {
+        (&mut self.receiver).await.ok()
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.pending.lock().entries.remove(&self.token);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry_count(pending: &PendingReplies) -> usize {
+        pending.lock().entries.len()
+    }
+
+    #[tokio::test]
+    async fn replies_reach_their_waiters_and_unexpected_replies_are_ignored() {
+        let pending = Arc::new(PendingReplies::default());
+        let mut first = pending.register("a", Expected::Ack);
+        let mut second = pending.register("a", Expected::Ack);
+        let mut lookup = pending.register("b", Expected::AnyMessage);
+        pending.deliver(second.token(), None, Bytes::from_static(b"hello from an ordinary subscriber"));
+        pending.deliver(second.token(), None, Bytes::from_static(br#"{"stream":"S","seq":1}"#));
+        pending.deliver(first.token(), Some(503), Bytes::new());
+        pending.deliver(lookup.token(), None, Bytes::from_static(b"?"));
+        pending.deliver(77, None, Bytes::new());
+        assert_eq!(first.reply().await, Some(Reply::Event(Response::NoStream)));
+        assert_eq!(second.reply().await, Some(Reply::Event(Response::Stored { duplicate: false })));
+        let expected = Reply::Raw { status: None, payload: Bytes::from_static(b"?") };
+        assert_eq!(lookup.reply().await, Some(expected));
+        assert_eq!(entry_count(&pending), 0);
+    }
+
+    #[tokio::test]
+    async fn publish_denial_fails_one_subject_and_disconnect_fails_all() {
+        let pending = Arc::new(PendingReplies::default());
+        let mut denied = [pending.register("a", Expected::Ack), pending.register("a", Expected::Ack)];
+        let mut other = pending.register("b", Expected::Ack);
+        pending.deny_publish("a", "no");
+        for waiter in &mut denied {
+            assert_eq!(waiter.reply().await, Some(Reply::PublishDenied("no".to_owned())));
+        }
+        assert_eq!(entry_count(&pending), 1);
+        pending.fail_all();
+        assert_eq!(other.reply().await, None);
+        let mut last = pending.register("c", Expected::Ack);
+        pending.deny_replies("none");
+        assert_eq!(last.reply().await, Some(Reply::RepliesDenied("none".to_owned())));
+    }
+
+    #[test]
+    fn dropped_waiter_removes_its_entry() {
+        let pending = Arc::new(PendingReplies::default());
+        drop(pending.register("a", Expected::Ack));
+        assert_eq!(entry_count(&pending), 0);
+    }
+}

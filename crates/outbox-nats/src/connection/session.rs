@@ -1,0 +1,188 @@
+//! A connected client and the inbox on which it receives replies.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::connection::State;
+use async_nats::{Client, PublishErrorKind, Subscriber};
+use bytes::Bytes;
+use futures_util::stream::{Select, StreamExt, select};
+use tokio::task::JoinHandle;
+use tokio::time::{interval, timeout};
+
+use super::monitor::Monitor;
+use super::pending::{Expected, Waiter};
+use crate::batch;
+use crate::encode::Message;
+use crate::error::Fault;
+
+/// The interval at which the connection state is polled while the client reconnects.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A client and its reply inbox. Dropping the session stops the reader task and fails all pending replies.
+pub(crate) struct Session {
+    client: Client,
+    inbox: String,
+    monitor: Arc<Monitor>,
+    reader: JoinHandle<()>,
+}
+
+impl Session {
+    /// Subscribes to the inbox. Does not wait for confirmation, because the server responds only to deny a
+    /// subscription.
+    pub(super) async fn open(client: Client, monitor: Arc<Monitor>) -> Result<Self, async_nats::SubscribeError> {
+        let inbox = client.new_inbox();
+        let replies = client.subscribe(format!("{inbox}.*")).await?;
+        let batch_replies = client.subscribe(format!("{inbox}.*.*.*.*.*.{}", batch::SUFFIX)).await?;
+        let reader = tokio::spawn(read_replies(select(replies, batch_replies), inbox.len() + 1, Arc::clone(&monitor)));
+        Ok(Self { client, inbox, monitor, reader })
+    }
+
+    /// Whether the session is usable, either now or after the client has reconnected.
+    pub(crate) fn alive(&self) -> bool {
+        !self.monitor.has_ended()
+    }
+
+    fn connected(&self) -> bool {
+        self.alive() && self.client.connection_state() == State::Connected
+    }
+
+    /// Waits for the client to reconnect. Returns `false` if `limit` elapses or the session has ended.
+    pub(crate) async fn until_connected(&self, limit: Duration) -> bool {
+        let connected = async {
+            let mut ticks = interval(POLL_INTERVAL);
+            while self.alive() && !self.connected() {
+                ticks.tick().await;
+            }
+        };
+        timeout(limit, connected).await.is_ok() && self.connected()
+    }
+
+    /// Ends the session and fails all pending replies. The next call opens a new session.
+    pub(crate) fn abandon(&self) {
+        self.monitor.end();
+    }
+
+    /// The server's message size limit, which includes headers.
+    pub(crate) fn max_payload(&self) -> usize {
+        self.client.max_payload()
+    }
+
+    /// Formats the most recent server error for appending to an error message. Empty if there is none.
+    pub(crate) fn server_error_suffix(&self) -> String {
+        self.monitor
+            .last_server_error()
+            .map_or_else(String::new, |server_error| format!("; server error: {server_error}"))
+    }
+
+    /// Registers a waiter for the reply to a message that is about to be sent on `subject`.
+    pub(crate) fn register(&self, subject: &str, expects: Expected) -> Waiter {
+        self.monitor.pending.register(subject, expects)
+    }
+
+    /// Queues a message on the connection. The headers are moved out of `message`.
+    ///
+    /// # Errors
+    /// Returns the reason that nothing was sent.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, either the whole message or none of it has been queued.
+    pub(crate) async fn send(&self, message: &mut Message, waiter: &Waiter) -> Result<(), Fault<'static>> {
+        self.send_with_reply(message, self.reply_subject(waiter)).await
+    }
+
+    /// Like [`Session::send`], for the message at `position` of a batch.
+    pub(crate) async fn send_in_batch(
+        &self,
+        message: &mut Message,
+        waiter: &Waiter,
+        position: usize,
+        length: usize,
+    ) -> Result<(), Fault<'static>> {
+        // The inbox's random token makes the batch ID unique among a stream's publishers.
+        let (inbox, unique) = (&self.inbox, self.inbox.rsplit('.').next().unwrap_or_default());
+        let reply = format!("{inbox}.{}-{unique}.{}", waiter.token(), batch::reply_suffix(position, length));
+        self.send_with_reply(message, reply).await
+    }
+
+    pub(crate) fn receives_batch_replies(&self) -> bool {
+        !self.monitor.are_batch_replies_denied()
+    }
+
+    async fn send_with_reply(&self, message: &mut Message, reply: String) -> Result<(), Fault<'static>> {
+        self.ensure_connected()?;
+        let subject = message.subject.clone();
+        let (headers, body) = (std::mem::take(&mut message.headers), message.body.clone());
+        let sent = self.client.publish_with_reply_and_headers(subject, reply, headers, body).await;
+        sent.map_err(|error| self.not_sent(&error))
+    }
+
+    /// Sends a request that is not an event, such as a JetStream API call.
+    ///
+    /// # Errors
+    /// Returns the reason that nothing was sent.
+    pub(crate) async fn send_request(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        waiter: &Waiter,
+    ) -> Result<(), Fault<'static>> {
+        self.ensure_connected()?;
+        let sent = self.client.publish_with_reply(subject.to_owned(), self.reply_subject(waiter), payload).await;
+        sent.map_err(|error| self.not_sent(&error))
+    }
+
+    /// Fails if the session cannot send. A disconnected client would buffer the message and send it whenever it
+    /// reconnects.
+    fn ensure_connected(&self) -> Result<(), Fault<'static>> {
+        if self.monitor.are_replies_denied() {
+            return Err(Fault::RepliesDenied);
+        }
+        if self.connected() { Ok(()) } else { Err(Fault::Unreachable) }
+    }
+
+    /// Returns the reply subject for a waiter.
+    pub(crate) fn reply_subject(&self, waiter: &Waiter) -> String {
+        format!("{}.{}", self.inbox, waiter.token())
+    }
+
+    fn not_sent(&self, error: &async_nats::PublishError) -> Fault<'static> {
+        match error.kind() {
+            PublishErrorKind::MaxPayloadExceeded => Fault::TooLarge,
+            // The client's task has ended, for example because its runtime shut down. Subjects are always valid here.
+            PublishErrorKind::Send | PublishErrorKind::InvalidSubject => {
+                self.abandon();
+                Fault::Unreachable
+            }
+        }
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        // The reader holds the last other handle to the publisher's own client, so aborting it closes the connection.
+        self.reader.abort();
+        self.monitor.end();
+    }
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Session").field("connected", &self.connected()).finish_non_exhaustive()
+    }
+}
+
+/// Dispatches replies to their waiters until the client closes.
+async fn read_replies(mut replies: Select<Subscriber, Subscriber>, prefix_bytes: usize, monitor: Arc<Monitor>) {
+    while let Some(message) = replies.next().await {
+        let rest = message.subject.as_str().get(prefix_bytes..).unwrap_or_default();
+        let Some(token) = rest.split('-').next().and_then(|token| token.parse().ok()) else { continue };
+        let status = message.status.map(|status| status.as_u16());
+        match batch::position(rest) {
+            Some(position) => monitor.pending.deliver_batch(token, position, status, &message.payload),
+            None => monitor.pending.deliver(token, status, message.payload),
+        }
+    }
+    monitor.end();
+}

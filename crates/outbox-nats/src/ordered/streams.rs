@@ -1,0 +1,76 @@
+//! Caches which subjects are captured by a stream that accepts batches.
+//!
+//! The cache is filled from acknowledgements, which needs no permission and also works for streams in other accounts.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::batch::Support;
+
+/// The delay before batching is tried again on a subject whose stream did not support it.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// The cache is cleared when it holds this many subjects.
+const MAX_SUBJECTS: usize = 10_000;
+
+/// Longer subjects are never batched, so that the protocol line has room for the longer reply subject.
+const MAX_SUBJECT_BYTES: usize = 1_024;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum SubjectSupport {
+    Stream(Arc<str>),
+    Unsupported,
+    Untried,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// For each subject, its stream or the time at which to try batching again.
+    subjects: HashMap<String, Result<Arc<str>, Instant>>,
+    has_stream: bool,
+    /// If no stream has accepted a batch yet, one rejection disables batching for all subjects until this time.
+    retry_at: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BatchStreams(Mutex<State>);
+
+impl BatchStreams {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether batching is currently disabled for all subjects.
+    pub(crate) fn are_unsupported(&self) -> bool {
+        let state = self.state();
+        !state.has_stream && state.retry_at.is_some_and(|at| Instant::now() < at)
+    }
+
+    pub(crate) fn get(&self, subject: &str) -> SubjectSupport {
+        match self.state().subjects.get(subject) {
+            Some(Ok(stream)) => SubjectSupport::Stream(Arc::clone(stream)),
+            Some(Err(retry_at)) if Instant::now() < *retry_at => SubjectSupport::Unsupported,
+            _ if subject.len() > MAX_SUBJECT_BYTES => SubjectSupport::Unsupported,
+            _ => SubjectSupport::Untried,
+        }
+    }
+
+    pub(crate) fn record(&self, subject: &str, support: &Support) {
+        let mut state = self.state();
+        if state.subjects.len() >= MAX_SUBJECTS {
+            state.subjects.clear();
+        }
+        match support {
+            Support::Stream(stream) => {
+                state.has_stream = true;
+                state.subjects.insert(subject.to_owned(), Ok(stream.as_str().into()));
+            }
+            Support::Missing => {
+                let retry_at = *state.retry_at.insert(Instant::now() + RETRY_DELAY);
+                state.subjects.insert(subject.to_owned(), Err(retry_at));
+            }
+            Support::Unknown => drop(state.subjects.remove(subject)),
+        }
+    }
+}

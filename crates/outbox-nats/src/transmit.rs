@@ -1,0 +1,245 @@
+//! Sends messages within the in-flight window, waits for their acknowledgements and diagnoses timeouts.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use outbox_core::{ErrorKind, Outcome, PublishError, PublishReport, Receipt};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::config::NatsConfig;
+use crate::connection::{Expected, Reply, Session};
+use crate::encode::Message;
+use crate::error::{Fault, classify, closed, rejected};
+use crate::probe::{self, Diagnosis, no_stream};
+use crate::response::Response;
+
+/// Timeout for the stream lookup that diagnoses missing acknowledgements. It adds to the duration of a publish with
+/// unacknowledged events. A healthy server responds within milliseconds.
+#[doc(alias = "stream_lookup_timeout")]
+pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of subjects that one publish looks up. Events on other subjects are retried, eventually one at a
+/// time.
+const MAX_STREAM_LOOKUPS: usize = 32;
+
+/// The result of sending one message.
+pub(crate) enum SendResult {
+    Completed(Outcome),
+    /// The message was sent and the connection is up, but no acknowledgement arrived in time.
+    TimedOut(Message),
+}
+
+/// Sends the messages of all calls of one publisher, at most `max_in_flight` at a time.
+pub(crate) struct Transmitter {
+    config: Arc<NatsConfig>,
+    /// One permit for each unacknowledged message.
+    window: Semaphore,
+    closed: AtomicBool,
+}
+
+impl Transmitter {
+    pub(crate) fn new(config: Arc<NatsConfig>) -> Self {
+        let window = Semaphore::new(config.max_in_flight);
+        Self { config, window, closed: AtomicBool::new(false) }
+    }
+
+    /// Stops sending and waits a limited time for the messages in flight.
+    pub(crate) async fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+        // Acquiring all permits means that nothing is in flight. A message that gets a permit meanwhile sees the
+        // `closed` flag and is not sent.
+        let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
+        if !self.window.is_closed() && timeout(self.max_publish_time(), self.window.acquire_many(all)).await.is_err() {
+            tracing::warn!("closing the connection to nats while acknowledgements are outstanding");
+        }
+        self.window.close();
+    }
+
+    /// Reserves space in the window for a batch of `length` messages.
+    pub(crate) async fn reserve_batch(
+        &self,
+        length: usize,
+        send_by: Instant,
+    ) -> Result<SemaphorePermit<'_>, Fault<'static>> {
+        let permits = self.window.acquire_many(u32::try_from(length).unwrap_or(u32::MAX));
+        match timeout_at(send_by, permits).await {
+            Ok(Ok(permits)) if !self.is_closed() => Ok(permits),
+            Ok(_) => Err(Fault::Unreachable),
+            Err(_) => Err(Fault::WindowFull),
+        }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Relaxed)
+    }
+
+    /// The maximum time to publish an event once connected: waiting for the window, then for the acknowledgement.
+    fn max_publish_time(&self) -> Duration {
+        self.config.confirm_timeout.saturating_mul(2)
+    }
+
+    /// Sends the messages in order, without the batch protocol, and waits for their acknowledgements.
+    pub(crate) async fn publish_each(
+        &self,
+        session: &Session,
+        messages: Vec<(usize, Message)>,
+        send_by: Instant,
+    ) -> Vec<(usize, SendResult)> {
+        let send = |(index, message)| async move { (index, self.publish_one(session, message, send_by).await) };
+        messages.into_iter().map(send).collect::<FuturesUnordered<_>>().collect().await
+    }
+
+    /// Writes the results to `report`, after diagnosing any acknowledgement timeouts.
+    pub(crate) async fn report(
+        &self,
+        session: &Session,
+        results: Vec<(usize, SendResult)>,
+        report: &mut PublishReport,
+    ) {
+        let mut timed_out = Vec::new();
+        for (index, result) in results {
+            match result {
+                SendResult::Completed(outcome) => report.set(index, outcome),
+                SendResult::TimedOut(message) => timed_out.push((index, message)),
+            }
+        }
+        if !timed_out.is_empty() {
+            self.diagnose_timeouts(session, timed_out, report).await;
+        }
+    }
+
+    /// Sends one message as soon as the window has space, and waits for its acknowledgement.
+    async fn publish_one(&self, session: &Session, mut message: Message, send_by: Instant) -> SendResult {
+        let max_payload = session.max_payload();
+        if message.bytes() > max_payload {
+            return SendResult::Completed(Err(too_large(&message, max_payload)));
+        }
+        let _permit = match timeout_at(send_by, self.window.acquire()).await {
+            Ok(Ok(permit)) if !self.is_closed() => permit,
+            Ok(_) => return SendResult::Completed(Err(closed())),
+            Err(_) => return self.failure(Fault::WindowFull, &message, session),
+        };
+        let ack_by = Instant::now() + self.config.confirm_timeout;
+        let mut waiter = session.register(&message.subject, Expected::Ack);
+        match timeout_at(ack_by, session.send(&mut message, &waiter)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(fault)) => return self.failure(fault, &message, session),
+            Err(_) => return self.failure(Fault::WriteBlocked, &message, session),
+        }
+        let reply = match timeout_at(ack_by, waiter.reply()).await {
+            Ok(Some(reply)) => reply,
+            Ok(None) => return self.failure(Fault::Lost, &message, session),
+            Err(_) => return SendResult::TimedOut(message),
+        };
+        let outcome = match reply {
+            Reply::Event(Response::Stored { duplicate: true }) => Ok(Receipt::duplicate()),
+            Reply::Event(Response::Stored { duplicate: false }) => Ok(Receipt::confirmed()),
+            Reply::Event(Response::NoStream) => Err(self.error_for(Fault::NoStream, &message, session)),
+            Reply::Event(Response::Error(api_error)) => {
+                Err(self.error_for(Fault::JetStream(&api_error), &message, session))
+            }
+            Reply::PublishDenied(server_error) => {
+                let detail = format!("no permission to publish on `{}`: {server_error}", message.subject);
+                Err(classified_error(Fault::PublishDenied, &message, detail))
+            }
+            Reply::RepliesDenied(_) => Err(self.error_for(Fault::RepliesDenied, &message, session)),
+            // A waiter for a single event never receives these replies.
+            Reply::Raw { .. } | Reply::Batch(_) => Err(self.error_for(Fault::TimedOut, &message, session)),
+        };
+        SendResult::Completed(outcome)
+    }
+
+    /// Looks up the streams of messages whose acknowledgements timed out, and reports the resulting errors.
+    ///
+    /// A subject with a core NATS subscriber but no stream is never acknowledged, which looks like a lost
+    /// acknowledgement. Its events are not at fault and must wait until a stream is created.
+    async fn diagnose_timeouts(&self, session: &Session, timed_out: Vec<(usize, Message)>, report: &mut PublishReport) {
+        let deadline = Instant::now() + QUESTION_TIMEOUT;
+        let mut subjects: Vec<_> = timed_out.iter().map(|(_, message)| message.subject.clone()).collect();
+        subjects.sort_unstable();
+        subjects.dedup();
+        subjects.truncate(MAX_STREAM_LOOKUPS);
+        let diagnose = |subject: String| async move {
+            let diagnosis = probe::diagnose_timeout(session, &subject, deadline, &self.config).await;
+            (subject, diagnosis)
+        };
+        let diagnoses: HashMap<_, _> =
+            subjects.into_iter().map(diagnose).collect::<FuturesUnordered<_>>().collect().await;
+        // If the server responded to a lookup, assume the same diagnosis for subjects that were not looked up.
+        let fallback = diagnoses.values().find(|diagnosis| matches!(diagnosis, Diagnosis::StreamUnresponsive(_)));
+        for (index, message) in timed_out {
+            let mut error = self.error_for(Fault::TimedOut, &message, session);
+            match diagnoses.get(&message.subject).or(fallback) {
+                Some(Diagnosis::NoStream(problem)) => {
+                    let detail = format!("{}: {problem}", error.report());
+                    error = classified_error(Fault::NoStream, &message, detail);
+                }
+                // The event is not at fault, and other streams are unaffected, so restrict the error to this subject.
+                Some(Diagnosis::StreamUnresponsive(hint)) => {
+                    error = classified_error(Fault::TimedOut, &message, format!("{}{hint}", error.report()));
+                    error = error.with_topic(message.subject.as_str());
+                }
+                Some(Diagnosis::Inconclusive) | None => {}
+            }
+            report.set(index, Err(error));
+        }
+    }
+
+    pub(crate) fn failure(&self, fault: Fault<'_>, message: &Message, session: &Session) -> SendResult {
+        SendResult::Completed(Err(self.error_for(fault, message, session)))
+    }
+
+    fn error_for(&self, fault: Fault<'_>, message: &Message, session: &Session) -> PublishError {
+        let (subject, limit) = (&message.subject, self.config.confirm_timeout);
+        let detail = match fault {
+            Fault::TooLarge => return too_large(message, session.max_payload()),
+            Fault::Unreachable => format!("the connection to nats is down{}", session.server_error_suffix()),
+            Fault::WindowFull => format!("max_in_flight was reached for {limit:?} (confirm_timeout); nothing was sent"),
+            Fault::WriteBlocked => {
+                format!("the connection was blocked for {limit:?} (confirm_timeout); nothing was sent")
+            }
+            Fault::TimedOut => {
+                format!("no acknowledgement within confirm_timeout ({limit:?}){}", session.server_error_suffix())
+            }
+            Fault::Lost => {
+                format!("the connection was lost before the acknowledgement{}", session.server_error_suffix())
+            }
+            Fault::NoStream => no_stream(subject),
+            Fault::JetStream(api_error) => {
+                let (code, text) = (api_error.err_code, &api_error.description);
+                let (bytes, headers) = (message.bytes(), message.header_bytes);
+                let details = match code {
+                    10054 | 10097 => format!(" (it has {bytes} bytes, {headers} of them headers)"),
+                    10060 => {
+                        format!(" (expected_stream is `{}`)", self.config.expected_stream.as_deref().unwrap_or(""))
+                    }
+                    _ => String::new(),
+                };
+                format!("jetstream rejected the event on `{subject}`: {text} ({code}){details}")
+            }
+            Fault::PublishDenied => format!("no permission to publish on `{subject}`{}", session.server_error_suffix()),
+            Fault::RepliesDenied => {
+                format!("no permission to receive acknowledgements{}", session.server_error_suffix())
+            }
+        };
+        classified_error(fault, message, detail)
+    }
+}
+
+fn classified_error(fault: Fault<'_>, message: &Message, detail: String) -> PublishError {
+    let classification = classify(fault);
+    let error = PublishError::new(classification.kind, detail);
+    // `Failed` stands for an unknown error code, which JetStream may return for every event.
+    let error = if classification.kind == ErrorKind::Failed { error.ambiguous() } else { error };
+    if classification.only_topic { error.with_topic(message.subject.as_str()) } else { error }
+}
+
+fn too_large(message: &Message, max_payload: usize) -> PublishError {
+    let (bytes, headers) = (message.bytes(), message.header_bytes);
+    rejected(format!(
+        "headers ({headers} bytes) and body take {bytes} bytes, the server's max_payload allows {max_payload}"
+    ))
+}

@@ -1,0 +1,142 @@
+//! Runs the publisher conformance suite against the newest and oldest tested server versions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::stream::{Config, DiscardPolicy};
+use async_trait::async_trait;
+use outbox_core::{Capabilities, Publisher};
+use outbox_nats::{NatsConfig, NatsPublisher};
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness};
+use outbox_testkit::services::nats::Version;
+use tokio::sync::Mutex;
+
+use crate::fixture::{Namespace, own_server_with};
+
+mod new_server {
+    outbox_testkit::publisher_suite!(super::new_server_behind_a_proxy);
+}
+
+mod old_server {
+    outbox_testkit::publisher_suite!(super::old_server_behind_a_proxy);
+}
+
+/// A body size limit that leaves room for headers within the server's default `max_payload`.
+const MAX_MESSAGE_BYTES: usize = 1 << 19;
+/// A timeout that is long enough for a healthy server on a busy machine but keeps the suite fast.
+const SHORT: Duration = Duration::from_millis(1500);
+const PASSWORD: &str = "correct-horse";
+
+async fn new_server_behind_a_proxy() -> Option<Harness> {
+    harness(Version::New).await
+}
+
+async fn old_server_behind_a_proxy() -> Option<Harness> {
+    harness(Version::Old).await
+}
+
+async fn harness(version: Version) -> Option<Harness> {
+    // Use a dedicated server with a password, so that the suite can check redaction. It starts in 0.1 s.
+    let server = own_server_with(version, &format!("authorization {{ user: relay, password: \"{PASSWORD}\" }}\n"))?;
+    let url = server.url().replace("://", &format!("://relay:{PASSWORD}@"));
+    let proxy = FaultProxy::start(format!("127.0.0.1:{}", server.port())).await.unwrap();
+    let options = async_nats::ConnectOptions::with_user_and_password("relay".to_owned(), PASSWORD.to_owned());
+    let namespace = Namespace::from_client(&url, options.connect(server.url()).await.unwrap());
+    namespace.create_stream(|_| {}).await;
+    let config = NatsConfig::new(proxy.url_for(&url), namespace.template()).with_max_message_bytes(MAX_MESSAGE_BYTES);
+    Some(Harness { _server: server, namespace, proxy, config, arrived: Mutex::new((1, Vec::new())) })
+}
+
+struct Harness {
+    _server: outbox_testkit::services::nats::Nats,
+    namespace: Namespace,
+    proxy: FaultProxy,
+    config: NatsConfig,
+    arrived: Mutex<(u64, Vec<Arrived>)>,
+}
+
+impl Harness {
+    fn short_timeouts(&self) -> NatsConfig {
+        self.config.clone().with_confirm_timeout(SHORT).with_connect_timeout(SHORT)
+    }
+}
+
+fn connect(config: NatsConfig) -> Arc<dyn Publisher> {
+    Arc::new(NatsPublisher::connect(config).unwrap())
+}
+
+#[async_trait]
+impl PublisherHarness for Harness {
+    fn claims(&self) -> Capabilities {
+        Capabilities::CAUTIOUS.deduplicating().pipelining_batches().with_max_event_bytes(MAX_MESSAGE_BYTES)
+    }
+
+    async fn publisher(&self) -> Arc<dyn Publisher> {
+        connect(self.config.clone())
+    }
+
+    async fn impatient(&self) -> Arc<dyn Publisher> {
+        connect(self.short_timeouts())
+    }
+
+    async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
+        for (name, max_messages) in [("full", 1), ("changed", -1)] {
+            let stream =
+                Config { name: name.to_owned(), max_messages, discard: DiscardPolicy::New, ..Config::default() };
+            self.namespace.jetstream.create_stream(stream).await.unwrap();
+        }
+        self.namespace.jetstream.publish("full", "first".into()).await.unwrap().await.unwrap();
+        Some(connect(self.config.clone().with_topic("{event_type}")))
+    }
+
+    /// A core NATS subscriber imitates a stream that returns an unknown error code.
+    async fn failing(&self) -> Option<Arc<dyn Publisher>> {
+        let client = self.namespace.jetstream.client();
+        let mut requests = client.subscribe("failing.>").await.unwrap();
+        client.flush().await.unwrap();
+        tokio::spawn(async move {
+            while let Some(request) = futures_util::StreamExt::next(&mut requests).await {
+                let error = r#"{"error":{"code":400,"err_code":99,"description":"unknown"}}"#;
+                client.publish(request.reply.unwrap(), error.into()).await.unwrap();
+            }
+        });
+        Some(connect(self.config.clone().with_topic("failing.{event_type}")))
+    }
+
+    async fn lost(&self) -> Option<Arc<dyn Publisher>> {
+        Some(connect(self.config.clone().with_topic("nowhere.{event_type}")))
+    }
+
+    async fn arrived(&self, count: usize) -> Vec<Arrived> {
+        let mut arrived = self.arrived.lock().await;
+        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let mut ticks = tokio::time::interval(Duration::from_millis(20));
+        loop {
+            let (next, so_far) = &mut *arrived;
+            self.namespace.read(next, so_far).await;
+            if so_far.len() >= count || tokio::time::Instant::now() >= deadline {
+                return so_far.clone();
+            }
+            ticks.tick().await;
+        }
+    }
+
+    async fn set_fault(&self, fault: Fault) -> bool {
+        match fault {
+            Fault::None => {
+                self.proxy.cut();
+                self.proxy.set_mode(Mode::Pass);
+            }
+            Fault::Refuse => self.proxy.set_mode(Mode::Refuse),
+            Fault::Blackhole => self.proxy.set_mode(Mode::Blackhole),
+            Fault::CutReplies => self.proxy.set_mode(Mode::CutReplies),
+            Fault::Latency(delay) => self.proxy.set_mode(Mode::Latency(delay)),
+        }
+        true
+    }
+
+    fn secrets(&self) -> Vec<String> {
+        vec![PASSWORD.to_owned(), self.config.url.clone()]
+    }
+}

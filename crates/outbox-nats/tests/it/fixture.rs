@@ -1,0 +1,180 @@
+//! Shared test fixtures: servers, uniquely named streams, sample events and polling.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use async_nats::jetstream::stream::{Config, Stream};
+use async_nats::jetstream::{self, Context};
+use outbox_core::{Envelope, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
+use outbox_nats::{NatsConfig, NatsPublisher};
+use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE, PATIENCE};
+use outbox_testkit::services::nats::{Nats, Options, Version, shared_or_skip};
+use outbox_testkit::services::require_or_skip;
+use uuid::Uuid;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The publisher's limit on the length of a subject.
+pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
+
+/// The newest and oldest tested server versions. Every guarantee must hold on both.
+pub(crate) const VERSIONS: [Version; 2] = [Version::New, Version::Old];
+
+/// Returns the shared server's URL, or records that the test is skipped. Blocks, because it may start the server.
+pub(crate) fn url(version: Version) -> Option<String> {
+    tokio::task::block_in_place(|| shared_or_skip(version))
+}
+
+/// Starts a dedicated server, or records that the test is skipped.
+pub(crate) fn own_server(version: Version, options: Options) -> Option<Nats> {
+    tokio::task::block_in_place(|| require_or_skip("nats", Nats::start_with(version, options)))
+}
+
+/// Starts a dedicated server with `extra` appended to its configuration.
+pub(crate) fn own_server_with(version: Version, extra: &str) -> Option<Nats> {
+    own_server(version, Options { extra: extra.to_owned(), ..Options::default() })
+}
+
+/// A unique stream name and subject prefix for one test, with a direct connection that bypasses any fault proxy.
+pub(crate) struct Namespace {
+    pub(crate) url: String,
+    pub(crate) prefix: String,
+    pub(crate) jetstream: Context,
+}
+
+impl Namespace {
+    /// Picks the names without creating a stream.
+    pub(crate) async fn bare(url: &str) -> Self {
+        Self::from_client(url, async_nats::connect(url).await.unwrap())
+    }
+
+    pub(crate) fn from_client(url: &str, client: async_nats::Client) -> Self {
+        let prefix = format!("t{}", Uuid::now_v7().simple());
+        Self { url: url.to_owned(), prefix, jetstream: jetstream::new(client) }
+    }
+
+    /// Picks the names and creates a stream that captures all subjects of the test.
+    pub(crate) async fn with_stream(url: &str) -> Self {
+        let namespace = Self::bare(url).await;
+        namespace.create_stream(|_| {}).await;
+        namespace
+    }
+
+    pub(crate) async fn create_stream(&self, change: impl FnOnce(&mut Config)) {
+        let mut config =
+            Config { name: self.prefix.clone(), subjects: vec![format!("{}.>", self.prefix)], ..Config::default() };
+        change(&mut config);
+        self.jetstream.create_stream(config).await.unwrap();
+    }
+
+    pub(crate) async fn stream(&self) -> Stream {
+        self.jetstream.get_stream(&self.prefix).await.unwrap()
+    }
+
+    /// Returns all messages of the stream, in order.
+    pub(crate) async fn arrived(&self) -> Vec<Arrived> {
+        let mut arrived = Vec::new();
+        self.read(&mut 1, &mut arrived).await;
+        arrived
+    }
+
+    /// Appends the messages from sequence number `next` onwards to `arrived`, and advances `next`.
+    pub(crate) async fn read(&self, next: &mut u64, arrived: &mut Vec<Arrived>) {
+        let mut stream = self.stream().await;
+        let last = stream.info().await.unwrap().state.last_sequence;
+        while *next <= last {
+            let message = stream.get_raw_message(*next).await.unwrap();
+            *next += 1;
+            let single = |(name, values): (&async_nats::HeaderName, &Vec<async_nats::HeaderValue>)| {
+                assert_eq!(values.len(), 1, "{name}");
+                (name.to_string(), values[0].to_string())
+            };
+            let mut headers: BTreeMap<_, _> = message.headers.iter().map(single).collect();
+            let event_id = headers.remove("Nats-Msg-Id").unwrap();
+            assert_eq!(headers.get("event-id"), Some(&event_id), "event-id must equal Nats-Msg-Id");
+            arrived.push(Arrived { event_id, headers, body: message.payload });
+        }
+    }
+
+    /// The subject to which the sample events are published.
+    pub(crate) fn subject(&self) -> String {
+        format!("{}.{AGGREGATE_TYPE}.{EVENT_TYPE}", self.prefix)
+    }
+
+    pub(crate) fn template(&self) -> String {
+        format!("{}.{{aggregate_type}}.{{event_type}}", self.prefix)
+    }
+
+    pub(crate) fn config(&self) -> NatsConfig {
+        NatsConfig::new(&self.url, self.template())
+    }
+
+    pub(crate) fn publisher(&self) -> NatsPublisher {
+        NatsPublisher::connect(self.config()).unwrap()
+    }
+}
+
+/// Returns `count` events, each of a different aggregate.
+pub(crate) fn events(count: i64) -> Vec<Envelope> {
+    let event = |number: i64| {
+        Envelope::new(
+            number,
+            EventId::from_uuid(Uuid::now_v7()),
+            NewEvent::new(
+                AGGREGATE_TYPE,
+                format!("aggregate-{number}"),
+                EVENT_TYPE,
+                Payload::raw_json(format!("{{\"number\":{number}}}")),
+            ),
+        )
+        .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_709_251_199))
+    };
+    (1..=count).map(event).collect()
+}
+
+pub(crate) fn set_header(event: &mut Envelope, name: &str, value: impl Into<String>) {
+    event.headers.insert(name.to_owned(), value.into());
+}
+
+pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
+    let report = tokio::time::timeout(PATIENCE, publisher.publish(events)).await;
+    report.expect("publish did not return").into_outcomes(events.len())
+}
+
+/// Retries an event until it is acknowledged.
+pub(crate) async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
+    until(|| async { publish(publisher, std::slice::from_ref(event)).await.remove(0).is_ok() }).await;
+}
+
+/// Polls until the condition holds. Panics after [`PATIENCE`].
+pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    let polling = async {
+        while !condition().await {
+            ticks.tick().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, polling).await.expect("timed out waiting for the condition");
+}
+
+pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
+    let mut ids: Vec<_> = events.into_iter().map(|event| event.event_id.to_string()).collect();
+    ids.sort_unstable();
+    ids
+}
+
+pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
+    let mut ids: Vec<_> = arrived.iter().map(|message| message.event_id.clone()).collect();
+    ids.sort_unstable();
+    ids
+}
+
+#[track_caller]
+pub(crate) fn error(outcome: &Outcome) -> &PublishError {
+    outcome.as_ref().expect_err("expected the publish to fail")
+}
+
+#[track_caller]
+pub(crate) fn assert_all_ok(outcomes: &[Outcome]) {
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+}
