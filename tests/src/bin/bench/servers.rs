@@ -91,7 +91,7 @@ pub(crate) fn postgres_options() -> Result<Options, ServiceError> {
     let options = match Binaries::find(None) {
         Ok(binaries) => Options::default().with_major(binaries.major),
         Err(_) => {
-            let newest = *install::POSTGRES_MAJORS.finish();
+            let newest = *install::POSTGRES_MAJORS.end();
             install::postgres(newest, &progress)?;
             Options::default().with_major(newest)
         }
