@@ -42,6 +42,8 @@ pub(crate) struct Server {
     pub(crate) start: fn() -> Outcome<Started>,
     /// Downloads the binaries that tests need for private servers.
     pub(crate) install_for_tests: fn() -> Outcome,
+    /// What must be on the machine for `start` and `install_for_tests` to succeed.
+    pub(crate) needs: &'static str,
     pub(crate) is_emulator: bool,
     pub(crate) cluster_run: Option<ClusterRun>,
     /// Returns the rows for the conformance page's table of servers.
@@ -81,6 +83,7 @@ pub(crate) static BROKERS: &[Broker] = &[
             },
             start: start_rabbitmq,
             install_for_tests: || Ok(()),
+            needs: "micromamba, or Debian or Ubuntu with apt-get",
             is_emulator: false,
             cluster_run: Some(ClusterRun {
                 product: "RabbitMQ",
@@ -107,6 +110,7 @@ pub(crate) static BROKERS: &[Broker] = &[
             },
             start: start_nats,
             install_for_tests: || install_nats(nats::Version::New).and_then(|()| install_nats(nats::Version::Old)),
+            needs: "Python with pip or nats-server 2.14 or later, and Debian 12 or nats-server 2.9",
             is_emulator: false,
             cluster_run: Some(ClusterRun {
                 product: "NATS",
@@ -133,6 +137,7 @@ pub(crate) static BROKERS: &[Broker] = &[
             },
             start: start_sqs,
             install_for_tests: || install_sqs(Emulator::Fauxqs).and_then(|()| install_sqs(Emulator::Ministack)),
+            needs: "Node.js 20 or later with npm, and Python 3.10 or later with pip",
             is_emulator: true,
             cluster_run: None,
             versions: sqs_versions,
@@ -155,6 +160,7 @@ pub(crate) static BROKERS: &[Broker] = &[
             },
             start: start_kafka,
             install_for_tests: install_kafka,
+            needs: "JDK 17 or later and Maven",
             is_emulator: false,
             cluster_run: Some(ClusterRun {
                 product: "Apache Kafka",

@@ -75,7 +75,12 @@ impl Steps {
         self.step("clippy, all features", || clippy(&["--workspace", "--all-features"]))?;
         let (oldest, newest) = (*POSTGRES_MAJORS.start(), *POSTGRES_MAJORS.end());
         let tests = format!("--pg {newest} {}", if full { "--full" } else { "" });
-        self.step(&format!("tests on PostgreSQL {newest}"), || test::run(&words(&tests)))?;
+        self.step(&format!("tests on PostgreSQL {newest}"), || run_tests(&tests))?;
+        if !full {
+            self.step("deployment, browser and slow tests", || {
+                run_tests(&format!("--pg {newest} --profile extended"))
+            })?;
+        }
         for broker in demos(full) {
             self.step(&format!("demo on {broker}"), || {
                 demo::run_built(&words(&format!("--broker {broker} --events 2000")))
@@ -86,7 +91,7 @@ impl Steps {
                 demo::run_built(&words("--broker rabbitmq --kill 4 --events 8000"))
             })?;
             self.step("demo with capture", || demo::run_built(&words("--capture --kill 2 --events 2000")))?;
-            self.step("tests with three relays", || test::run(&words(THREE_RELAY_TESTS)))?;
+            self.step("tests with three relays", || run_tests(THREE_RELAY_TESTS))?;
             for broker in BROKERS.iter().filter(|broker| broker.chaos == Chaos::InFullCi).map(|broker| broker.name) {
                 let seeds = format!("--minutes 1 --seeds 10 --broker {broker}");
                 self.step(&format!("chaos on {broker}, ten seeds"), || chaos::run(&words(&seeds)))?;
@@ -98,13 +103,11 @@ impl Steps {
         for major in majors {
             let is_short = !(full && major == oldest);
             let (filter, what) = if is_short { (STORE_TESTS, " (store only)") } else { ("", "") };
-            self.step(&format!("tests on PostgreSQL {major}{what}"), || {
-                test::run(&words(&format!("--pg {major} {filter}")))
-            })?;
+            self.step(&format!("tests on PostgreSQL {major}{what}"), || run_tests(&format!("--pg {major} {filter}")))?;
         }
         if full {
             self.step(&format!("long capture tests on PostgreSQL {oldest}"), || {
-                test::run(&words(&format!("--pg {oldest} --full -E binary_id(outbox-pg::wal)")))
+                run_tests(&format!("--pg {oldest} --full -E binary_id(outbox-pg::wal)"))
             })?;
         }
         self.step("documentation", || {
@@ -128,11 +131,11 @@ impl Steps {
         }
         self.step("clippy, outbox-rabbitmq with `tls`", || clippy(&["-p", "outbox-rabbitmq", "--features", "tls"]))?;
         for broker in demos(true) {
-            self.step(&format!("demo on {broker}, with the relay made of the parts"), || {
+            self.step(&format!("demo on {broker}, with a custom relay"), || {
                 demo::run_built(&words(&format!("--broker {broker} --custom-relay --events 2000")))
             })?;
         }
-        self.step("clippy, the examples for no broker", || clippy(&["-p", "outbox-examples"]))?;
+        self.step("clippy, examples without a broker", || clippy(&["-p", "outbox-examples"]))?;
         // Checks only that the benchmark runs, using the debug build from the test step.
         self.step("benchmark, a smoke run", || execute(Command::new(bin_dir().join("bench")).arg("--quick")))?;
         self.step("release archives", || dist::run(&[]))?;
@@ -202,6 +205,11 @@ fn two_providers() -> Outcome {
     let mut run = cargo(&["run", "--manifest-path", "tests/two-providers/Cargo.toml"]);
     // Share the workspace's target directory, so that common dependencies are compiled once.
     execute(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
+}
+
+/// In CI, a suite that cannot run is a failure.
+fn run_tests(arguments: &str) -> Outcome {
+    test::run(&words(&format!("--strict {arguments}")))
 }
 
 fn clippy(arguments: &[impl AsRef<OsStr>]) -> Outcome {

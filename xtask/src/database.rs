@@ -34,9 +34,14 @@ pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<Stri
 
 /// Locates PostgreSQL's binaries, downloading them if necessary.
 pub(crate) fn find_postgres(major: Option<u32>) -> Outcome<Binaries> {
-    Binaries::find(major)
-        .or_else(|_| Binaries::in_dir(&install::postgres(major.unwrap_or(DEFAULT_MAJOR), &progress)?))
-        .map_err(error_text)
+    let download = || match install::postgres(major.unwrap_or(DEFAULT_MAJOR), &progress) {
+        Err(error) if major.is_none() => {
+            progress(&error.to_string());
+            install::distribution_postgres(&progress)
+        }
+        result => result,
+    };
+    Binaries::find(major).or_else(|_| Binaries::in_dir(&download()?)).map_err(error_text)
 }
 
 /// Starts PostgreSQL, downloading it if necessary.

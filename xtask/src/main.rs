@@ -15,11 +15,11 @@ mod drivers;
 mod environment;
 mod fuzz;
 mod launch;
-mod prerequisites;
 mod scripts;
 mod servers;
 mod services;
 mod state;
+mod suites;
 mod test;
 mod tidy;
 
@@ -74,8 +74,9 @@ cargo xtask <command>
 
   demo [--broker stdout|{all_brokers}] [--capture] [--ui] [...]
                                            start the required services and run the demo
-  test [--full] [--pg MAJOR] [--relays N] [nextest arguments]
-                                           run all tests against real services; --relays sets relays per test
+  test [--full] [--strict] [--pg MAJOR] [--relays N] [nextest arguments]
+                                           run the tests against real services, and list the suites that cannot
+                                           run; --strict fails instead; --relays sets relays per test
   test --unit                              run the tests that need no server
   bench [SCENARIO...] [--quick] [--help]   benchmark the relay against baselines (docs/performance.md)
   chaos [--minutes N] [--seed S] [--seeds N] [--broker {chaos_brokers}]

@@ -6,6 +6,7 @@ use crate::brokers::Server;
 use crate::environment::{Environment, variable, without_password};
 use crate::launch::{Service, Started};
 use crate::state::State;
+use crate::suites::Missing;
 use crate::{Outcome, database};
 
 /// The servers of a run and the environment variables that point to them. `Drop` kills those started for the run.
@@ -29,21 +30,32 @@ pub(crate) enum Purpose {
 impl Servers {
     /// Reuses or starts PostgreSQL and the given brokers. They start concurrently.
     pub(crate) fn acquire(purpose: Purpose, pg_major: Option<u32>, brokers: &[&'static Server]) -> Outcome<Self> {
+        let (servers, missing) = Self::acquire_available(purpose, pg_major, brokers)?;
+        let problems: Vec<String> = missing.into_iter().map(|missing| missing.cause).collect();
+        if problems.is_empty() { Ok(servers) } else { Err(problems.join("\n")) }
+    }
+
+    /// Like [`acquire`](Self::acquire), but returns the brokers that are unavailable. Only PostgreSQL is required.
+    pub(crate) fn acquire_available(
+        purpose: Purpose,
+        pg_major: Option<u32>,
+        brokers: &[&'static Server],
+    ) -> Outcome<(Self, Vec<Missing>)> {
         let spawn = |broker: &'static Server| (broker, std::thread::spawn(move || acquire_broker(broker, purpose)));
         let threads: Vec<_> = brokers.iter().copied().map(spawn).collect();
-        let mut results = vec![acquire_postgres(pg_major)];
+        let postgres = acquire_postgres(pg_major);
+        let (mut acquired, mut missing) = (Vec::new(), Vec::new());
         for (broker, thread) in threads {
-            results.push(thread.join().map_err(|_| format!("starting {} panicked", broker.service.display_name))?);
+            let Service { display_name: name, test_key: key, .. } = broker.service;
+            let (server, problem) = thread.join().map_err(|_| format!("starting {name} panicked"))?;
+            acquired.extend(server);
+            missing.extend(problem.map(|cause| Missing { name, key, needs: broker.needs, cause }));
         }
-        let problems: Vec<&str> =
-            results.iter().filter_map(|result| result.as_ref().err()).map(String::as_str).collect();
-        if !problems.is_empty() {
-            // Dropping `results` kills the servers that did start.
-            return Err(problems.join("\n"));
-        }
+        // On an error, dropping `acquired` kills the servers that did start.
+        acquired.insert(0, postgres?);
         let mut servers = Self::default();
-        for result in results {
-            match result? {
+        for server in acquired {
+            match server {
                 Acquired::Existing(environment) => servers.environment.extend(environment),
                 Acquired::Started(started) => {
                     servers.environment.extend_from_slice(&started.environment);
@@ -54,7 +66,7 @@ impl Servers {
         for (name, value) in &servers.environment {
             println!("  {name}={}", without_password(value));
         }
-        Ok(servers)
+        Ok((servers, missing))
     }
 
     /// Sets the environment variables that point a command to these servers.
@@ -78,13 +90,14 @@ fn acquire_postgres(major: Option<u32>) -> Outcome<Acquired> {
     database::start_service(major).map(Acquired::Started)
 }
 
-fn acquire_broker(broker: &Server, purpose: Purpose) -> Outcome<Acquired> {
-    if purpose == Purpose::Tests {
-        (broker.install_for_tests)()?;
-    }
-    match existing(&broker.service) {
-        Some(environment) => Ok(Acquired::Existing(environment)),
-        None => (broker.start)().map(Acquired::Started),
+/// Returns the shared server and the first problem. Both are present if only the binaries of private servers are missing.
+fn acquire_broker(broker: &Server, purpose: Purpose) -> (Option<Acquired>, Option<String>) {
+    let problem = if purpose == Purpose::Tests { (broker.install_for_tests)().err() } else { None };
+    match existing(&broker.service)
+        .map_or_else(|| (broker.start)().map(Acquired::Started), |found| Ok(Acquired::Existing(found)))
+    {
+        Ok(server) => (Some(server), problem),
+        Err(failure) => (None, problem.or(Some(failure))),
     }
 }
 

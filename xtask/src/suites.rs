@@ -1,47 +1,87 @@
-//! Installs everything that the tests need before they start, and reports all failures together.
+//! Installs the tools that groups of tests need, and records which groups cannot run.
 
-use outbox_services::{Result, drivers, install};
+use outbox_services::{Result, browser, drivers, install, nats};
 
 use crate::cargo::has_program;
-use crate::{Outcome, progress};
+use crate::progress;
 
-/// Programs that tests run and that cannot be installed into the cache, each with the package that provides it.
-const PROGRAMS: [(&str, &str); 7] = [
-    ("bash", "bash"),
-    ("curl", "curl"),
-    ("git", "git"),
-    ("java", "a JDK, version 17 or later"),
-    ("kill", "procps"),
-    ("node", "Node.js 20 or later"),
-    ("python3", "Python 3.10 or later with pip"),
+/// Tests that need a tool besides a server.
+struct Suite {
+    name: &'static str,
+    /// The name that its tests pass to `require_or_skip`.
+    key: &'static str,
+    /// Programs that must be on the `PATH`, because they cannot be installed into the cache.
+    programs: &'static [&'static str],
+    needs: &'static str,
+    install: fn() -> Result<()>,
+    /// Only the `extended` and `full` profiles contain its tests.
+    is_extended: bool,
+}
+
+/// A group of tests that cannot run on this machine.
+#[derive(Debug)]
+pub(crate) struct Missing {
+    pub(crate) name: &'static str,
+    pub(crate) key: &'static str,
+    pub(crate) needs: &'static str,
+    pub(crate) cause: String,
+}
+
+const PYTHON: &str = "Python 3.10 or later with pip";
+const NODE: &str = "Node.js 20 or later with npm";
+const DEBIAN: &str = "Debian or Ubuntu with apt-get";
+
+const fn suite(
+    name: &'static str,
+    key: &'static str,
+    programs: &'static [&'static str],
+    needs: &'static str,
+    install: fn() -> Result<()>,
+) -> Suite {
+    Suite { name, key, programs, needs, install, is_extended: false }
+}
+
+const fn extended(suite: Suite) -> Suite {
+    Suite { is_extended: true, ..suite }
+}
+
+const SUITES: [Suite; 13] = [
+    suite("PgBouncer", "pgbouncer", &[], DEBIAN, || install::pgbouncer(&progress).map(drop)),
+    suite("Clock skew", "faketime", &[], DEBIAN, || install::faketime(&progress).map(drop)),
+    suite("Prometheus format", "promtool", &[], DEBIAN, || install::promtool(&progress).map(drop)),
+    suite("Quickstart", "curl", &["curl"], "curl", || Ok(())),
+    suite("NATS 2.11 cluster", "nats-2.11", &[], PYTHON, || nats::Binary::pinned("2.11.11").map(drop)),
+    suite("CloudEvents SDK", "cloudevents-sdk", &["python3"], PYTHON, || install::cloudevents_sdk(&progress).map(drop)),
+    suite("Python producer", "python", &["python3"], PYTHON, || drivers::psycopg(&progress).map(drop)),
+    suite("Node.js producer", "node", &["node"], NODE, || drivers::node_pg(&progress).map(drop)),
+    suite("Java producer", "java", &["java"], "JDK 17 or later", || drivers::jdbc(&progress).map(drop)),
+    extended(suite("Console in a browser", "browser", &["node"], NODE, || browser::playwright(&progress).map(drop))),
+    extended(suite("Helm chart", "helm", &[], "micromamba, or helm and kubectl", || {
+        install::kubernetes_tools(&progress).map(drop)
+    })),
+    extended(suite("Kubernetes schemas", "kubernetes-validate", &["python3"], PYTHON, || {
+        install::kubernetes_schemas(&progress).map(drop)
+    })),
+    extended(suite("Compose file", "docker-compose", &[], "micromamba, or docker-compose", || {
+        install::compose(&progress).map(drop)
+    })),
 ];
 
-const DOWNLOADS: [fn() -> Result<()>; 13] = [
-    || outbox_services::nats::Binary::pinned("2.11.11").map(drop),
-    || install::nextest(&progress).map(drop),
-    || install::pgbouncer(&progress).map(drop),
-    || install::faketime(&progress).map(drop),
-    || install::promtool(&progress).map(drop),
-    || install::cloudevents_sdk(&progress).map(drop),
-    || install::kubernetes_schemas(&progress).map(drop),
-    || install::kubernetes_tools(&progress).map(drop),
-    || install::compose(&progress).map(drop),
-    || outbox_services::browser::playwright(&progress).map(drop),
-    || drivers::psycopg(&progress).map(drop),
-    || drivers::node_pg(&progress).map(drop),
-    || drivers::jdbc(&progress).map(drop),
-];
-
-/// Installs the tools, then passes `servers` through if nothing is missing.
-pub(crate) fn install<T>(servers: Outcome<T>) -> Outcome<T> {
-    let missing = PROGRAMS.into_iter().filter(|(program, _)| !has_program(program));
-    let missing = missing.map(|(program, package)| format!("`{program}` is not on the PATH; install {package}"));
-    let failed = DOWNLOADS.into_iter().filter_map(|download| download().err()).map(|error| error.to_string());
-    let mut problems: Vec<String> = missing.chain(failed).collect();
-    match servers {
-        Ok(servers) if problems.is_empty() => return Ok(servers),
-        Ok(_) => {}
-        Err(problem) => problems.push(problem),
+/// Installs what it can. Returns the keys of the suites that are ready, and the suites that are not.
+pub(crate) fn install(includes_extended: bool) -> (Vec<&'static str>, Vec<Missing>) {
+    let (mut ready, mut missing) = (Vec::new(), Vec::new());
+    for &Suite { name, key, programs, needs, install, is_extended } in &SUITES {
+        if is_extended && !includes_extended {
+            continue;
+        }
+        let installed = match programs.iter().find(|program| !has_program(program)) {
+            Some(program) => Err(format!("`{program}` is not on the PATH")),
+            None => install().map_err(|error| error.to_string()),
+        };
+        match installed {
+            Ok(()) => ready.push(key),
+            Err(cause) => missing.push(Missing { name, key, needs, cause }),
+        }
     }
-    Err(format!("missing prerequisites (`cargo xtask test --unit` needs no server):\n{}", problems.join("\n")))
+    (ready, missing)
 }

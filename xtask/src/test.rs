@@ -1,16 +1,18 @@
-//! `cargo xtask test`: runs the tests against real services and verifies that every service was used.
+//! `cargo xtask test`: runs the tests against real services, verifies that every available service was used, and lists the
+//! suites that could not run.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use outbox_services::{CHECK, LEDGER_VARIABLE, REQUIRE_VARIABLE, install};
+use outbox_services::{CHECK, LEDGER_VARIABLE, REQUIRE_VARIABLE, SKIP_VARIABLE, install};
 
 use crate::cargo::{bin_dir, cargo, execute, nextest};
 use crate::database::take_major;
 use crate::servers::{Purpose, Servers};
-use crate::{Outcome, brokers, conformance, prerequisites};
+use crate::suites::{self, Missing};
+use crate::{Outcome, brokers, conformance};
 
 /// Holds the path of the `outbox-relay` binary for tests.
 pub(crate) const RELAY_VARIABLE: &str = "OUTBOX_RELAY_BIN";
@@ -31,9 +33,18 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     }
     let (major, mut filter) = take_major(arguments)?;
     let relays = take_relays(&mut filter)?;
-    let full = filter.iter().position(|argument| argument == "--full").map(|at| filter.remove(at)).is_some();
+    let mut take_flag =
+        |flag| filter.iter().position(|argument| argument == flag).map(|at| filter.remove(at)).is_some();
+    let (full, strict) = (take_flag("--full"), take_flag("--strict"));
     println!("== services");
-    let servers = prerequisites::install(Servers::acquire(Purpose::Tests, major, &brokers::servers()))?;
+    let (mut required, missing_tools) = suites::install(full || !filter.is_empty());
+    let skipped: Vec<&str> = missing_tools.iter().map(|missing| missing.key).collect();
+    let (servers, mut missing) = Servers::acquire_available(Purpose::Tests, major, &brokers::servers())?;
+    missing.extend(missing_tools);
+    if strict && !missing.is_empty() {
+        return Err(format!("these suites cannot run:\n{}", describe_missing(&missing, None)));
+    }
+    required.extend(required_services(&missing));
     println!("== build");
     build()?;
     let ledger = Ledger::new()?;
@@ -41,7 +52,8 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     let run_tests = |command: &mut Command| {
         servers.set_environment(command);
         set_binary_paths(command);
-        command.env(REQUIRE_VARIABLE, required_services().join(",")).env(LEDGER_VARIABLE, &ledger.path);
+        command.env(REQUIRE_VARIABLE, required.join(",")).env(SKIP_VARIABLE, skipped.join(","));
+        command.env(LEDGER_VARIABLE, &ledger.path);
         if full {
             command.env(FULL_VARIABLE, "1").env("NEXTEST_PROFILE", "full");
         }
@@ -51,22 +63,45 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         execute(command)
     };
     let selection: Vec<&str> = filter.iter().map(String::as_str).collect();
-    run_tests(nextest()?.args(full.then_some("--run-ignored=all")).args(&selection))?;
+    // A filter also finds the tests that the default profile leaves to the `extended` one.
+    let searches_all = !full && !selection.is_empty() && !selection.contains(&"--profile");
+    let flags = [full.then_some("--run-ignored=all"), searches_all.then_some("--ignore-default-filter")];
+    run_tests(nextest()?.args(flags.into_iter().flatten()).args(&selection))?;
     if selection.is_empty() {
         println!("== documentation tests");
         run_tests(&mut cargo(&["test", "--doc", "--workspace", "--all-features"]))?;
     }
     println!("== publisher conformance");
     let recorded = ledger.text()?;
-    let conformed = conformance::verify(&recorded, selection.is_empty(), full);
+    let conformed = conformance::verify(&recorded, selection.is_empty() && missing.is_empty(), full);
     println!("== services used");
-    check_services(&recorded, selection.is_empty())?;
-    conformed
+    let (report, problems) = summarize_services(&recorded, selection.is_empty(), &missing);
+    print!("{report}");
+    if !missing.is_empty() {
+        print!(
+            "== suites not run; the summary above counts their tests as passed\n{}",
+            describe_missing(&missing, Some(&recorded))
+        );
+    }
+    if problems.is_empty() { conformed } else { Err(problems.join("; ")) }
 }
 
 /// The services that a complete run must use.
-fn required_services() -> Vec<&'static str> {
-    brokers::services().map(|service| service.test_key).collect()
+fn required_services(missing: &[Missing]) -> Vec<&'static str> {
+    let keys = brokers::services().map(|service| service.test_key);
+    keys.filter(|key| missing.iter().all(|missing| missing.key != *key)).collect()
+}
+
+/// Names each suite and what it needs. With the `ledger` of a run, also counts the tests that were skipped.
+fn describe_missing(missing: &[Missing], ledger: Option<&str>) -> String {
+    let describe = |Missing { name, key, needs, cause }: &Missing| {
+        let prefix = format!("{key}\tskipped\t");
+        let count =
+            |ledger: &str| ledger.lines().filter(|line| line.starts_with(&prefix)).collect::<BTreeSet<_>>().len();
+        let tests = ledger.map(|ledger| format!(" ({} tests)", count(ledger))).unwrap_or_default();
+        format!("{name}{tests}: needs {needs}\n    {}\n", cause.lines().next().unwrap_or_default())
+    };
+    missing.iter().map(describe).collect()
 }
 
 /// Builds the binaries that tests run. Building them together with the tests unifies features once, so that no crate is
@@ -120,14 +155,9 @@ fn remove(path: &Path) {
     }
 }
 
-/// Prints how many tests used each service. Fails if a test skipped a service, or if an unfiltered run left one unused.
-fn check_services(ledger: &str, all_ran: bool) -> Outcome {
-    let (report, problems) = summarize_services(ledger, all_ran);
-    print!("{report}");
-    if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
-}
-
-fn summarize_services(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
+/// Reports how many tests used each service. It is a problem if a test skipped a service that is not `missing`, or if an
+/// unfiltered run left one unused.
+fn summarize_services(ledger: &str, all_ran: bool, missing: &[Missing]) -> (String, Vec<String>) {
     let lines: BTreeSet<(&str, &str, &str)> = ledger
         .lines()
         .filter_map(|line| {
@@ -137,12 +167,15 @@ fn summarize_services(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
         .filter(|line| line.0 != CHECK)
         .collect();
     let mut services: BTreeSet<&str> = lines.iter().map(|line| line.0).collect();
-    services.extend(required_services());
+    services.extend(required_services(missing));
     let (mut report, mut problems) = (String::new(), Vec::new());
     for service in services {
         let count = |what: &str| lines.iter().filter(|line| line.0 == service && line.1 == what).count();
         let (used, skipped) = (count("used"), count("skipped"));
         report.push_str(&format!("{service}: used by {used} tests, skipped by {skipped}\n"));
+        if missing.iter().any(|missing| missing.key == service) {
+            continue;
+        }
         if skipped > 0 {
             problems.push(format!("{skipped} tests skipped `{service}`"));
         }
@@ -155,21 +188,29 @@ fn summarize_services(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use super::{required_services, summarize_services, take_major, take_relays};
+    use super::{Missing, describe_missing, required_services, summarize_services, take_major, take_relays};
 
     #[test]
     fn unused_or_skipped_service_fails_the_run() {
-        let others = required_services().into_iter().filter(|service| !["pg", "amqp"].contains(service));
+        let others = required_services(&[]).into_iter().filter(|service| !["pg", "amqp"].contains(service));
         let others = others.map(|service| format!("{service}\tused\tc\n")).collect::<Vec<_>>().concat();
         let all = format!("pg\tused\ta\npg\tused\ta\namqp\tused\tb\n{others}");
-        assert_eq!(summarize_services(&all, true).1, Vec::<String>::new());
-        assert_eq!(summarize_services(&format!("pg\tused\ta\n{others}"), true).1, ["no test used `amqp`"]);
-        assert_eq!(summarize_services("pg\tused\ta\n", false).1, Vec::<String>::new());
+        assert_eq!(summarize_services(&all, true, &[]).1, Vec::<String>::new());
+        assert_eq!(summarize_services(&format!("pg\tused\ta\n{others}"), true, &[]).1, ["no test used `amqp`"]);
+        assert_eq!(summarize_services("pg\tused\ta\n", false, &[]).1, Vec::<String>::new());
         assert_eq!(
-            summarize_services("pg\tused\ta\namqp\tused\tb\nnats\tskipped\tc\n", false).1,
+            summarize_services("pg\tused\ta\namqp\tused\tb\nnats\tskipped\tc\n", false, &[]).1,
             ["1 tests skipped `nats`"]
         );
-        assert!(summarize_services("pg\tused\ta\npg\tused\tb\n", true).0.contains("pg: used by 2 tests"));
+        assert!(summarize_services("pg\tused\ta\npg\tused\tb\n", true, &[]).0.contains("pg: used by 2 tests"));
+    }
+
+    #[test]
+    fn missing_suite_is_listed_instead_of_failing_the_run() {
+        let missing = [Missing { name: "Kafka", key: "kafka", needs: "a JDK", cause: "no `java`".to_owned() }];
+        let ledger = "pg\tused\ta\nkafka\tskipped\tb\nkafka\tskipped\tb\nkafka\tskipped\tc\n";
+        assert_eq!(summarize_services(ledger, false, &missing).1, Vec::<String>::new());
+        assert_eq!(describe_missing(&missing, Some(ledger)), "Kafka (2 tests): needs a JDK\n    no `java`\n");
     }
 
     #[test]

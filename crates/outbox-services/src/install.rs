@@ -12,7 +12,7 @@ pub use self::nextest::nextest;
 pub use crate::cache::{base_dir, make_base_dir};
 pub use crate::kafka::download::download as kafka;
 use crate::packages::{conda, debian, python};
-pub use crate::postgres::download::{POSTGRES_MAJORS, pgbouncer, postgres};
+pub use crate::postgres::download::{POSTGRES_MAJORS, distribution_postgres, pgbouncer, postgres};
 use crate::process::on_path;
 pub use crate::rabbitmq::download::download as rabbitmq;
 use crate::{Result, ServiceError};

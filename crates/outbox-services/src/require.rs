@@ -1,10 +1,13 @@
 //! Skips or fails a test whose service is unavailable, and records the outcome in the ledger.
 
-use crate::Result;
 use crate::ledger::append;
+use crate::{Result, ServiceError};
 
 /// Comma-separated services (`pg,amqp`) whose absence fails a test instead of skipping it.
 pub const REQUIRE_VARIABLE: &str = "OUTBOX_TEST_REQUIRE";
+
+/// Comma-separated services whose tests are skipped, for example because a cached tool's runtime is not installed.
+pub const SKIP_VARIABLE: &str = "OUTBOX_TEST_SKIP";
 
 /// Returns the service. If it is unavailable, prints a skip message and returns `None`.
 ///
@@ -16,6 +19,9 @@ pub const REQUIRE_VARIABLE: &str = "OUTBOX_TEST_REQUIRE";
 /// # Panics
 /// Panics if the service is unavailable and listed in [`REQUIRE_VARIABLE`].
 pub fn require_or_skip<T>(service: &str, outcome: Result<T>) -> Option<T> {
+    let is_skipped = std::env::var(SKIP_VARIABLE).is_ok_and(|skipped| skipped.split(',').any(|name| name == service));
+    let outcome =
+        if is_skipped { Err(ServiceError::new(format!("{SKIP_VARIABLE} names `{service}`"))) } else { outcome };
     // Both libtest and nextest name the thread after the test.
     let test = std::thread::current().name().unwrap_or("unnamed").to_owned();
     append(&[service, if outcome.is_ok() { "used" } else { "skipped" }, &test]);

@@ -120,7 +120,7 @@ async fn full_replicated_stream_on_nats_2_11_uses_no_attempts() {
     let Some(db) = Database::shared("nats_2_11").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(nodes) =
-        require_or_skip("nats", Binary::pinned("2.11.11").and_then(|binary| Nats::start_cluster(&binary)))
+        require_or_skip("nats-2.11", Binary::pinned("2.11.11").and_then(|binary| Nats::start_cluster(&binary)))
     else {
         return;
     };

@@ -79,7 +79,7 @@ async fn lane_detects_server_restart_and_crash_recovery() {
     // Killing one backend makes the postmaster terminate the others and recover, keeping its own PID and start time.
     let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut conn).await.unwrap();
     let mut watch = connect(&server).await;
-    let killed = std::process::Command::new("kill").args(["-9", &pid.to_string()]).status().unwrap();
+    let killed = std::process::Command::new("sh").args(["-c", &format!("kill -9 {pid}")]).status().unwrap();
     assert!(killed.success());
     let again = async {
         // Wait for the postmaster to notice the crash and terminate this session.

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use axum::http::{HeaderMap, StatusCode};
-use outbox_testkit::services::browser;
 use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::{browser, require_or_skip};
 
 use crate::binary::relay;
 use crate::running::Running;
@@ -18,7 +18,7 @@ const STUCK: &str = "00000000-0000-4000-8000-000000000002";
 #[test]
 fn operator_recovers_a_stuck_event_and_reader_changes_nothing() {
     let Some(db) = test_database_or_skip("cli_console") else { return };
-    let mut node = browser::playwright(&|line| eprintln!("{line}")).unwrap();
+    let Some(mut node) = require_or_skip("browser", browser::playwright(&|line| eprintln!("{line}"))) else { return };
 
     // The endpoint rejects the failing event until the event behind it has been delivered.
     let delivered = Arc::new(Mutex::new(Vec::new()));

@@ -90,7 +90,7 @@ fn compose_file_is_valid_and_publishes_ports_only_on_loopback() {
 
 #[test]
 fn compose_database_url_connects_to_a_remote_host_without_tls() {
-    let Some(server) = require_or_skip("postgres", Postgres::start(Options::default())) else { return };
+    let Some(server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
     let directory = tempfile::tempdir().unwrap();
     let generated = fs::read_to_string(generate_secrets(directory.path()).join("database_url")).unwrap();
     // The resolver reads `127.1` as 127.0.0.1, but the relay treats it as a host name, like `postgres`.

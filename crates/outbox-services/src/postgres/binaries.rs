@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::download::{POSTGRES_MAJORS, downloaded_postgres};
+use super::download::{DISTRIBUTION_DIR, POSTGRES_MAJORS, downloaded_postgres};
 use crate::process::run;
 use crate::{Result, ServiceError, cache};
 
@@ -85,6 +85,7 @@ fn candidates() -> Vec<PathBuf> {
     for major in POSTGRES_MAJORS.rev() {
         dirs.extend(downloaded_postgres(&base.join(format!("postgresql-{major}"))));
     }
+    dirs.push(base.join(DISTRIBUTION_DIR).join("bin"));
     dirs.retain(|dir| dir.join("initdb").is_file());
     dirs
 }

@@ -1,11 +1,12 @@
 //! Downloads PostgreSQL and PgBouncer.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cache::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
-use crate::packages::{conda, debian, only_file};
+use crate::packages::{conda, debian, debian_with_dependencies, only_file};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
@@ -84,4 +85,48 @@ pub fn pgbouncer(progress: &dyn Fn(&str)) -> Result<(PathBuf, PathBuf)> {
         ServiceError::new(format!("PgBouncer could not be downloaded (install the package `pgbouncer`): {error}"))
     })?;
     Ok((downloaded, libraries))
+}
+
+/// The cache directory of [`distribution_postgres`].
+pub(super) const DISTRIBUTION_DIR: &str = "postgresql-distribution";
+
+/// Downloads the PostgreSQL version of this Debian or Ubuntu release, and returns the directory of its programs. Unlike
+/// [`postgres`], this needs neither micromamba nor Python.
+///
+/// # Errors
+/// Fails if `apt-get` is missing or offers no supported version.
+pub fn distribution_postgres(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    let target = make_base_dir()?.join(DISTRIBUTION_DIR);
+    let root = target.with_extension("packages");
+    if !root.is_dir() {
+        progress("PostgreSQL: downloading with apt-get (about 20 to 80 MB)");
+        debian_with_dependencies(&["^postgresql-1[4-8]$", "^postgresql-client-1[4-8]$"], &root)?;
+    }
+    let programs = POSTGRES_MAJORS.rev().map(|major| root.join(format!("usr/lib/postgresql/{major}/bin")));
+    let programs = programs.into_iter().find(|dir| dir.is_dir());
+    let programs = programs.ok_or_else(|| ServiceError::new("apt-get offers no PostgreSQL from 14 to 18"))?;
+    let work = recreate_dir(&staging_path(&target))?;
+    write_wrappers(&programs, &root, &work.join("bin"))
+        .map_err(|error| ServiceError::with_context("cannot write wrappers for PostgreSQL's programs", error))?;
+    move_into_place(&work, &target)?;
+    remove(&work)?;
+    Ok(target.join("bin"))
+}
+
+/// Writes a script for each program that runs it with the libraries unpacked under `root`.
+fn write_wrappers(programs: &Path, root: &Path, wrappers: &Path) -> std::io::Result<()> {
+    let quoted = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
+    let libraries = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
+    let search_path = format!("{}:{}", quoted(&root.join(&libraries)), quoted(&root.join("usr").join(&libraries)));
+    fs::create_dir_all(wrappers)?;
+    for program in fs::read_dir(programs)? {
+        let program = program?;
+        let wrapper = wrappers.join(program.file_name());
+        fs::write(
+            &wrapper,
+            format!("#!/bin/sh\nLD_LIBRARY_PATH={search_path} exec {} \"$@\"\n", quoted(&program.path())),
+        )?;
+        fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(())
 }
