@@ -9,9 +9,10 @@ use super::Finding;
 const FILES: [&str; 6] = ["lib.rs", "config.rs", "publisher.rs", "encode.rs", "error.rs", "docs.md"];
 
 /// The crates that are not publishers. Every other crate is checked.
-const NON_PUBLISHERS: [&str; 8] = [
+const NON_PUBLISHERS: [&str; 9] = [
     "outbox-core",
     "outbox-derive",
+    "outbox-fixtures",
     "outbox-pg",
     "outbox-producer",
     "outbox-relay",

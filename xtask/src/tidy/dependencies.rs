@@ -16,8 +16,8 @@ struct Rule {
 }
 
 /// Crates that no published crate may depend on: other crypto providers, system TLS libraries and test code.
-const ALWAYS_FORBIDDEN: [&str; 6] =
-    ["aws-lc-rs", "aws-lc-sys", "openssl-sys", "native-tls", "outbox-testkit", "outbox-services"];
+const ALWAYS_FORBIDDEN: [&str; 7] =
+    ["aws-lc-rs", "aws-lc-sys", "openssl-sys", "native-tls", "outbox-testkit", "outbox-services", "outbox-fixtures"];
 
 /// Returns the crate, relay feature and client library of the PostgreSQL adapter and of each broker.
 fn adapters() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {

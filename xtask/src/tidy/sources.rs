@@ -130,11 +130,12 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
             let remedy = "only the relay's `cli` reads the environment and files: pass the value in";
             findings.push(Finding::new(at(line.number), "accesses the environment or files", remedy));
         }
-        // The whole testkit is test code, and it reports failures by panicking.
+        // The testkit and the fixtures are test code, and they report failures by panicking.
         let panics = [".unwrap()", ".expect("].iter().any(|call| text.contains(call));
         if panics
             && !line.explained
             && !path.starts_with("crates/outbox-testkit/")
+            && !path.starts_with("crates/outbox-fixtures/")
             && path != "xtask/src/tidy/sources.rs"
         {
             let remedy = "handle the error, or explain in a comment on the previous line why it can't occur";

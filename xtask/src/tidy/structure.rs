@@ -7,7 +7,7 @@ use super::Finding;
 use super::outline::{Outline, Path};
 
 /// The crates that are checked only for import cycles.
-const UNPUBLISHED: [&str; 3] = ["crates/outbox-services", "crates/outbox-testkit", "xtask"];
+const UNPUBLISHED: [&str; 4] = ["crates/outbox-fixtures", "crates/outbox-services", "crates/outbox-testkit", "xtask"];
 
 /// For each module, the siblings that it or its descendants import, each with a file that does so.
 type Graph<'a> = BTreeMap<Path<'a>, BTreeMap<Path<'a>, &'a str>>;

@@ -1,24 +1,25 @@
-//! Shared test fixtures: uniquely named topics, sample events and polling.
+//! Shared test fixtures: uniquely named topics, and a publisher constructor.
 
 pub(crate) mod java_client;
 pub(crate) mod managed;
 pub(crate) mod tls;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use krafka::admin::{DeleteTopicsOptions, DescribeTopicsOptions};
 use krafka::consumer::{AutoOffsetReset, Consumer};
 use krafka::{ConsumerRecord, Kafka};
-use outbox_core::{Envelope, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
+use outbox_fixtures::publishing::POLL_INTERVAL;
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
-use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE, PATIENCE};
+use outbox_testkit::publisher_suite::{Arrived, PATIENCE};
 use outbox_testkit::services::kafka::{create_topic, record_count, shared_or_skip};
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
+pub(crate) use outbox_fixtures::publishing::{arrived_ids, error, events, ids, publish, until};
+
 pub(crate) const PARTITIONS: i32 = 3;
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the shared broker's `host:port`, or records that the test is skipped. Blocks, because it may start the
 /// broker.
@@ -122,55 +123,4 @@ fn arrived(record: &ConsumerRecord) -> Arrived {
 
 pub(crate) fn connect(config: KafkaConfig) -> KafkaPublisher {
     KafkaPublisher::connect(config).unwrap()
-}
-
-/// Returns `count` events, each of a different aggregate.
-pub(crate) fn events(count: i64) -> Vec<Envelope> {
-    let event = |number: i64| {
-        Envelope::new(
-            number,
-            EventId::from_uuid(Uuid::now_v7()),
-            NewEvent::new(
-                AGGREGATE_TYPE,
-                format!("aggregate-{number}"),
-                EVENT_TYPE,
-                Payload::raw_json(format!("{{\"number\":{number}}}")),
-            ),
-        )
-        .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_709_251_199))
-    };
-    (1..=count).map(event).collect()
-}
-
-pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    let report = tokio::time::timeout(PATIENCE, publisher.publish(events)).await;
-    report.expect("publish did not return").into_outcomes(events.len())
-}
-
-/// Polls until the condition holds. Panics after [`PATIENCE`].
-pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    let polling = async {
-        while !condition().await {
-            ticks.tick().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, polling).await.expect("timed out waiting for the condition");
-}
-
-pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
-    let mut ids: Vec<_> = events.into_iter().map(|event| event.event_id.to_string()).collect();
-    ids.sort_unstable();
-    ids
-}
-
-pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
-    let mut ids: Vec<_> = arrived.iter().map(|message| message.event_id.clone()).collect();
-    ids.sort_unstable();
-    ids
-}
-
-#[track_caller]
-pub(crate) fn error(outcome: &Outcome) -> &PublishError {
-    outcome.as_ref().expect_err("expected the publish to fail")
 }

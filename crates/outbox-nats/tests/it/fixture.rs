@@ -1,18 +1,19 @@
-//! Shared test fixtures: servers, uniquely named streams, sample events and polling.
+//! Shared test fixtures: server versions, uniquely named streams and assertions.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
 
 use async_nats::jetstream::stream::{Config, Stream};
 use async_nats::jetstream::{self, Context};
-use outbox_core::{Envelope, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
+use outbox_core::{Envelope, Outcome};
 use outbox_nats::{NatsConfig, NatsPublisher};
-use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE, PATIENCE};
+use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE};
 use outbox_testkit::services::nats::{Nats, Options, Version, shared_or_skip};
 use outbox_testkit::services::require_or_skip;
 use uuid::Uuid;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(crate) use outbox_fixtures::publishing::{
+    arrived_ids, error, events, ids, publish, publish_until_confirmed, until,
+};
 
 /// The publisher's limit on the length of a subject.
 pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
@@ -114,64 +115,8 @@ impl Namespace {
     }
 }
 
-/// Returns `count` events, each of a different aggregate.
-pub(crate) fn events(count: i64) -> Vec<Envelope> {
-    let event = |number: i64| {
-        Envelope::new(
-            number,
-            EventId::from_uuid(Uuid::now_v7()),
-            NewEvent::new(
-                AGGREGATE_TYPE,
-                format!("aggregate-{number}"),
-                EVENT_TYPE,
-                Payload::raw_json(format!("{{\"number\":{number}}}")),
-            ),
-        )
-        .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_709_251_199))
-    };
-    (1..=count).map(event).collect()
-}
-
 pub(crate) fn set_header(event: &mut Envelope, name: &str, value: impl Into<String>) {
     event.headers.insert(name.to_owned(), value.into());
-}
-
-pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    let report = tokio::time::timeout(PATIENCE, publisher.publish(events)).await;
-    report.expect("publish did not return").into_outcomes(events.len())
-}
-
-/// Retries an event until it is acknowledged.
-pub(crate) async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
-    until(|| async { publish(publisher, std::slice::from_ref(event)).await.remove(0).is_ok() }).await;
-}
-
-/// Polls until the condition holds. Panics after [`PATIENCE`].
-pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    let polling = async {
-        while !condition().await {
-            ticks.tick().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, polling).await.expect("timed out waiting for the condition");
-}
-
-pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
-    let mut ids: Vec<_> = events.into_iter().map(|event| event.event_id.to_string()).collect();
-    ids.sort_unstable();
-    ids
-}
-
-pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
-    let mut ids: Vec<_> = arrived.iter().map(|message| message.event_id.clone()).collect();
-    ids.sort_unstable();
-    ids
-}
-
-#[track_caller]
-pub(crate) fn error(outcome: &Outcome) -> &PublishError {
-    outcome.as_ref().expect_err("expected the publish to fail")
 }
 
 #[track_caller]

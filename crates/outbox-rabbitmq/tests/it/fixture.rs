@@ -1,7 +1,7 @@
 //! Test fixture: a uniquely named exchange and queue, and functions to publish and consume events.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use lapin::options::{
@@ -9,15 +9,18 @@ use lapin::options::{
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, ConnectionProperties, ExchangeKind};
-use outbox_core::{Envelope, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
+use outbox_fixtures::publishing::collect_until;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
-use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE, PATIENCE};
+use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE};
 use outbox_testkit::services::rabbitmq::shared_or_skip;
 use uuid::Uuid;
 
+pub(crate) use outbox_fixtures::publishing::{
+    arrived_ids, error, events, ids, publish, publish_until_confirmed, until,
+};
+
 /// Queues left behind by a failed test expire after this time.
 const QUEUE_EXPIRES: Duration = Duration::from_secs(600);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The queue types that the guarantees are tested against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,15 +150,7 @@ impl Broker {
 
     /// Drains the queue into `arrived` until it holds at least `count` messages or the timeout expires.
     pub(crate) async fn take_until(&self, arrived: &mut Vec<Arrived>, count: usize) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
-        loop {
-            arrived.extend(self.take().await);
-            if arrived.len() >= count || tokio::time::Instant::now() >= deadline {
-                return;
-            }
-            ticker.tick().await;
-        }
+        collect_until(arrived, count, || self.take()).await;
     }
 
     pub(crate) fn config(&self) -> RabbitMqConfig {
@@ -170,60 +165,4 @@ impl Broker {
     pub(crate) async fn close(&self) {
         self.connection.close(200, "OK".into()).await.unwrap();
     }
-}
-
-/// Creates `count` events, each for a different aggregate.
-pub(crate) fn events(count: i64) -> Vec<Envelope> {
-    let event = |number: i64| {
-        Envelope::new(
-            number,
-            EventId::from_uuid(Uuid::now_v7()),
-            NewEvent::new(
-                AGGREGATE_TYPE,
-                format!("aggregate-{number}"),
-                EVENT_TYPE,
-                Payload::raw_json(format!("{{\"number\":{number}}}")),
-            ),
-        )
-        .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_709_251_199))
-    };
-    (1..=count).map(event).collect()
-}
-
-pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    let report = tokio::time::timeout(PATIENCE, publisher.publish(events)).await;
-    report.expect("publish did not return").into_outcomes(events.len())
-}
-
-/// Retries one event until it is confirmed. Panics after [`PATIENCE`].
-pub(crate) async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
-    until(|| async { publish(publisher, std::slice::from_ref(event)).await.remove(0).is_ok() }).await;
-}
-
-/// Polls until the condition holds. Panics after [`PATIENCE`].
-pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    let wait = async {
-        while !condition().await {
-            ticker.tick().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, wait).await.expect("timed out waiting for the condition");
-}
-
-pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
-    let mut ids: Vec<_> = events.into_iter().map(|event| event.event_id.to_string()).collect();
-    ids.sort_unstable();
-    ids
-}
-
-pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
-    let mut ids: Vec<_> = arrived.iter().map(|message| message.event_id.clone()).collect();
-    ids.sort_unstable();
-    ids
-}
-
-#[track_caller]
-pub(crate) fn error(outcome: &Outcome) -> &PublishError {
-    outcome.as_ref().expect_err("expected the publish to fail")
 }

@@ -3,23 +3,23 @@
 pub(crate) mod stub;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::{BehaviorVersion, Config, Credentials, Region};
 use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, Message, MessageSystemAttributeName, QueueAttributeName};
 use base64::Engine as _;
 use bytes::Bytes;
-use outbox_core::{Envelope, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
+use outbox_fixtures::publishing::collect_until;
 use outbox_sqs::{SqsConfig, SqsPublisher};
-use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE, PATIENCE};
+use outbox_testkit::publisher_suite::Arrived;
 use outbox_testkit::services::sqs::shared_or_skip;
 use uuid::Uuid;
+
+pub(crate) use outbox_fixtures::publishing::{arrived_ids, error, events, ids, publish, until};
 
 pub(crate) const REGION: &str = "us-east-1";
 pub(crate) const KEY: &str = "AKIDOUTBOXTESTS";
 pub(crate) const SECRET: &str = "a-secret-that-must-not-be-shown";
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The queue types that the guarantees are tested against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,15 +122,7 @@ impl Queue {
 
     /// Drains the queue into `arrived` until it holds at least `count` messages or the timeout expires.
     pub(crate) async fn take_until(&self, arrived: &mut Vec<Arrived>, count: usize) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
-        loop {
-            arrived.extend(self.take().await);
-            if arrived.len() >= count || tokio::time::Instant::now() >= deadline {
-                return;
-            }
-            ticker.tick().await;
-        }
+        collect_until(arrived, count, || self.take()).await;
     }
 
     /// Waits for at least `count` messages and returns the sorted event IDs of all that were consumed.
@@ -175,55 +167,4 @@ fn percent_decoded(value: &str) -> String {
         }
     }
     String::from_utf8(bytes).unwrap()
-}
-
-/// Creates `count` events, each for a different aggregate.
-pub(crate) fn events(count: i64) -> Vec<Envelope> {
-    let event = |number: i64| {
-        Envelope::new(
-            number,
-            EventId::from_uuid(Uuid::now_v7()),
-            NewEvent::new(
-                AGGREGATE_TYPE,
-                format!("aggregate-{number}"),
-                EVENT_TYPE,
-                Payload::raw_json(format!("{{\"number\":{number}}}")),
-            ),
-        )
-        .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_709_251_199))
-    };
-    (1..=count).map(event).collect()
-}
-
-pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    let report = tokio::time::timeout(PATIENCE, publisher.publish(events)).await;
-    report.expect("publish did not return").into_outcomes(events.len())
-}
-
-/// Polls until the condition holds. Panics after [`PATIENCE`].
-pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    let wait = async {
-        while !condition().await {
-            ticker.tick().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, wait).await.expect("timed out waiting for the condition");
-}
-
-pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
-    let mut ids: Vec<_> = events.into_iter().map(|event| event.event_id.to_string()).collect();
-    ids.sort_unstable();
-    ids
-}
-
-pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
-    let mut ids: Vec<_> = arrived.iter().map(|message| message.event_id.clone()).collect();
-    ids.sort_unstable();
-    ids
-}
-
-#[track_caller]
-pub(crate) fn error(outcome: &Outcome) -> &PublishError {
-    outcome.as_ref().expect_err("expected the publish to fail")
 }

@@ -1,0 +1,8 @@
+//! Broker fixtures shared by the adapter tests, the end-to-end tests and the benchmarks.
+//!
+//! Each broker has a feature and a module that administer a test destination with the broker's client library, never
+//! with the adapter under test. Code that only one suite needs stays in that suite. Every function panics on failure.
+
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
+
+pub mod publishing;
