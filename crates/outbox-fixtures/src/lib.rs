@@ -6,3 +6,5 @@
 #![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
 pub mod publishing;
+#[cfg(feature = "rabbitmq")]
+pub mod rabbitmq;

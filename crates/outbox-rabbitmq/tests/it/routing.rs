@@ -1,6 +1,6 @@
 //! Routing and unroutable messages. The broker acks an unroutable message, but the publish must fail.
 
-use lapin::ExchangeKind;
+use lapin::types::AMQPValue;
 use outbox_core::{Envelope, ErrorKind, Publisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
@@ -88,8 +88,8 @@ async fn publish_succeeds_through_alternate_exchange_with_bound_queue() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     let alternate = format!("{}-alternate", broker.exchange);
-    broker.declare_exchange_named(&alternate, ExchangeKind::Fanout, &[]).await;
-    broker.declare_exchange(&[("alternate-exchange", &alternate)]).await;
+    broker.declare_fanout_exchange(&alternate).await;
+    broker.declare_exchange(&[("alternate-exchange", AMQPValue::LongString(alternate.as_str().into()))]).await;
     broker.declare_queue(Kind::Classic, &[]).await;
     let publisher = broker.publisher();
     let batch = events(20);

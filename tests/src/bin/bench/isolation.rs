@@ -105,7 +105,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
             }
             "rabbitmq" => {
                 let healthy = Queue::create(servers.rabbitmq()?, Kind::Classic).await?;
-                let figures = measure(&healthy.route_beside_full_queue().await?).await?;
+                let figures = measure(&healthy.route_beside_full_queue().await).await?;
                 healthy.finish(backlog.events).await.map(|()| figures)
             }
             _ => {

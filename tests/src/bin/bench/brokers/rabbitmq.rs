@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use lapin::options::{
-    BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
-    QueueDeleteOptions,
-};
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, ExchangeKind};
+use lapin::{BasicProperties, Confirmation};
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, Publisher};
+use outbox_fixtures::rabbitmq::Topology;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_services::process::Identity;
 use outbox_services::rabbitmq::RabbitMq;
@@ -19,6 +17,8 @@ use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
+
+pub(crate) use outbox_fixtures::rabbitmq::Kind;
 
 /// The name of both the exchange and the queue.
 pub(crate) const NAME: &str = "bench";
@@ -44,78 +44,47 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     compare(settings, servers, report, 50_000, contestants, destination).await
 }
 
-/// The queue type (`x-queue-type`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Classic,
-    Quorum,
-}
-
 /// An empty queue.
 #[derive(Debug)]
 pub(crate) struct Queue {
-    url: String,
-    connection: Connection,
-    channel: Channel,
+    topology: Topology,
     broker: Option<Identity>,
 }
 
 impl Queue {
     pub(crate) async fn create(broker: &RabbitMq, kind: Kind) -> Outcome<Self> {
-        let url = broker.url();
-        let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
-        let channel = connection.create_channel().await?;
-        let durable = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
-        channel.exchange_declare(NAME.into(), ExchangeKind::Topic, durable, FieldTable::default()).await?;
-        let mut arguments = FieldTable::default();
-        let kind = if kind == Kind::Quorum { "quorum" } else { "classic" };
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
-        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-        channel.queue_declare(NAME.into(), durable, arguments).await?;
-        let options = QueueBindOptions::default();
-        channel.queue_bind(NAME.into(), NAME.into(), "#".into(), options, FieldTable::default()).await?;
-        Ok(Self { url, connection, channel, broker: broker.process() })
+        let topology = Topology::connect(&broker.url(), NAME, NAME).await;
+        topology.declare_exchange(&[]).await;
+        topology.declare_durable_queue(&[kind.argument()]).await;
+        topology.bind("#").await;
+        Ok(Self { topology, broker: broker.process() })
     }
 
     /// Returns the route settings for a relay process that publishes to this queue.
     pub(crate) fn route(&self) -> Vec<(&'static str, String)> {
-        vec![("RABBITMQ__URL", self.url.clone()), ("RABBITMQ__EXCHANGE", NAME.to_owned())]
+        vec![("RABBITMQ__URL", self.topology.url.clone()), ("RABBITMQ__EXCHANGE", NAME.to_owned())]
     }
 
     /// Declares the queue `full`, which rejects every message, and returns a route that selects the queue by header.
-    pub(crate) async fn route_beside_full_queue(&self) -> Outcome<Vec<(&'static str, String)>> {
-        let mut limit = FieldTable::default();
-        limit.insert("x-max-length".into(), AMQPValue::LongInt(0));
-        limit.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
-        self.channel
-            .queue_declare(
-                "full".into(),
-                QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() },
-                limit,
-            )
-            .await?;
-        for queue in [NAME, "full"] {
-            self.channel
-                .queue_bind(
-                    queue.into(),
-                    "amq.direct".into(),
-                    queue.into(),
-                    QueueBindOptions::default(),
-                    FieldTable::default(),
-                )
-                .await?;
-        }
-        Ok(vec![
-            ("RABBITMQ__URL", self.url.clone()),
+    pub(crate) async fn route_beside_full_queue(&self) -> Vec<(&'static str, String)> {
+        let full = Topology::connect(&self.topology.url, "amq.direct", "full").await;
+        let limit =
+            [("x-max-length", AMQPValue::LongInt(0)), ("x-overflow", AMQPValue::LongString("reject-publish".into()))];
+        full.declare_durable_queue(&limit).await;
+        full.bind("full").await;
+        full.close().await;
+        self.topology.bind_to("amq.direct", NAME).await;
+        vec![
+            ("RABBITMQ__URL", self.topology.url.clone()),
             ("RABBITMQ__EXCHANGE", "amq.direct".to_owned()),
             ("RABBITMQ__TOPIC", "{header:queue}".to_owned()),
-        ])
+        ]
     }
 }
 
 impl Destination for Queue {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
-        Ok(Arc::new(RabbitMqPublisher::connect(RabbitMqConfig::new(&self.url, NAME))?))
+        Ok(Arc::new(RabbitMqPublisher::connect(RabbitMqConfig::new(&self.topology.url, NAME))?))
     }
 
     fn broker(&self) -> Option<Identity> {
@@ -123,7 +92,7 @@ impl Destination for Queue {
     }
 
     async fn send(&self, events: Vec<Envelope>, outstanding: usize) -> Outcome {
-        let channel = self.connection.create_channel().await?;
+        let channel = self.topology.connection.create_channel().await?;
         channel.confirm_select(ConfirmSelectOptions::default()).await?;
         let channel = &channel;
         let send = |event: Envelope| async move {
@@ -139,11 +108,9 @@ impl Destination for Queue {
     }
 
     async fn finish(self, events: i64) -> Outcome {
-        let passive_declare = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let arrived =
-            self.channel.queue_declare(NAME.into(), passive_declare, FieldTable::default()).await?.message_count();
-        self.channel.queue_delete(NAME.into(), QueueDeleteOptions::default()).await?;
-        self.connection.close(200, "OK".into()).await?;
+        let arrived = self.topology.message_count().await;
+        self.topology.channel.queue_delete(NAME.into(), QueueDeleteOptions::default()).await?;
+        self.topology.close().await;
         check_count(arrived.into(), events)
     }
 }
