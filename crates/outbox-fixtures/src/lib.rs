@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
+#[cfg(feature = "nats")]
+pub mod nats;
 pub mod publishing;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;

@@ -5,6 +5,7 @@ use std::fs;
 use async_nats::jetstream::stream::{Config, DiscardPolicy, Stream};
 use async_nats::{ConnectOptions, jetstream};
 use outbox_core::EventId;
+use outbox_fixtures::nats::stream_config;
 use outbox_testkit::services::nats::{Binary, Nats, Options, Version};
 use outbox_testkit::services::require_or_skip;
 
@@ -21,8 +22,7 @@ const VERIFIERS: [&str; 2] = [
 ];
 
 fn stream(name: &str, max_messages: i64) -> Config {
-    let subjects = vec![format!("{name}.>")];
-    Config { name: name.to_owned(), subjects, max_messages, discard: DiscardPolicy::New, ..Config::default() }
+    Config { max_messages, discard: DiscardPolicy::New, ..stream_config(name) }
 }
 
 async fn stored(stream: &Stream) -> u64 {

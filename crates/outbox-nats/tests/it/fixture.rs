@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use async_nats::jetstream::stream::{Config, Stream};
 use async_nats::jetstream::{self, Context};
 use outbox_core::{Envelope, Outcome};
+use outbox_fixtures::nats::{read_stream, stream_config, topic_template};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE};
-use outbox_testkit::services::nats::{Nats, Options, Version, shared_or_skip};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::nats::Version;
 use uuid::Uuid;
 
+pub(crate) use outbox_fixtures::nats::{own_server, own_server_with, url};
 pub(crate) use outbox_fixtures::publishing::{
     arrived_ids, error, events, ids, publish, publish_until_confirmed, until,
 };
@@ -20,21 +21,6 @@ pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
 
 /// The newest and oldest tested server versions. Every guarantee must hold on both.
 pub(crate) const VERSIONS: [Version; 2] = [Version::New, Version::Old];
-
-/// Returns the shared server's URL, or records that the test is skipped. Blocks, because it may start the server.
-pub(crate) fn url(version: Version) -> Option<String> {
-    tokio::task::block_in_place(|| shared_or_skip(version))
-}
-
-/// Starts a dedicated server, or records that the test is skipped.
-pub(crate) fn own_server(version: Version, options: Options) -> Option<Nats> {
-    tokio::task::block_in_place(|| require_or_skip("nats", Nats::start_with(version, options)))
-}
-
-/// Starts a dedicated server with `extra` appended to its configuration.
-pub(crate) fn own_server_with(version: Version, extra: &str) -> Option<Nats> {
-    own_server(version, Options { extra: extra.to_owned(), ..Options::default() })
-}
 
 /// A unique stream name and subject prefix for one test, with a direct connection that bypasses any fault proxy.
 pub(crate) struct Namespace {
@@ -62,8 +48,7 @@ impl Namespace {
     }
 
     pub(crate) async fn create_stream(&self, change: impl FnOnce(&mut Config)) {
-        let mut config =
-            Config { name: self.prefix.clone(), subjects: vec![format!("{}.>", self.prefix)], ..Config::default() };
+        let mut config = stream_config(&self.prefix);
         change(&mut config);
         self.jetstream.create_stream(config).await.unwrap();
     }
@@ -81,10 +66,7 @@ impl Namespace {
 
     /// Appends the messages from sequence number `next` onwards to `arrived`, and advances `next`.
     pub(crate) async fn read(&self, next: &mut u64, arrived: &mut Vec<Arrived>) {
-        let mut stream = self.stream().await;
-        let last = stream.info().await.unwrap().state.last_sequence;
-        while *next <= last {
-            let message = stream.get_raw_message(*next).await.unwrap();
+        for message in read_stream(&self.jetstream, &self.prefix, *next, 1).await {
             *next += 1;
             let single = |(name, values): (&async_nats::HeaderName, &Vec<async_nats::HeaderValue>)| {
                 assert_eq!(values.len(), 1, "{name}");
@@ -103,7 +85,7 @@ impl Namespace {
     }
 
     pub(crate) fn template(&self) -> String {
-        format!("{}.{{aggregate_type}}.{{event_type}}", self.prefix)
+        topic_template(&self.prefix)
     }
 
     pub(crate) fn config(&self) -> NatsConfig {

@@ -23,9 +23,7 @@ async fn set_stream(namespace: &Namespace, action: &str, mut config: Value) {
     for (key, value) in defaults.as_object().unwrap() {
         config.as_object_mut().unwrap().entry(key).or_insert(value.clone());
     }
-    let response: Value =
-        namespace.jetstream.request(format!("STREAM.{action}.{}", namespace.prefix), &config).await.unwrap();
-    assert!(response["error"].is_null(), "{response}");
+    outbox_fixtures::nats::set_stream(&namespace.jetstream, action, &config).await;
 }
 
 async fn batching(config: Value) -> Option<Namespace> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
+use outbox_fixtures::nats::stream_config;
 use outbox_pg::{SchemaName, migrate};
 
 use crate::Outcome;
@@ -88,16 +89,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
             "nats" => {
                 let (healthy, url) = (Stream::create(servers.nats()?).await?, servers.nats()?.url());
                 let admin = async_nats::jetstream::new(async_nats::connect(&url).await?);
-                let (name, subjects) = ("full".to_owned(), vec!["full.>".to_owned()]);
-                admin
-                    .create_stream(Config {
-                        name,
-                        subjects,
-                        max_messages: 1,
-                        discard: DiscardPolicy::New,
-                        ..Config::default()
-                    })
-                    .await?;
+                let full = Config { max_messages: 1, discard: DiscardPolicy::New, ..stream_config("full") };
+                admin.create_stream(full).await?;
                 let figures =
                     measure(&[("NATS__URL", url), ("NATS__TOPIC", "{header:queue}.events".to_owned())]).await?;
                 admin.delete_stream("full").await?;

@@ -8,6 +8,7 @@ use async_nats::{Client, HeaderMap, Subscriber};
 use futures_util::{FutureExt as _, StreamExt as _};
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, Publisher};
+use outbox_fixtures::nats::{set_stream, stream_config, topic_template};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_services::nats::Nats;
 use outbox_services::process::Identity;
@@ -45,8 +46,7 @@ impl Stream {
     pub(crate) async fn create(server: &Nats) -> Outcome<Self> {
         let url = server.url();
         let client = async_nats::connect(&url).await?;
-        let (subjects, storage) = (vec![format!("{NAME}.>")], StorageType::File);
-        let config = Config { name: NAME.to_owned(), subjects, storage, ..Config::default() };
+        let config = Config { storage: StorageType::File, ..stream_config(NAME) };
         async_nats::jetstream::new(client.clone()).create_stream(config).await?;
         Ok(Self { url, client, broker: server.process() })
     }
@@ -56,8 +56,8 @@ impl Stream {
         let jetstream = async_nats::jetstream::new(self.client.clone());
         let mut config = serde_json::to_value(&jetstream.get_stream(NAME).await?.cached_info().config)?;
         config["allow_batched"] = true.into();
-        let updated: serde_json::Value = jetstream.request(format!("STREAM.UPDATE.{NAME}"), &config).await?;
-        if updated["error"].is_null() { Ok(self) } else { Err(format!("cannot allow batches: {updated}").into()) }
+        set_stream(&jetstream, "UPDATE", &config).await;
+        Ok(self)
     }
 
     /// Returns the route settings for a relay process that publishes to this stream.
@@ -67,7 +67,7 @@ impl Stream {
 
     /// Returns the route settings with another server URL, such as a proxy's.
     pub(crate) fn route_through(url: String) -> Vec<(&'static str, String)> {
-        vec![("NATS__URL", url), ("NATS__TOPIC", topic())]
+        vec![("NATS__URL", url), ("NATS__TOPIC", topic_template(NAME))]
     }
 
     /// Subscribes to the stream's subjects and returns a task that yields the arrival time of the next message.
@@ -80,13 +80,9 @@ impl Stream {
     }
 }
 
-fn topic() -> String {
-    format!("{NAME}.{{aggregate_type}}.{{event_type}}")
-}
-
 impl Destination for Stream {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
-        Ok(Arc::new(NatsPublisher::connect(NatsConfig::new(&self.url, topic()))?))
+        Ok(Arc::new(NatsPublisher::connect(NatsConfig::new(&self.url, topic_template(NAME)))?))
     }
 
     fn broker(&self) -> Option<Identity> {

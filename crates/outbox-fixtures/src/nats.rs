@@ -1,0 +1,54 @@
+//! Administration of NATS JetStream streams.
+
+use async_nats::jetstream::Context;
+use async_nats::jetstream::message::StreamMessage;
+use async_nats::jetstream::stream::Config;
+use futures_util::StreamExt as _;
+use outbox_testkit::services::nats::{Nats, Options, Version, shared_or_skip};
+use outbox_testkit::services::require_or_skip;
+use serde_json::Value;
+
+/// Returns the shared server's URL, or records that the test is skipped. Blocks, because it may start the server.
+pub fn url(version: Version) -> Option<String> {
+    tokio::task::block_in_place(|| shared_or_skip(version))
+}
+
+/// Starts a dedicated server, or records that the test is skipped.
+pub fn own_server(version: Version, options: Options) -> Option<Nats> {
+    tokio::task::block_in_place(|| require_or_skip("nats", Nats::start_with(version, options)))
+}
+
+/// Starts a dedicated server with `extra` appended to its configuration.
+pub fn own_server_with(version: Version, extra: &str) -> Option<Nats> {
+    own_server(version, Options { extra: extra.to_owned(), ..Options::default() })
+}
+
+/// Returns the configuration of a stream that captures all subjects whose first token is its name.
+pub fn stream_config(name: &str) -> Config {
+    Config { name: name.to_owned(), subjects: vec![format!("{name}.>")], ..Config::default() }
+}
+
+/// Returns a topic template whose subjects the stream of [`stream_config`] captures.
+pub fn topic_template(stream: &str) -> String {
+    format!("{stream}.{{aggregate_type}}.{{event_type}}")
+}
+
+/// Creates (`CREATE`) or updates (`UPDATE`) a stream from JSON, which can hold settings such as `allow_batched`.
+pub async fn set_stream(jetstream: &Context, action: &str, config: &Value) {
+    let subject = format!("STREAM.{action}.{}", config["name"].as_str().unwrap());
+    let response: Value = jetstream.request(subject, config).await.unwrap();
+    assert!(response["error"].is_null(), "{response}");
+}
+
+/// Returns a stream's messages in order from sequence number `first`, with up to `concurrency` requests in flight.
+pub async fn read_stream(jetstream: &Context, name: &str, first: u64, concurrency: usize) -> Vec<StreamMessage> {
+    let mut stream = jetstream.get_stream(name).await.unwrap();
+    let last = stream.info().await.unwrap().state.last_sequence;
+    let sequences = futures_util::stream::iter(first..=last);
+    let mut responses = sequences.map(|sequence| stream.get_raw_message(sequence)).buffered(concurrency);
+    let mut messages = Vec::new();
+    while let Some(response) = responses.next().await {
+        messages.push(response.unwrap());
+    }
+    messages
+}
