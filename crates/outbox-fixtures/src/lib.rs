@@ -5,8 +5,12 @@
 
 #![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
+#[cfg(feature = "kafka")]
+pub mod kafka;
 #[cfg(feature = "nats")]
 pub mod nats;
 pub mod publishing;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
+#[cfg(feature = "tls")]
+pub mod tls;

@@ -1,7 +1,7 @@
 //! A Kafka topic with three partitions, three replicas and `min.insync.replicas=2`.
 
-use krafka::admin::{ConfigOp, ConfigResource};
 use outbox_core::{EventId, Publisher};
+use outbox_fixtures::kafka::{client, has_topic_config, set_topic_config};
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_testkit::services::kafka::{Kafka, describe_topic};
 use outbox_testkit::services::require_or_skip;
@@ -73,16 +73,10 @@ impl Batching for KafkaCluster {
     async fn obstruct(&self, name: &str, _: Obstacle) {
         let limit = batches::SIZE_LIMIT.to_string();
         for node in &self.nodes {
-            let admin = krafka::Kafka::builder(node.address()).connect().await.unwrap().admin();
-            let change = (ConfigResource::topic(name), vec![ConfigOp::set("max.message.bytes", &limit)]);
-            let altered = admin.incremental_alter_configs([change], Default::default()).await.unwrap();
-            assert!(altered.values().all(Result::is_ok), "{altered:?}");
-            until(STEP_LIMIT, "the broker reports the new limit", async || {
-                let described = admin.describe_configs([ConfigResource::topic(name)], Default::default()).await;
-                let mut entries = described.unwrap().into_values().flatten().flatten();
-                entries.any(|entry| entry.name == "max.message.bytes" && entry.value.as_ref() == Some(&limit))
-            })
-            .await;
+            let admin = client(&node.address()).await.admin();
+            set_topic_config(&admin, name, "max.message.bytes", &limit).await;
+            let is_applied = async || has_topic_config(&admin, name, "max.message.bytes", &limit).await;
+            until(STEP_LIMIT, "the broker reports the new limit", is_applied).await;
         }
     }
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use krafka::consumer::ConsumerRecord;
 use outbox_testkit::services::debezium::{Connector, Debezium};
-use outbox_testkit::services::kafka;
 use outbox_testkit::services::postgres::Options;
 use tempfile::NamedTempFile;
 use tokio::task::block_in_place;
@@ -37,7 +36,7 @@ pub(super) struct Published {
 impl Fixture {
     /// Runs `schema` and creates the relay's publication. `tables` has the `[[capture.table]]` sections.
     pub(super) async fn new(schema: &str, tables: &str) -> Option<Self> {
-        let brokers = block_in_place(kafka::shared_or_skip)?.replace("kafka://", "");
+        let brokers = outbox_fixtures::kafka::address()?;
         let aggregate_type = format!("Shop.order_{}", Uuid::now_v7());
         let mut topic = KafkaTopic::on_cluster(brokers.clone(), &format!("outbox.event.{aggregate_type}"));
         topic.provision().await;

@@ -2,31 +2,25 @@
 
 pub(crate) mod java_client;
 pub(crate) mod managed;
-pub(crate) mod tls;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use krafka::admin::{DeleteTopicsOptions, DescribeTopicsOptions};
-use krafka::consumer::{AutoOffsetReset, Consumer};
+use krafka::admin::DescribeTopicsOptions;
+use krafka::consumer::Consumer;
 use krafka::{ConsumerRecord, Kafka};
+use outbox_fixtures::kafka;
 use outbox_fixtures::publishing::POLL_INTERVAL;
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_testkit::publisher_suite::{Arrived, PATIENCE};
-use outbox_testkit::services::kafka::{create_topic, record_count, shared_or_skip};
+use outbox_testkit::services::kafka::{create_topic, record_count};
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
+pub(crate) use outbox_fixtures::kafka::address;
 pub(crate) use outbox_fixtures::publishing::{arrived_ids, error, events, ids, publish, until};
 
 pub(crate) const PARTITIONS: i32 = 3;
-
-/// Returns the shared broker's `host:port`, or records that the test is skipped. Blocks, because it may start the
-/// broker.
-pub(crate) fn address() -> Option<String> {
-    let url = tokio::task::block_in_place(shared_or_skip)?;
-    Some(url.trim_start_matches("kafka://").to_owned())
-}
 
 /// A uniquely named topic, read directly from the broker so that proxy faults do not affect the reader.
 pub(crate) struct Topic {
@@ -45,7 +39,7 @@ struct Reader {
 impl Topic {
     /// Picks a name without creating the topic.
     pub(crate) async fn bare(broker: &str) -> Self {
-        let client = Kafka::builder(broker).connect().await.unwrap();
+        let client = kafka::client(broker).await;
         let name = format!("t-{}", Uuid::now_v7().simple());
         Self { name, broker: broker.to_owned(), client, reader: Mutex::default() }
     }
@@ -63,11 +57,10 @@ impl Topic {
         tokio::task::spawn_blocking(create).await.unwrap().unwrap();
     }
 
+    /// Deletes the topic and waits until the broker has applied the deletion.
     pub(crate) async fn delete(&self) {
         let name = [self.name.as_str()];
-        let deleted = self.client.admin().delete_topics(name, DeleteTopicsOptions::default()).await.unwrap();
-        deleted[&self.name].as_ref().unwrap();
-        // The controller responds before the broker has applied the deletion.
+        kafka::delete_topic(&self.client.admin(), &self.name).await;
         until(|| async {
             let found = self.client.admin().describe_topics(name, DescribeTopicsOptions::default()).await.unwrap();
             found[&self.name].is_err()
@@ -93,10 +86,7 @@ impl Topic {
         let count = || record_count(&self.broker, &self.name, PARTITIONS.cast_unsigned());
 
         if reader.consumer.is_none() {
-            let consumer = self.client.consumer_without_group();
-            let consumer = consumer.auto_offset_reset(AutoOffsetReset::Earliest).build().await.unwrap();
-            consumer.assign(&self.name, (0..PARTITIONS).collect()).await.unwrap();
-            reader.consumer = Some(consumer);
+            reader.consumer = Some(kafka::consumer(&self.client, &self.name, PARTITIONS).await);
         }
         let consumer = reader.consumer.as_ref().unwrap();
         let deadline = tokio::time::Instant::now() + PATIENCE;

@@ -1,10 +1,9 @@
 //! Ordered batches: after any failure, the broker has stored a prefix of each aggregate's events.
 
-use krafka::Kafka;
-use krafka::admin::{ConfigOp, ConfigResource};
 use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher};
+use outbox_fixtures::kafka::{client, has_topic_config, set_topic_config};
 use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::create_topic;
 use tokio::task::block_in_place;
@@ -87,16 +86,9 @@ async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowe
     let events = aggregate_events((0..1_500).map(|at| if at == 1_000 { 150_000 } else { 300 }));
     assert_eq!(prefix(&in_order(&publisher, &events[..2]).await), 2);
 
-    let admin = Kafka::builder(&address).connect().await.unwrap().admin();
-    let change = (ConfigResource::topic(&topic.name), vec![ConfigOp::set("max.message.bytes", "131072")]);
-    let altered = admin.incremental_alter_configs([change], Default::default()).await.unwrap();
-    assert!(altered.values().all(Result::is_ok), "{altered:?}");
-    until(|| async {
-        let described = admin.describe_configs([ConfigResource::topic(&topic.name)], Default::default()).await.unwrap();
-        let mut entries = described.into_values().flatten().flatten();
-        entries.any(|entry| entry.name == "max.message.bytes" && entry.value.as_deref() == Some("131072"))
-    })
-    .await;
+    let admin = client(&address).await.admin();
+    set_topic_config(&admin, &topic.name, "max.message.bytes", "131072").await;
+    until(|| has_topic_config(&admin, &topic.name, "max.message.bytes", "131072")).await;
 
     let (done, failure) = drain(&publisher, &events[2..]).await;
     assert_eq!((done, failure.unwrap().kind()), (998, ErrorKind::Rejected));

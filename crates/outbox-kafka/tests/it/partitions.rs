@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use krafka::Kafka;
-use krafka::admin::CreatePartitionsOptions;
+use outbox_fixtures::kafka::{add_partitions, client};
 use outbox_kafka::{KafkaConfig, Partitioner};
 use outbox_testkit::services::kafka::{create_topic, record_count};
 use tokio::task::block_in_place;
@@ -21,9 +20,7 @@ async fn new_partition_count_is_used_within_five_seconds() {
             topic.delete().await;
             block_in_place(|| create_topic(&address, &topic.name, 6, &[])).unwrap();
         } else {
-            let admin = Kafka::builder(&address).connect().await.unwrap().admin();
-            let grown = admin.create_partitions([(&topic.name, 6)], CreatePartitionsOptions::default()).await.unwrap();
-            grown[&topic.name].as_ref().unwrap();
+            add_partitions(&client(&address).await.admin(), &topic.name, 6).await;
         }
         let count = |partitions| block_in_place(|| record_count(&address, &topic.name, partitions)).unwrap();
         let before = count(6);

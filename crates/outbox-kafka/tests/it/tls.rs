@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::tls::acceptor;
 use outbox_kafka::KafkaConfig;
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
@@ -13,7 +14,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-use crate::fixture::tls::acceptor;
 use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, until};
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.

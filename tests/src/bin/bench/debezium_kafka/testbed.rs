@@ -119,7 +119,7 @@ impl<'a> Testbed<'a> {
 
         Box::pin(verify(&topic, events, delivered)).await?;
         database.remove(&self.postgres).await?;
-        Box::pin(topic.delete()).await?;
+        topic.delete().await;
         Ok(figures)
     }
 }

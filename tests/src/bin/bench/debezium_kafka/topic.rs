@@ -1,7 +1,8 @@
 //! The topic of one measurement. Its clients connect to the broker directly, never through the delay proxy.
 
-use krafka::admin::{AdminClient, DeleteTopicsOptions, ListOffsetsOptions, OffsetSpec};
+use krafka::admin::{AdminClient, ListOffsetsOptions, OffsetSpec};
 use krafka::consumer::{AutoOffsetReset, Consumer, TopicPartition};
+use outbox_fixtures::kafka::delete_topic;
 use outbox_services::kafka::Kafka;
 use tokio::task::block_in_place;
 
@@ -54,11 +55,7 @@ impl Topic {
     }
 
     /// Frees the broker's disk space. Each round writes more than 1 GB.
-    pub(super) async fn delete(self) -> Outcome {
-        let results = self.admin.delete_topics([self.name.as_str()], DeleteTopicsOptions::default()).await?;
-        for result in results.into_values() {
-            result?;
-        }
-        Ok(())
+    pub(super) async fn delete(self) {
+        delete_topic(&self.admin, &self.name).await;
     }
 }
