@@ -12,5 +12,7 @@ pub mod nats;
 pub mod publishing;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
+#[cfg(feature = "sqs")]
+pub mod sqs;
 #[cfg(feature = "tls")]
 pub mod tls;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use aws_sdk_sqs::Client;
-use aws_sdk_sqs::config::{BehaviorVersion, Config, Credentials, Region};
 use aws_sdk_sqs::types::{MessageAttributeValue, QueueAttributeName, SendMessageBatchRequestEntry};
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, Publisher};
+use outbox_fixtures::sqs::{self, KEY, REGION, SECRET};
 use outbox_services::process::Identity;
 use outbox_services::sqs::Sqs;
 use outbox_sqs::{SqsConfig, SqsPublisher};
@@ -22,10 +22,6 @@ const BATCH: usize = 10;
 
 /// The number of concurrent requests, equal to the default of the relay's publisher.
 const REQUESTS: usize = 16;
-
-const REGION: &str = "us-east-1";
-/// The emulator accepts any access key.
-const KEY: &str = "bench";
 
 const SERVER: &str = "The queue is a FIFO queue on a local SQS emulator: the figures measure client overhead, not the performance of AWS.";
 
@@ -51,15 +47,8 @@ struct Queue {
 impl Queue {
     async fn create(server: &Sqs) -> Outcome<Self> {
         let endpoint = server.url();
-        let config = Config::builder()
-            .behavior_version(BehaviorVersion::latest())
-            .region(Region::new(REGION))
-            .credentials_provider(Credentials::new(KEY, KEY, None, None, "bench"))
-            .endpoint_url(&endpoint)
-            .http_client(aws_smithy_http_client::Builder::new().build_http());
-        let client = Client::from_conf(config.build());
-        let creation = client.create_queue().queue_name("bench.fifo").attributes(QueueAttributeName::FifoQueue, "true");
-        let url = creation.send().await?.queue_url.ok_or("CreateQueue returned no URL")?;
+        let client = sqs::client(&endpoint);
+        let url = sqs::create_queue(&client, "bench.fifo", &[]).await;
         Ok(Self { endpoint, url, client, broker: server.process() })
     }
 }
@@ -67,7 +56,7 @@ impl Queue {
 impl Destination for Queue {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         let config = SqsConfig::new(&self.url).with_region(REGION).with_endpoint_url(&self.endpoint);
-        Ok(Arc::new(SqsPublisher::connect(config.with_access_key(KEY, KEY))?))
+        Ok(Arc::new(SqsPublisher::connect(config.with_access_key(KEY, SECRET))?))
     }
 
     fn broker(&self) -> Option<Identity> {
