@@ -16,3 +16,5 @@ pub mod rabbitmq;
 pub mod sqs;
 #[cfg(feature = "tls")]
 pub mod tls;
+#[cfg(feature = "webhook")]
+pub mod webhook;

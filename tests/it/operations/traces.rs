@@ -6,26 +6,21 @@ use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
+use hyper::Request;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, Span};
-use outbox_testkit::certificates::{Authority, Identity, Validity};
+use outbox_fixtures::tls::acceptor;
+use outbox_fixtures::webhook::{Options, Reply, serve};
+use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::process::free_port;
 use prost::Message as _;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until, within};
@@ -48,24 +43,7 @@ impl Collector {
         let listener = TcpListener::bind(address).await.unwrap();
         let (address, received) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<_>>>::default());
         let (mut server, into) = (JoinSet::new(), Arc::clone(&received));
-        server.spawn(async move {
-            let mut connections = JoinSet::new();
-            loop {
-                let (stream, _) = listener.accept().await.unwrap();
-                let (into, tls) = (Arc::clone(&into), tls.clone());
-                let service = hyper::service::service_fn(move |request| take(request, Arc::clone(&into)));
-                let http = hyper::server::conn::http1::Builder::new();
-                connections.spawn(async move {
-                    match tls {
-                        None => http.serve_connection(TokioIo::new(stream), service).await,
-                        Some(tls) => {
-                            let stream = tls.accept(stream).await.unwrap();
-                            http.serve_connection(TokioIo::new(stream), service).await
-                        }
-                    }
-                });
-            }
-        });
+        server.spawn(serve(listener, tls, Options::default(), move |request| take(request, &into)));
         Self { address, received, _server: server }
     }
 
@@ -76,25 +54,13 @@ impl Collector {
     }
 }
 
-fn acceptor(identity: &Identity) -> TlsAcceptor {
-    let chain = vec![CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).unwrap()];
-    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).unwrap()))
-}
-
-async fn take(
-    request: Request<Incoming>,
-    into: Arc<Mutex<Vec<ResourceSpans>>>,
-) -> Result<Response<Full<Bytes>>, hyper::Error> {
+fn take(request: Request<Bytes>, into: &Mutex<Vec<ResourceSpans>>) -> Reply {
     assert_eq!(request.uri().path(), "/v1/traces");
     assert_eq!(request.headers()["content-type"], "application/x-protobuf");
     assert_eq!(request.headers()["authorization"], "Bearer geheim");
-    let body = request.into_body().collect().await?.to_bytes();
-    let request = ExportTraceServiceRequest::decode(body).expect("the body is a valid OTLP request");
+    let request = ExportTraceServiceRequest::decode(request.into_body()).expect("the body is a valid OTLP request");
     into.lock().unwrap().extend(request.resource_spans);
-    Ok(Response::new(Full::default()))
+    Reply::status(200)
 }
 
 fn texts(attributes: &[KeyValue]) -> BTreeMap<&str, &str> {
@@ -232,7 +198,7 @@ async fn buffered_spans_reach_late_collector_over_tls() {
         let away = "trace export failed";
         until(seconds(20), "the export failure is logged", || async { relay.logged(away) == 1 }).await;
         let identity = authority.issue("127.0.0.1", Validity::Valid);
-        let collector = Collector::at(address, Some(acceptor(&identity))).await;
+        let collector = Collector::at(address, Some(acceptor(&identity, None))).await;
         until(seconds(20), "the span arrives", || async { collector.spans().len() == 1 }).await;
         until(seconds(20), "the recovery is logged", || async { relay.logged("trace export has recovered") == 1 })
             .await;
