@@ -33,8 +33,8 @@
 //!    its events are visible. If not, the producer notifies when it commits (F1, F2, F3).
 //! 2. **The relay listens before it tries the lock.** One dedicated session does both, so it receives every
 //!    notification sent from then on (F3).
-//! 3. **The relay sleeps only if a relay holds the exclusive lock.** When all of its routes are idle, it discards the
-//!    notifications received so far and then tries the lock. If producers hold it, the relay stays awake and polls.
+//! 3. **The relay sleeps only if a relay holds the exclusive lock.** When the last read of every route was empty, it
+//!    discards its notifications and then tries the lock. If producers hold it, the relay waits, reads and retries.
 //!    Otherwise it either acquires the lock or sees in `pg_locks` that another relay holds it. Call that moment `T`.
 //! 4. **Every event is visible at `T` or is followed by a notification, for as long as the lock stays held.** No
 //!    producer holds the shared lock at `T` or can get it afterwards (F2). A producer that got it earlier has therefore
@@ -42,11 +42,12 @@
 //!    (F3).
 //! 5. **Every route reads once more after `T`.** That read finds the events that were visible at `T`, by the
 //!    [watermark argument](crate::reader). The relay sleeps only when every route has reported an empty read that
-//!    *started* after the request; `routes` uses a generation number to disregard earlier reads.
+//!    *started* after `T`; `routes` uses a generation number to disregard earlier reads. A route without
+//!    buckets has nothing to read. If a read finds events, the relay wakes, except in the case of step 6.
 //! 6. **Every later commit notification causes another read.** That read starts after the event is visible (F3). At a
 //!    low commit rate, the relay repeats step 5 and the lock stays held. Otherwise the relay wakes, releases the lock
 //!    if it is the holder, and polls until it returns to step 3.
-//! 7. **The holder unlocks first and then notifies the other relays.** Producers stop notifying once the lock is free,
+//! 7. **The relay that holds the lock unlocks first and then notifies the other relays.** Producers stop notifying once the lock is free,
 //!    so relays that sleep under another relay's lock must wake. Each of them saw the lock held at its own `T`, so the
 //!    release notification is sent after it discarded notifications, and wakes it (F3, F4). In the opposite order, a
 //!    relay could wake, see the lock still held and sleep again, with no notification to follow.
@@ -60,6 +61,9 @@
 //! - If the trigger does not fire, the fallback poll finds the events. The holder's health check detects a missing or
 //!   disabled trigger and a replaced table.
 //! - If the relay's own session fails, its routes poll until it has reconnected.
+//! - A lane that tracks too many IDs limits its reads to the look-back, so the fallback poll finds newer events.
+//!
+//! PostgreSQL refuses to prepare a transaction that has notified, so two-phase commit cannot be used with the doorbell.
 //!
 //! `state` holds the state machine for steps 3 to 7, and its tests search every interleaving with the fallback poll
 //! disabled. `listener` is the database session, and `notify_rate` decides whether the commit rate is low.

@@ -36,7 +36,7 @@ pub(super) enum LockResult {
     Acquired,
     /// Another relay holds the lock in exclusive mode.
     HeldByRelay,
-    /// No relay holds the lock, so producers held it in shared mode and their events are about to become visible.
+    /// No relay holds the lock, so producers held it in shared mode, or a relay has just released it.
     HeldByProducers,
 }
 

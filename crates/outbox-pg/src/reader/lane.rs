@@ -96,8 +96,7 @@ impl fmt::Debug for PgLane {
         f.debug_struct("PgLane")
             .field("cursor", &self.cursor.position())
             .field("low", &self.cursor.watermark().low())
-            // The `late_commits` integration tests match this label.
-            .field("aside", &self.cursor.watermark().long_writers())
+            .field("long_writers", &self.cursor.watermark().long_writers())
             .finish_non_exhaustive()
     }
 }

@@ -7,7 +7,11 @@
 //! - The *cursor* is the ID up to which the lane has scanned the table.
 //! - The *low watermark* is the ID at or below which no new event can appear, except from a long writer (step 7).
 //!
-//! A forward read starts above the lower of the two. The part of it at or below the cursor is the *look-back*.
+//! A *forward read* returns one page of events in ID order, starting above the lower of the two. The part of it at or
+//! below the cursor is the *look-back*.
+//!
+//! A *route* selects the events for one destination. A *key* identifies an aggregate, whose events stay in order, and a
+//! *bucket* is a group of keys that one relay process owns. The *full sweep* periodically rescans the whole table.
 //!
 //! # The watermark argument
 //!
@@ -16,9 +20,9 @@
 //!
 //! ## PostgreSQL facts
 //!
-//! - **F1.** A writer acquires the lock before it calls `nextval()`.
+//! - **F1.** An `INSERT` acquires the lock before it calls `nextval()` for the ID column.
 //! - **F2.** A writer releases the lock only after its commit is visible to new snapshots, or after its rows are rolled
-//!   back. A prepared transaction keeps the lock.
+//!   back. A prepared transaction keeps the lock, and its virtual transaction ID while the server runs.
 //! - **F3.** `pg_lock_status()`, the function behind `pg_locks`, lists every lock that is held throughout the call. It
 //!   identifies the holder by virtual transaction ID, which exists from the start of the transaction.
 //! - **F4.** With `CACHE 1`, `INCREMENT 1` and `NO CYCLE`, every ID up to `pg_sequence_last_value()` is already
@@ -38,13 +42,13 @@
 //!    `V` has then ended before that read's snapshot, which sees all of their events (F2, F5). The watermark moves only
 //!    after that read has succeeded, so the read itself still starts from the old watermark.
 //! 4. **The cursor moves only to an ID that the read has scanned up to.** A read scans its snapshot in ID order,
-//!    excluding IDs that the lane has already returned. If the page fills up, the cursor is set to the last row, even
+//!    excluding IDs that the relay still holds. If the page fills up, the cursor is set to the last row, even
 //!    if that moves it backwards.
 //! 5. **Invariant: every event that ever commits with an ID at or below both positions has been returned.** Consider
 //!    such an event after a read. If it is at or below the start of that read, it was returned earlier, by induction.
 //!    Otherwise it was visible to the read (step 3) and within the scanned range (step 4), so the read returned it
 //!    unless an earlier one had. All other events lie above the start of the next read, so none is skipped.
-//! 6. **No other order of the three observations is safe.** Each of the other five orders has one of these races, in
+//! 6. **With the rule in step 3, no other order of the three observations is safe.** Each has one of these races, in
 //!    which the watermark passes an ID that no read has seen. The event is lost if the cursor passes it too.
 //!    - *Lock holders before sequence:* a writer acquires the lock and allocates an ID between the two. Its ID is at
 //!      most `V`, but it is not in `H`, so the watermark does not wait for its commit.
@@ -54,8 +58,8 @@
 //!    The snapshot's list of running transactions cannot replace `H`. A writer can allocate an event ID before it has
 //!    a transaction ID, and the list omits transaction IDs from `xmax` upwards.
 //! 7. **A long writer is tracked separately, so that it does not hold back the watermark.** For each lock holder, the
-//!    lane records a *floor*: the watermark at the time when a sample first listed it. The holder's IDs are above its
-//!    floor, because it acquired the lock after all earlier samples had read the sequence (F1, F3, F4). A holder that
+//!    lane records a *floor*: the watermark at the time when a sample first listed it. The floor is the `V` of an
+//!    earlier sample that did not list the holder, so the holder's IDs are above it (F1, F3, F4). A holder that
 //!    has a transaction ID and has been listed for 2 s is a *long writer*. Step 3 ignores it, so its events are exempt
 //!    from the invariant until it ends.
 //!    - The first read whose snapshot shows that transaction ID as ended starts no higher than the writer's floor. By
@@ -82,12 +86,13 @@
 //! ## Failures and assumptions
 //!
 //! - A failed or cancelled read may add a sample, but moves neither position.
-//! - A server restart or a sequence reset can reuse event IDs and virtual transaction IDs. `epoch` detects both, and
-//!   the relay opens a new lane.
+//! - A server restart or a sequence reset can reuse event IDs and virtual transaction IDs. `epoch` detects a restart,
+//!   and a reset if a sample sees a lower value than the previous one. The relay then opens a new lane.
 //! - A replica does not list the primary's lock holders, so samples and snapshots from a replica are rejected.
 //! - A table rewrite would make `events` appear empty to an older snapshot, so a read locks the table first.
-//! - The argument covers only IDs from the sequence. A manually assigned ID above the start of the next read is still
-//!   found by forward reads, and a lower one by the full sweep.
+//! - The argument covers only IDs that the `INSERT` itself takes from the sequence. An ID that was assigned manually, or
+//!   fetched beforehand, is found by the full sweep, or by a forward read if it is above that read's start. It does not
+//!   move the sequence, so at most four reads in a row are skipped.
 //!
 //! `watermark` implements steps 3 and 7, `cursor` steps 4 and 8, and `lane` makes the database calls. `cursor::tests`
 //! checks the invariant against a model of the server, and shows that each order in step 6 loses events.

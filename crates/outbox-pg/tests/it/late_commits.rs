@@ -19,7 +19,7 @@ async fn start() -> Option<(Postgres, PgConnection, Reader)> {
 /// Reads until the lane tracks the open writer as long-running. Asserts that other commits are read without delay.
 async fn read_until_writer_is_long_running(reader: &mut Reader, conn: &mut PgConnection, others: &mut usize) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while !format!("{:?}", reader.lane).contains("aside: 1") {
+    while !format!("{:?}", reader.lane).contains("long_writers: 1") {
         assert!(Instant::now() < deadline, "{:?}", reader.lane);
         let id = insert(conn, "other").await;
         *others += 1;
@@ -130,7 +130,7 @@ async fn events_of_long_running_writer_are_read_once_in_order() {
             assert_eq!(pages, late);
         }
         reader.assert_no_unread_events().await;
-        assert!(format!("{:?}", reader.lane).contains("aside: 0"), "{:?}", reader.lane);
+        assert!(format!("{:?}", reader.lane).contains("long_writers: 0"), "{:?}", reader.lane);
     }
 }
 
