@@ -77,9 +77,7 @@ impl Steps {
         let tests = format!("--pg {newest} {}", if full { "--full" } else { "" });
         self.step(&format!("tests on PostgreSQL {newest}"), || run_tests(&tests))?;
         if !full {
-            self.step("deployment, browser and slow tests", || {
-                run_tests(&format!("--pg {newest} --profile extended"))
-            })?;
+            self.step("deployment, browser and slow tests", || run_tests(&format!("--pg {newest} -E !default()")))?;
         }
         for broker in demos(full) {
             self.step(&format!("demo on {broker}"), || {

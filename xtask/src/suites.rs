@@ -14,7 +14,7 @@ struct Suite {
     programs: &'static [&'static str],
     needs: &'static str,
     install: fn() -> Result<()>,
-    /// Only the `extended` and `full` profiles contain its tests.
+    /// The default run leaves out its tests; see `.config/nextest.toml`.
     is_extended: bool,
 }
 
@@ -47,10 +47,10 @@ const fn extended(suite: Suite) -> Suite {
 
 const SUITES: [Suite; 13] = [
     suite("PgBouncer", "pgbouncer", &[], DEBIAN, || install::pgbouncer(&progress).map(drop)),
-    suite("Clock skew", "faketime", &[], DEBIAN, || install::faketime(&progress).map(drop)),
-    suite("Prometheus format", "promtool", &[], DEBIAN, || install::promtool(&progress).map(drop)),
+    extended(suite("Clock skew", "faketime", &[], DEBIAN, || install::faketime(&progress).map(drop))),
+    extended(suite("Prometheus format", "promtool", &[], DEBIAN, || install::promtool(&progress).map(drop))),
     suite("Quickstart", "curl", &["curl"], "curl", || Ok(())),
-    suite("NATS 2.11 cluster", "nats-2.11", &[], PYTHON, || nats::Binary::pinned("2.11.11").map(drop)),
+    extended(suite("NATS 2.11 cluster", "nats-2.11", &[], PYTHON, || nats::Binary::pinned("2.11.11").map(drop))),
     suite("CloudEvents SDK", "cloudevents-sdk", &["python3"], PYTHON, || install::cloudevents_sdk(&progress).map(drop)),
     suite("Python producer", "python", &["python3"], PYTHON, || drivers::psycopg(&progress).map(drop)),
     suite("Node.js producer", "node", &["node"], NODE, || drivers::node_pg(&progress).map(drop)),

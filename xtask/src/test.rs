@@ -63,8 +63,8 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         execute(command)
     };
     let selection: Vec<&str> = filter.iter().map(String::as_str).collect();
-    // A filter also finds the tests that the default profile leaves to the `extended` one.
-    let searches_all = !full && !selection.is_empty() && !selection.contains(&"--profile");
+    // A filter also finds the extended tests, which the default profile leaves out.
+    let searches_all = !full && !selection.is_empty();
     let flags = [full.then_some("--run-ignored=all"), searches_all.then_some("--ignore-default-filter")];
     run_tests(nextest()?.args(flags.into_iter().flatten()).args(&selection))?;
     if selection.is_empty() {

@@ -94,6 +94,7 @@ async fn survives_long_outage(mut destination: impl Restartable) {
 
 /// The relay limits its connection rate so that it does not overload a recovering server, and does not spin.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn long_database_outage_limits_reconnects_and_logging() {
     let length = if is_full() { seconds(90) } else { seconds(20) };
     let Some(url) = broker() else { return };
