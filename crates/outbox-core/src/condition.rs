@@ -70,19 +70,7 @@ impl Condition {
         for text in texts.into_iter().flatten() {
             *text = sanitize(std::mem::take(text), MAX_TEXT_BYTES);
         }
-        // Serialization cannot fail: the struct contains only strings, numbers, booleans and a unit enum.
-        let json = serde_json::to_string(&short).unwrap_or_else(|_| "{}".to_owned());
-        let mut ascii = String::with_capacity(json.len());
-        for character in json.chars() {
-            if character.is_ascii() {
-                ascii.push(character);
-            } else {
-                for unit in character.encode_utf16(&mut [0; 2]) {
-                    let _ = write!(ascii, "\\u{unit:04x}"); // writing to a String can't fail
-                }
-            }
-        }
-        ascii
+        ascii_json(&short)
     }
 
     /// Parses JSON, using defaults for missing fields. Returns `None` if it is unreadable, as a newer relay's may be.
@@ -90,6 +78,60 @@ impl Condition {
     pub fn from_json(json: &str) -> Option<Self> {
         serde_json::from_str(json).ok()
     }
+}
+
+/// How a relay runs a route, and how fast. Stored beside the [`Condition`], so that operator tools need none of the
+/// relay's configuration.
+///
+/// The JSON field names are stable.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RouteReport {
+    /// The publisher's [description](crate::Publisher::describe).
+    pub destination: String,
+    /// Whether the events of an aggregate wait for each other.
+    pub is_ordered: bool,
+    /// Whether published events are kept. The store sets this.
+    pub keeps_history: bool,
+    /// This relay's rate since its previous report.
+    pub published_per_minute: u64,
+    /// Sent events whose rows another session has locked.
+    pub locked: u64,
+    /// Up to [`MAX_TOPICS`](Self::MAX_TOPICS) paused topics, each with the reason.
+    pub paused_topics: Vec<String>,
+}
+
+impl RouteReport {
+    /// The limit on [`paused_topics`](Self::paused_topics).
+    pub const MAX_TOPICS: usize = 10;
+
+    /// Serializes to ASCII JSON, like [`Condition::to_json`].
+    #[must_use]
+    pub fn to_json(&self) -> String {
+        let mut short = self.clone();
+        short.paused_topics.truncate(Self::MAX_TOPICS);
+        for text in short.paused_topics.iter_mut().chain([&mut short.destination]) {
+            *text = sanitize(std::mem::take(text), MAX_TEXT_BYTES);
+        }
+        ascii_json(&short)
+    }
+}
+
+fn ascii_json(value: &impl Serialize) -> String {
+    // Serialization cannot fail: the values contain only strings, numbers, booleans, lists and a unit enum.
+    let json = serde_json::to_string(value).unwrap_or_else(|_| "{}".to_owned());
+    let mut ascii = String::with_capacity(json.len());
+    for character in json.chars() {
+        if character.is_ascii() {
+            ascii.push(character);
+        } else {
+            for unit in character.encode_utf16(&mut [0; 2]) {
+                let _ = write!(ascii, "\\u{unit:04x}"); // writing to a String can't fail
+            }
+        }
+    }
+    ascii
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ pub use backoff::Backoff;
 pub use beat::Beat;
 pub use bisect::Bisect;
 pub use buckets::{Buckets, fair_share};
-pub use condition::{BreakerState, Condition};
+pub use condition::{BreakerState, Condition, RouteReport};
 pub use config_error::{ConfigError, Errors};
 pub use envelope::Envelope;
 pub use error::{ErrorKind, PublishError};

@@ -224,6 +224,13 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     /// Returns the broker's capabilities, which must not change during the publisher's lifetime.
     fn capabilities(&self) -> Capabilities;
 
+    /// Names the destination for operators, such as ``Kafka topic `orders` ``. The text is stored in the database, so it
+    /// must contain no secret. Defaults to the name of the type.
+    fn describe(&self) -> String {
+        let name = std::any::type_name::<Self>().split('<').next().unwrap_or_default();
+        name.rsplit("::").next().unwrap_or_default().to_owned()
+    }
+
     /// The topic that an event goes to: the unit that [`ErrorKind::Misconfigured`] pauses.
     ///
     /// Must be pure and cheap. If the topic cannot be rendered, return any string here and `Rejected` from `publish`.

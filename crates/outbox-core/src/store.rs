@@ -6,7 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::{
-    Acquisition, Buckets, Condition, EventId, Lane, Ownership, Renewal, Retrying, Routes, Selection, StoreError,
+    Acquisition, Buckets, Condition, EventId, Lane, Ownership, Renewal, Retrying, RouteReport, Routes, Selection,
+    StoreError,
 };
 
 /// An event that the broker has confirmed.
@@ -222,6 +223,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     fn is_paused(&self, _route: &str) -> bool {
         false
     }
+
+    /// Keeps a report to store with the route's next [`renew`](Self::renew). Does no I/O. By default it is dropped.
+    fn set_report(&self, _route: &str, _report: RouteReport) {}
 }
 
 #[cfg(test)]

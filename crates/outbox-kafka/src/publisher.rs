@@ -200,6 +200,10 @@ impl KafkaPublisher {
 
 #[async_trait]
 impl Publisher for KafkaPublisher {
+    fn describe(&self) -> String {
+        format!("Kafka topic `{}`", self.template.as_str())
+    }
+
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS.with_max_event_bytes(self.shared.config.max_payload_bytes())
     }

@@ -100,6 +100,10 @@ impl NatsPublisher {
 
 #[async_trait]
 impl Publisher for NatsPublisher {
+    fn describe(&self) -> String {
+        format!("NATS JetStream subject `{}`", self.config.topic)
+    }
+
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS.deduplicating().pipelining_batches().with_max_event_bytes(self.config.max_message_bytes)
     }

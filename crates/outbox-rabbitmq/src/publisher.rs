@@ -127,6 +127,10 @@ struct Part {
 
 #[async_trait]
 impl Publisher for RabbitMqPublisher {
+    fn describe(&self) -> String {
+        format!("RabbitMQ exchange `{}`, routing key `{}`", self.shared.config.exchange, self.topic.as_str())
+    }
+
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS.with_max_event_bytes(self.shared.config.max_message_bytes)
     }

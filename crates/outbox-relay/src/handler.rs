@@ -140,6 +140,10 @@ impl fmt::Debug for HandlerPublisher {
 
 #[async_trait]
 impl Publisher for HandlerPublisher {
+    fn describe(&self) -> String {
+        "In-process handler".to_owned()
+    }
+
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }

@@ -145,6 +145,10 @@ impl fmt::Debug for StdoutPublisher {
 
 #[async_trait]
 impl Publisher for StdoutPublisher {
+    fn describe(&self) -> String {
+        "Standard output".to_owned()
+    }
+
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS.keeping_order_in_batch()
     }

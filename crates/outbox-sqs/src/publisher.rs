@@ -132,6 +132,11 @@ impl SqsPublisher {
 
 #[async_trait]
 impl Publisher for SqsPublisher {
+    fn describe(&self) -> String {
+        let path = self.config.queue_url.split('?').next().unwrap_or_default();
+        format!("SQS queue `{}`", path.trim_end_matches('/').rsplit('/').next().unwrap_or_default())
+    }
+
     fn capabilities(&self) -> Capabilities {
         let capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
         if self.config.is_fifo() { capabilities.deduplicating_silently() } else { capabilities }

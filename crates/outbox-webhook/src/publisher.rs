@@ -250,6 +250,10 @@ impl Batch {
 
 #[async_trait]
 impl Publisher for WebhookPublisher {
+    fn describe(&self) -> String {
+        format!("Webhook at {}", self.rules.endpoint.origin())
+    }
+
     fn capabilities(&self) -> Capabilities {
         let requests = self.config.max_in_flight;
         let capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);

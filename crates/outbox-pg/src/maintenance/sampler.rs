@@ -21,8 +21,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 /// An idle connection that does not respond within this time is replaced.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for one sample: five statements of at most 2 s each, plus network latency.
-const ROUND_DEADLINE: Duration = Duration::from_secs(12);
+/// The timeout for one sample: six statements of at most 2 s each, plus network latency.
+const ROUND_DEADLINE: Duration = Duration::from_secs(14);
 
 /// Every fourth sample counts pending events from ID zero. The others start at the previous first pending ID, to skip
 /// dead rows that are not yet vacuumed. A late commit below that ID is therefore counted within a minute.
@@ -49,6 +49,8 @@ pub struct Figures {
     pub oldest_xmin_age: Option<u64>,
     /// Dead rows in `events`, from PostgreSQL statistics.
     pub dead_rows: Option<u64>,
+    /// The rate of all live relays together, as of their last lease renewals.
+    pub published_per_minute: Option<u64>,
     /// The capture position and its replication slot, even if this process does not capture.
     #[cfg(feature = "wal")]
     pub capture: Option<crate::wal::CaptureStatus>,
@@ -164,6 +166,7 @@ impl Sampler {
         figures.oldest_writer_age = writers.map(|writers| self.writers.oldest(writers, Instant::now()));
         let vacuum = tolerate(vacuum(&mut tx, &self.schema).await, &mut first_error)?;
         (figures.oldest_xmin_age, figures.dead_rows) = vacuum.unzip();
+        figures.published_per_minute = tolerate(rate(&mut tx, &self.schema).await, &mut first_error)?;
         #[cfg(feature = "wal")]
         if tolerate(may_read_capture(&mut tx, &self.schema).await, &mut first_error)? == Some(true) {
             match crate::wal::status(&mut tx, &self.schema).await {
@@ -202,6 +205,11 @@ type Writer = (String, Option<i64>);
 async fn writers(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Writer>, sqlx::Error> {
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/sample_writers.sql"))));
     session::fetch_all(conn, query.bind(MAX_WRITERS)).await
+}
+
+async fn rate(conn: &mut PgConnection, schema: &SchemaName) -> Result<u64, sqlx::Error> {
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/sample_rate.sql"))));
+    session::fetch_one(conn, query).await.map(|(rate,): (i64,)| rate.unsigned_abs())
 }
 
 /// Returns the age of the oldest snapshot and the number of dead rows in `events`.

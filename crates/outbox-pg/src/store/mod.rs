@@ -16,6 +16,7 @@ mod locked;
 mod ownership;
 mod pauses;
 mod promote;
+mod reports;
 mod settle;
 mod write_back;
 
@@ -27,7 +28,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use outbox_core::{
     Acquisition, Buckets, Condition, ConfigError, Confirmed, EventId, Lane, Ownership, Promotion, Renewal, RetryState,
-    Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
+    RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };
 use sqlx::AssertSqlSafe;
 use uuid::Uuid;
@@ -37,6 +38,7 @@ use self::liveness::CrashDetector;
 use self::ownership::{JoiningRelay, OwnershipSql};
 use self::pauses::Pauses;
 use self::promote::PromoteSql;
+use self::reports::Reports;
 use self::settle::{History, SettleSql};
 use self::write_back::WriteBackSql;
 use crate::db::config::{PgConfig, default_connections, min_connections};
@@ -69,6 +71,7 @@ pub struct PgStore {
     relay_name: String,
     destinations: HashMap<String, Destination>,
     pauses: Pauses,
+    reports: Reports,
     detector: Option<CrashDetector>,
     history: History,
     ownership: OwnershipSql,
@@ -96,6 +99,7 @@ impl PgStore {
             relay_name: relay_name.into(),
             destinations: HashMap::new(),
             pauses: Pauses::default(),
+            reports: Reports::default(),
             detector: None,
             history: History::Off,
             ownership: OwnershipSql::new(&config.schema),
@@ -220,7 +224,7 @@ impl Store for PgStore {
             &self.sessions(route),
             &self.ownership,
             ownership,
-            condition,
+            self.reports.with_condition(route, condition),
             self.destinations.get(route),
             &self.pauses,
             self.detector.as_ref(),
@@ -230,6 +234,11 @@ impl Store for PgStore {
 
     fn is_paused(&self, route: &str) -> bool {
         self.pauses.contains(route)
+    }
+
+    fn set_report(&self, route: &str, mut report: RouteReport) {
+        report.keeps_history = matches!(self.history, History::Kept);
+        self.reports.set(route, report);
     }
 
     async fn release(&self, ownership: &Ownership) -> Result<(), StoreError> {

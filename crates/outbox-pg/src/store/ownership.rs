@@ -299,7 +299,7 @@ pub(super) async fn renew(
     sessions: &Sessions,
     sql: &OwnershipSql,
     ownership: &Ownership,
-    condition: &Condition,
+    mut condition: String,
     destination: Option<&Destination>,
     pauses: &Pauses,
     detector: Option<&CrashDetector>,
@@ -312,7 +312,6 @@ pub(super) async fn renew(
     let renewal = async {
         let mut session = sessions.open_for(Purpose::Ownership).await?;
         session.begin(&sql.begin, deadline).await?;
-        let mut condition = condition.to_json();
         if let Some(detector) = detector
             && let Some(marker) = detector.check(&mut session, &sql.begin, deadline).await?
         {

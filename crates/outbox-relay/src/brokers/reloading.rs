@@ -241,6 +241,10 @@ fn all_failed_with(outcomes: &[Outcome], kinds: &[ErrorKind]) -> bool {
 
 #[async_trait]
 impl Publisher for Reloading {
+    fn describe(&self) -> String {
+        self.first.describe()
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.first.capabilities()
     }

@@ -19,6 +19,7 @@ mod pipeline;
 mod queue;
 mod recovery;
 mod relay;
+mod report;
 mod route;
 mod task;
 mod window;

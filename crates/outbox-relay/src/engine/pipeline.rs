@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use outbox_core::{Buckets, Lane, Ownership, WriteBack};
+use outbox_core::{Buckets, Lane, Ownership, RouteReport, WriteBack};
 use tokio::time::Instant;
 
 use super::command::{Command, Grant, Record, Response, Stop};
@@ -158,6 +158,14 @@ impl<'a> Pipeline<'a> {
     /// The buckets being read.
     pub(super) fn buckets(&self) -> Buckets {
         self.grant().buckets
+    }
+
+    /// The parts of the route's report that only the stages know.
+    pub(super) fn report(&self) -> RouteReport {
+        let mut report = RouteReport::default();
+        report.locked = self.cx.reporter.locked_events() as u64;
+        report.paused_topics = self.dispatch.paused_topics().take(RouteReport::MAX_TOPICS).collect();
+        report
     }
 
     pub(super) fn is_paused(&self) -> bool {

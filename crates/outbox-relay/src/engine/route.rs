@@ -19,6 +19,7 @@ use super::executor::Executor;
 use super::idle::IdleTracker;
 use super::lease::Lease;
 use super::pipeline::Pipeline;
+use super::report::Reports;
 use super::task::{RunError, pause, until};
 use crate::telemetry::{LogLimit, Reporter, RouteHealth, StoreCall};
 use crate::{PollWakeup, RouteConfig};
@@ -154,6 +155,7 @@ impl Route {
         let lease = Lease::new(&mut cx, ownership.clone(), acquired, store.is_paused(&config.name));
         let dispatch = Dispatch::new(&cx, publisher.as_ref(), destination);
         let mut pipeline = Pipeline::new(cx, lease, lane, dispatch);
+        let mut reports = Reports::new(config, publisher.as_ref(), counters, Instant::now());
         let (mut tasks, mut commands, mut was_reading) = (JoinSet::new(), Vec::new(), true);
         let stop = loop {
             let (now, is_stopping) = (Instant::now(), shutdown.is_cancelled());
@@ -171,6 +173,7 @@ impl Route {
             for mut command in commands.drain(..) {
                 if let Command::Renew(_, condition) = &mut command {
                     condition.listener_up = wakeup.is_listening();
+                    store.set_report(&config.name, reports.complete(pipeline.report(), now));
                 } else if let Command::Read(_, _, None) = command {
                     wakeup.note(Activity::Reading);
                     idle.iter_mut().for_each(IdleTracker::read_started);

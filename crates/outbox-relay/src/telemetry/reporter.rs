@@ -199,6 +199,11 @@ impl Reporter {
         }
     }
 
+    /// The number last passed to [`locked`](Self::locked).
+    pub(crate) fn locked_events(&self) -> usize {
+        self.status.borrow().locked
+    }
+
     /// Reports the locked events that remain when the pipeline stops.
     pub(crate) fn leaves_locked(&mut self, events: usize) {
         if events > 0 {

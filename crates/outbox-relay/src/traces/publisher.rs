@@ -42,6 +42,10 @@ impl TracedPublisher {
 
 #[async_trait]
 impl Publisher for TracedPublisher {
+    fn describe(&self) -> String {
+        self.inner.describe()
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
     }

@@ -622,6 +622,10 @@ impl<'a> Dispatch<'a> {
         }
     }
 
+    pub(super) fn paused_topics(&self) -> impl Iterator<Item = String> {
+        self.topics.reasons()
+    }
+
     pub(super) fn report(&mut self, cx: &Context<'_>) {
         if cx.queue.is_empty() && cx.window.unlocked() == 0 {
             // No event is left whose acknowledgement could end the outage.

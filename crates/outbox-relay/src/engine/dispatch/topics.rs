@@ -211,8 +211,12 @@ impl Topics {
 
     /// The number of paused topics and the reason for one of them.
     pub(super) fn summary(&self) -> Option<(usize, String)> {
-        let (name, paused) = self.paused.first_key_value()?;
-        Some((self.paused.len(), format!("topic `{name}`: {}", paused.reason)))
+        Some((self.paused.len(), self.reasons().next()?))
+    }
+
+    /// Each paused topic with the reason.
+    pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
+        self.paused.iter().map(|(name, paused)| format!("topic `{name}`: {}", paused.reason))
     }
 }
 

@@ -1,0 +1,40 @@
+//! Completes the report that a route stores with each lease renewal.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering::Relaxed;
+
+use outbox_core::{Publisher, RouteReport};
+use tokio::time::Instant;
+
+use crate::telemetry::Counters;
+use crate::{Ordering, RouteConfig};
+
+#[derive(Debug)]
+pub(super) struct Reports<'a> {
+    destination: String,
+    is_ordered: bool,
+    counters: &'a Counters,
+    /// The time and the count of published events at the previous report.
+    previous: (Instant, u64),
+}
+
+impl<'a> Reports<'a> {
+    pub(super) fn new(config: &RouteConfig, publisher: &dyn Publisher, counters: &'a Counters, now: Instant) -> Self {
+        Self {
+            destination: catch_unwind(AssertUnwindSafe(|| publisher.describe())).unwrap_or_default(),
+            is_ordered: config.ordering == Ordering::Aggregate,
+            counters,
+            previous: (now, counters.published.load(Relaxed)),
+        }
+    }
+
+    pub(super) fn complete(&mut self, mut report: RouteReport, now: Instant) -> RouteReport {
+        let published = self.counters.published.load(Relaxed);
+        let (then, before) = std::mem::replace(&mut self.previous, (now, published));
+        let per_minute = u128::from(published.saturating_sub(before)) * 60_000 / (now - then).as_millis().max(1);
+        report.published_per_minute = u64::try_from(per_minute).unwrap_or(u64::MAX);
+        report.destination.clone_from(&self.destination);
+        report.is_ordered = self.is_ordered;
+        report
+    }
+}
