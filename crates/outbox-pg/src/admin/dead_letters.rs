@@ -1,13 +1,16 @@
 //! Lists, redrives (requeues) and discards dead letters: events that failed permanently.
 
+use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
+use futures_util::TryStreamExt as _;
 use outbox_core::EventId;
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, FromRow as _, PgConnection, Row as _};
 use uuid::Uuid;
 
 use crate::SchemaName;
+use crate::admin::error_pattern;
 use crate::admin::operator::{Change, Changed, Operator, Selector, system_time};
 use crate::admin::status::Count;
 use crate::db::session;
@@ -17,6 +20,9 @@ pub const MAX_CHANGED: u32 = 1_000;
 
 /// The maximum number of dead letters that [`reasons`] counts.
 pub const MAX_GROUPED: u32 = 200_000;
+
+/// The maximum number of groups that [`patterns`] holds in memory. Further errors count only towards the total.
+const MAX_PATTERNS: usize = 10_000;
 
 /// The dead letters that share one error.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,6 +124,39 @@ pub async fn reasons(
     Ok((groups.into_iter().map(|(reason, _)| reason).collect(), Count { rows, exact: rows < u64::from(MAX_GROUPED) }))
 }
 
+/// Like [`reasons`], but groups errors that differ only in words with digits, such as sizes and request IDs. In
+/// [`Reason::error`], `*` replaces those words; select a group with [`Selector::error_pattern`].
+///
+/// # Errors
+/// Returns the database error.
+pub async fn patterns(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    selector: &Selector,
+    limit: u32,
+) -> Result<(Vec<Reason>, Count), sqlx::Error> {
+    let sql = AssertSqlSafe(Selector::sql(schema, include_str!("sql/dead_letters_errors.sql")));
+    let query = sqlx::query_as_with(sql, selector.arguments(MAX_GROUPED.into(), limit)?).persistent(false);
+    let (mut groups, mut total) = (HashMap::<(String, String), (u64, i64)>::new(), 0);
+    let mut tx = session::looking(conn).await?;
+    let add = |(kind, error, events, last_at): (String, String, i64, i64)| {
+        let (key, events) = ((kind, error_pattern::of(&error)), events.unsigned_abs());
+        total += events;
+        if groups.len() < MAX_PATTERNS || groups.contains_key(&key) {
+            let group = groups.entry(key).or_insert((0, last_at));
+            *group = (group.0 + events, group.1.max(last_at));
+        }
+        std::future::ready(Ok(()))
+    };
+    query.fetch(&mut *tx).try_for_each(add).await?;
+    tx.commit().await?;
+    let reason = |((kind, error), (events, last_at))| Reason { kind, error, events, last_at: system_time(last_at) };
+    let mut reasons: Vec<Reason> = groups.into_iter().map(reason).collect();
+    reasons.sort_by(|a, b| (b.events, &a.kind, &a.error).cmp(&(a.events, &b.kind, &b.error)));
+    reasons.truncate(limit.max(1) as usize);
+    Ok((reasons, Count { rows: total, exact: total < u64::from(MAX_GROUPED) }))
+}
+
 /// Returns the dead letters with this event id and their bodies. An event can be dead-lettered more than once.
 ///
 /// # Errors
@@ -184,9 +223,9 @@ pub async fn discard(
     let change = Change {
         action: "dead-letters discard",
         // Retention runs as the relay, which cannot read error texts.
-        select: match selector.error {
-            None => include_str!("sql/dead_letters_discard_lock.sql"),
-            Some(_) => include_str!("sql/dead_letters_lock.sql"),
+        select: match (&selector.error, &selector.error_pattern, &selector.event_id_suffix, &selector.route) {
+            (None, None, None, None) => include_str!("sql/dead_letters_discard_lock.sql"),
+            _ => include_str!("sql/dead_letters_lock.sql"),
         },
         last_id: None,
         change: include_str!("sql/dead_letters_discard.sql"),

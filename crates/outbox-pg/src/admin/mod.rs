@@ -4,6 +4,7 @@ pub mod audit;
 pub mod blocked;
 pub mod check;
 pub mod dead_letters;
+mod error_pattern;
 pub mod events;
 pub mod history;
 pub mod operator;

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{EventId, rfc3339_micros};
+use outbox_core::{EventId, Routes, Selection, rfc3339_micros};
 use serde::{Serialize, Serializer};
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{
@@ -14,8 +14,11 @@ use sqlx::{
 use uuid::Uuid;
 
 use crate::SchemaName;
+use crate::admin::error_pattern;
+use crate::db::schema::filled;
 use crate::db::session::{self, Begin};
 use crate::db::sqlstate;
+use crate::reader::matching::Matching;
 
 /// The statement timeout, which includes waiting for another operator's change.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(20);
@@ -49,12 +52,41 @@ pub struct Selector {
     /// Matches events that failed with exactly this error text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// Matches events whose error has this pattern, in which `*` stands for a word that contains a digit. See
+    /// [`dead_letters::patterns`](crate::dead_letters::patterns).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error_pattern: Option<String>,
+    /// Matches event ids that end with this lower-case text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub event_id_suffix: Option<String>,
+    /// Matches the events of one route, or those of none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub route: Option<RouteScope>,
     /// Matches events that failed, were scheduled or were published at or after this database time.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
     pub since: Option<SystemTime>,
     /// Matches events that failed, were scheduled or were published before this database time.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
     pub before: Option<SystemTime>,
+}
+
+/// Selects events by the route that matches them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RouteScope {
+    /// The events of this route.
+    Route(Selection),
+    /// The events that none of these routes matches.
+    Unrouted(Routes),
+}
+
+impl Serialize for RouteScope {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(match self {
+            Self::Route(route) => route.name(),
+            Self::Unrouted(_) => "(unrouted)",
+        })
+    }
 }
 
 /// The actor and reason recorded in `audit`, in addition to the database user.
@@ -178,9 +210,18 @@ impl Selector {
         self
     }
 
-    /// Binds $1 to $10 of a statement that selects events: the start id, the row limit and the filter conditions.
+    /// Completes a statement that takes [`arguments`](Self::arguments).
+    pub(crate) fn sql(schema: &SchemaName, template: &str) -> String {
+        filled(&schema.sql(template), &[("{in_route}", &*schema.sql(include_str!("sql/in_route.sql")))])
+    }
+
+    /// Binds $1 to $18 of a statement that selects events: the start id, the row limit and the filter conditions.
     pub(crate) fn arguments(&self, after: i64, most: u32) -> Result<PgArguments, sqlx::Error> {
         let event_ids: Vec<Uuid> = self.event_ids.iter().map(|id| id.as_uuid()).collect();
+        let matching = self.route.as_ref().map(|scope| match scope {
+            RouteScope::Route(route) => Matching::of(route),
+            RouteScope::Unrouted(routes) => Matching::left_over(routes),
+        });
         let mut arguments = PgArguments::default();
         let add = || {
             arguments.add(after)?;
@@ -192,7 +233,11 @@ impl Selector {
             for time in [self.since, self.before] {
                 arguments.add(time.map(micros))?;
             }
-            arguments.add(self.error.as_deref())
+            arguments.add(self.error.as_deref())?;
+            arguments.add(self.error_pattern.as_deref().map(error_pattern::regular_expression))?;
+            arguments.add(self.event_id_suffix.as_deref())?;
+            let patterns = matching.as_ref().map_or([None; 6], |matching| matching.patterns().map(Some));
+            patterns.into_iter().try_for_each(|patterns| arguments.add(patterns))
         };
         add().map_err(sqlx::Error::Encode)?;
         Ok(arguments)
@@ -211,7 +256,7 @@ impl Selector {
     where
         Row: for<'r> FromRow<'r, PgRow> + Send + Unpin,
     {
-        let query = sqlx::query_with(AssertSqlSafe(schema.sql(sql)), self.arguments(after, most)?);
+        let query = sqlx::query_with(AssertSqlSafe(Self::sql(schema, sql)), self.arguments(after, most)?);
         Ok(session::fetch_all(conn, query).await?.into_iter().map(read).collect())
     }
 }
@@ -222,7 +267,7 @@ pub(crate) struct Change {
     pub(crate) action: &'static str,
     /// The statement that selects and locks the events. It returns their row ids, event ids and sizes.
     pub(crate) select: &'static str,
-    /// The parameter $11 of `select`, if it has one: the highest id to scan.
+    /// The parameter $19 of `select`, if it has one: the highest id to scan.
     pub(crate) last_id: Option<i64>,
     /// The statement that changes the events and returns their count.
     pub(crate) change: &'static str,
@@ -266,7 +311,7 @@ impl Change {
             arguments.add(last_id).map_err(sqlx::Error::Encode)?;
         }
         let mut selected: Vec<(i64, Uuid, i64)> =
-            sqlx::query_as_with(AssertSqlSafe(schema.sql(self.select)), arguments)
+            sqlx::query_as_with(AssertSqlSafe(Selector::sql(schema, self.select)), arguments)
                 .persistent(false)
                 .fetch_all(&mut *transaction)
                 .await?;

@@ -3,15 +3,19 @@
 //! A pause is stored by route name, so it survives restarts and configuration changes. Relays read it when they join a
 //! route and with each lease renewal.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use outbox_core::{Buckets, Condition, Routes};
+use outbox_core::{Buckets, Condition, RouteReport, Routes};
 use sqlx::{AssertSqlSafe, PgConnection};
 
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator, system_time};
 use crate::admin::status::COUNT_LIMIT;
 use crate::db::session;
+
+/// The pages that [`estimate_backlog`] samples: 16 MiB with the default page size.
+const SAMPLED_PAGES: i64 = 2_048;
 
 /// The routes of an outbox and the relays that run them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,6 +61,12 @@ pub struct Member {
     pub buckets: Buckets,
     /// When the relay last renewed its lease, or else when it started, by the database clock.
     pub renewed: SystemTime,
+    /// Whether the relay has missed a renewal. It may have crashed.
+    pub is_late: bool,
+    /// Whether the relay is waiting for relays with other routes to stop.
+    pub is_standby: bool,
+    /// How the relay runs the route. `None` before its first renewal, and for releases before 0.1.2.
+    pub report: Option<RouteReport>,
 }
 
 /// The number of undelivered events with one aggregate type and event type.
@@ -69,6 +79,16 @@ pub struct Backlog {
     pub event_type: String,
     /// The number of events.
     pub events: u64,
+}
+
+impl Backlog {
+    fn from_row((aggregate_type, event_type, events): (Vec<u8>, Vec<u8>, i64)) -> Self {
+        Self {
+            aggregate_type: String::from_utf8_lossy(&aggregate_type).into_owned(),
+            event_type: String::from_utf8_lossy(&event_type).into_owned(),
+            events: events.unsigned_abs(),
+        }
+    }
 }
 
 impl Routing {
@@ -86,7 +106,13 @@ impl Routing {
     }
 }
 
-type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64);
+type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64, bool, bool);
+
+/// The member that the store adds to a relay's condition.
+#[derive(serde::Deserialize)]
+struct Reported {
+    report: RouteReport,
+}
 
 /// Returns the active routes, their pauses and their relays.
 ///
@@ -105,11 +131,25 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
         sqlx::query_as(sql(include_str!("sql/routes_relays.sql"))).persistent(false).fetch_all(&mut *tx).await?;
     tx.commit().await?;
     let pause = |(route, reason, actor, since)| Pause { route, reason, actor, since: system_time(since) };
-    let member = |(route, name, version, supports_pause, condition, buckets, renewed): MemberRow| {
-        let condition = condition.as_deref().and_then(Condition::from_json).unwrap_or_default();
-        let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
-        Member { route, name, version, supports_pause, condition, buckets, renewed: system_time(renewed) }
-    };
+    let member =
+        |(route, name, version, supports_pause, condition, buckets, renewed, is_late, is_standby): MemberRow| {
+            let report = condition.as_deref().and_then(|json| serde_json::from_str(json).ok());
+            let report = report.map(|Reported { report }| report);
+            let condition = condition.as_deref().and_then(Condition::from_json).unwrap_or_default();
+            let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
+            Member {
+                route,
+                name,
+                version,
+                supports_pause,
+                condition,
+                buckets,
+                renewed: system_time(renewed),
+                is_late,
+                is_standby,
+                report,
+            }
+        };
     Ok(Routing {
         routes: routes.flatten().and_then(|json| serde_json::from_str(&json).ok()),
         pauses: pauses.into_iter().map(pause).collect(),
@@ -126,12 +166,35 @@ pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec
     let mut tx = session::looking(conn).await?;
     let rows = query.bind(COUNT_LIMIT.cast_signed()).fetch_all(&mut *tx).await?;
     tx.commit().await?;
-    let group = |(aggregate_type, event_type, events): (Vec<u8>, Vec<u8>, i64)| Backlog {
-        aggregate_type: String::from_utf8_lossy(&aggregate_type).into_owned(),
-        event_type: String::from_utf8_lossy(&event_type).into_owned(),
-        events: events.unsigned_abs(),
-    };
-    Ok(rows.into_iter().map(group).collect())
+    Ok(rows.into_iter().map(Backlog::from_row).collect())
+}
+
+/// Like [`backlog`], but adds an estimate of the events between the oldest and the newest, from a sample of the whole
+/// table. Also returns whether the counts are exact.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn estimate_backlog(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+) -> Result<(Vec<Backlog>, bool), sqlx::Error> {
+    let ends = backlog(conn, schema).await?;
+    if ends.iter().map(|group| group.events).sum::<u64>() < COUNT_LIMIT {
+        return Ok((ends, true));
+    }
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/routes_backlog_sample.sql"))));
+    let query = query.bind(COUNT_LIMIT.cast_signed()).bind(SAMPLED_PAGES).bind(schema.as_str());
+    let rows: Vec<(Vec<u8>, Vec<u8>, i64, bool)> = session::fetch_all(conn, query).await?;
+    let is_exact = rows.first().is_some_and(|(.., is_whole_table)| *is_whole_table);
+    let middle = rows.into_iter().map(|(aggregate_type, event_type, events, _)| (aggregate_type, event_type, events));
+    let mut totals = BTreeMap::new();
+    for Backlog { aggregate_type, event_type, events } in ends.into_iter().chain(middle.map(Backlog::from_row)) {
+        *totals.entry((aggregate_type, event_type)).or_default() += events;
+    }
+    let group = |((aggregate_type, event_type), events)| Backlog { aggregate_type, event_type, events };
+    let mut groups: Vec<Backlog> = totals.into_iter().map(group).collect();
+    groups.sort_by_key(|group| std::cmp::Reverse(group.events));
+    Ok((groups, is_exact))
 }
 
 /// Pauses a route, which need not exist yet, and writes an audit row. Returns `false` if it was already paused.

@@ -69,19 +69,27 @@ impl Matching {
         !self.matches_all || buckets != Buckets::ALL
     }
 
+    /// The six pattern arrays, in the order of their parameters.
+    pub(crate) const fn patterns(&self) -> [&Vec<String>; 6] {
+        [
+            &self.aggregate_types,
+            &self.event_types,
+            &self.excluded_aggregate_types,
+            &self.excluded_event_types,
+            &self.excluded_pairs.0,
+            &self.excluded_pairs.1,
+        ]
+    }
+
     /// Binds the filter parameters of the `*_matching.sql` statements: six pattern arrays and a 64-bit bucket mask.
     pub(crate) fn bind<'q>(
         &self,
         query: Query<'q, Postgres, PgArguments>,
         buckets: Buckets,
     ) -> Query<'q, Postgres, PgArguments> {
-        query
-            .bind(self.aggregate_types.clone())
-            .bind(self.event_types.clone())
-            .bind(self.excluded_aggregate_types.clone())
-            .bind(self.excluded_event_types.clone())
-            .bind(self.excluded_pairs.0.clone())
-            .bind(self.excluded_pairs.1.clone())
+        self.patterns()
+            .into_iter()
+            .fold(query, |query, patterns| query.bind(patterns.clone()))
             .bind(buckets.bits().cast_signed())
     }
 }

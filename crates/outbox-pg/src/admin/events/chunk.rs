@@ -77,7 +77,7 @@ impl Chunk {
         state: Option<State>,
         limit: u32,
     ) -> Result<Vec<PgRow>, sqlx::Error> {
-        let sql = filled(&schema.sql(template), &[("{source}", &*schema.sql(self.top.table.source()))]);
+        let sql = filled(&Selector::sql(schema, template), &[("{source}", &*schema.sql(self.top.table.source()))]);
         let mut arguments = selector.arguments(self.top.position, limit)?;
         arguments.add(self.floor).map_err(sqlx::Error::Encode)?;
         arguments.add(state.map(State::as_str)).map_err(sqlx::Error::Encode)?;

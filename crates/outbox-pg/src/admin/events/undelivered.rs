@@ -28,7 +28,7 @@ pub async fn count_undelivered(
     let end = page_end(conn, schema, after).await?;
     let mut arguments = selector.arguments(after, MAX_CHANGED)?;
     arguments.add(end.unwrap_or(i64::MAX)).map_err(sqlx::Error::Encode)?;
-    let query = sqlx::query_with(AssertSqlSafe(schema.sql(SELECT_PAGE)), arguments);
+    let query = sqlx::query_with(AssertSqlSafe(Selector::sql(schema, SELECT_PAGE)), arguments);
     let rows: Vec<(i64, Uuid, i64)> = session::fetch_all(conn, query).await?;
     let next = rows.get(MAX_CHANGED as usize - 1).map(|(id, ..)| *id);
     Ok(Changed::new(rows.len() as u64, next.or(end)))

@@ -1,6 +1,7 @@
 -- Called by: blocked::list. Lists blocked events with their attempts and last error.
 -- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $7 error
 -- kind, $8 since and $9 before in microseconds, $10 exact error text. A NULL filter matches everything.
+-- $11 regular expression for the error, $12 end of the event ID, $13 to $18 as in in_route.sql.
 -- Index: retries_pkey from $1 on. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attempts, r.crashes,
        coalesce(r.last_error_kind, ''), coalesce(r.last_error, ''),
@@ -16,5 +17,8 @@ SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attem
    AND ($8::bigint IS NULL OR r.updated_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR r.updated_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
    AND ($10::text IS NULL OR r.last_error = $10)
+   AND ($11::text IS NULL OR r.last_error ~ $11)
+   AND ($12::text IS NULL OR right(r.event_id::text, length($12)) = $12)
+   AND {in_route}
  ORDER BY r.id
  LIMIT $2

@@ -1,7 +1,7 @@
 -- Called by: blocked::retry and blocked::skip, after operator_lock.sql. Locks the selected blocked events and returns
 -- their stored sizes. READ COMMITTED rechecks a row that a relay changes concurrently, and omits it if it is no longer
 -- blocked.
--- $1 to $10 as in blocked_list.sql.
+-- $1 to $18 as in blocked_list.sql.
 -- Index: retries_pkey from $1 on. Locks: rows of retries, FOR UPDATE, in ID order.
 SELECT r.id, r.event_id,
        coalesce((SELECT coalesce(pg_column_size(e.payload), 0)::bigint + coalesce(pg_column_size(e.payload_bytes), 0)
@@ -18,6 +18,9 @@ SELECT r.id, r.event_id,
    AND ($8::bigint IS NULL OR r.updated_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR r.updated_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
    AND ($10::text IS NULL OR r.last_error = $10)
+   AND ($11::text IS NULL OR r.last_error ~ $11)
+   AND ($12::text IS NULL OR right(r.event_id::text, length($12)) = $12)
+   AND {in_route}
  ORDER BY r.id
  LIMIT $2
    FOR UPDATE

@@ -1,6 +1,6 @@
 -- Called by: dead_letters::redrive, and dead_letters::discard when it filters by error text. Locks the selected dead
 -- letters and returns their stored sizes.
--- $1 to $10 as in dead_letters_list.sql.
+-- $1 to $18 as in dead_letters_list.sql.
 -- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: the selected rows, FOR UPDATE, in ID order.
 SELECT d.id, d.event_id,
        coalesce(pg_column_size(d.payload), 0)::bigint + coalesce(pg_column_size(d.payload_bytes), 0)
@@ -15,6 +15,9 @@ SELECT d.id, d.event_id,
    AND ($8::bigint IS NULL OR d.died_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR d.died_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
    AND ($10::text IS NULL OR d.reason = $10)
+   AND ($11::text IS NULL OR d.reason ~ $11)
+   AND ($12::text IS NULL OR right(d.event_id::text, length($12)) = $12)
+   AND {in_route}
  ORDER BY d.id
  FETCH FIRST ($2::bigint) ROWS WITH TIES
    FOR UPDATE

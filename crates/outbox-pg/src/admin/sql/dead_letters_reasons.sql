@@ -1,6 +1,6 @@
 -- Called by: dead_letters::reasons. Groups dead letters by error, largest group first. The last column is the total
 -- over all groups, including those beyond the limit.
--- $1 maximum dead letters to count, $2 maximum groups, $3 to $10 as in dead_letters_list.sql.
+-- $1 maximum dead letters to count, $2 maximum groups, $3 to $18 as in dead_letters_list.sql.
 -- Index: none, or dead_letters_event_id. Locks: AccessShareLock.
 SELECT reason_kind, reason, count(*),
        CASE WHEN isfinite(max(died_at)) THEN (extract(epoch FROM max(died_at)) * 1000000)::bigint ELSE 0 END,
@@ -15,6 +15,9 @@ SELECT reason_kind, reason, count(*),
            AND ($8::bigint IS NULL OR d.died_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
            AND ($9::bigint IS NULL OR d.died_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
            AND ($10::text IS NULL OR d.reason = $10)
+           AND ($11::text IS NULL OR d.reason ~ $11)
+           AND ($12::text IS NULL OR right(d.event_id::text, length($12)) = $12)
+           AND {in_route}
          LIMIT $1) AS matching
  GROUP BY reason_kind, reason
  ORDER BY count(*) DESC, reason_kind, reason

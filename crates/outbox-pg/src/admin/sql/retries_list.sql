@@ -1,6 +1,6 @@
 -- Called by: retries::list. Lists events that are waiting for a retry, with the microseconds until it is due, or NULL
 -- if it is postponed indefinitely.
--- $1 to $10 as in blocked_list.sql.
+-- $1 to $18 as in blocked_list.sql.
 -- Index: retries_pkey from $1 on. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attempts, r.crashes,
        coalesce(r.last_error_kind, ''), coalesce(r.last_error, ''),
@@ -17,5 +17,8 @@ SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attem
    AND ($8::bigint IS NULL OR r.updated_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR r.updated_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
    AND ($10::text IS NULL OR r.last_error = $10)
+   AND ($11::text IS NULL OR r.last_error ~ $11)
+   AND ($12::text IS NULL OR right(r.event_id::text, length($12)) = $12)
+   AND {in_route}
  ORDER BY r.id
  LIMIT $2

@@ -1,5 +1,5 @@
 -- Called by: retries::retry_now. Locks the selected retry rows. Sizes are zero because no payload is moved.
--- $1 to $10 as in blocked_list.sql.
+-- $1 to $18 as in blocked_list.sql.
 -- Index: retries_pkey from $1 on, events_pkey. Locks: rows of retries, FOR UPDATE, in ID order.
 SELECT r.id, r.event_id, 0::bigint
   FROM {schema}.retries AS r
@@ -13,6 +13,9 @@ SELECT r.id, r.event_id, 0::bigint
    AND ($8::bigint IS NULL OR r.updated_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR r.updated_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
    AND ($10::text IS NULL OR r.last_error = $10)
+   AND ($11::text IS NULL OR r.last_error ~ $11)
+   AND ($12::text IS NULL OR right(r.event_id::text, length($12)) = $12)
+   AND {in_route}
  ORDER BY r.id
  LIMIT $2
    FOR UPDATE OF r

@@ -6,6 +6,6 @@ SELECT h.*, (h.ctid::text::point)[0]::bigint * 65536 + (h.ctid::text::point)[1]:
        'published' AS state, NULL::smallint AS bucket, NULL::text AS kind, NULL::text AS error,
        h.published_at AS changed_at, NULL::timestamptz AS due_at
   FROM {schema}.history AS h
- WHERE h.tableoid = $13::bigint::oid
+ WHERE h.tableoid = $21::bigint::oid
    AND h.ctid < format('(%s,%s)', $1::bigint / 65536, $1::bigint % 65536)::tid
-   AND h.ctid >= format('(%s,%s)', $11::bigint / 65536, $11::bigint % 65536)::tid
+   AND h.ctid >= format('(%s,%s)', $19::bigint / 65536, $19::bigint % 65536)::tid

@@ -7,4 +7,4 @@ SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, r.bucket, e.*, r.id A
   FROM {schema}.retries AS r
  CROSS JOIN LATERAL (SELECT event_type, payload, payload_bytes, content_type, headers, created_at
                        FROM {schema}.events WHERE id = r.id AND event_id = r.event_id OFFSET 0) AS e
- WHERE r.id < $1 AND r.id >= $11
+ WHERE r.id < $1 AND r.id >= $19

@@ -1,6 +1,6 @@
 -- Called by: events::search, once per chunk. Returns the matching events in the chunk, newest first. {source} is one of
--- the from_*.sql files, which share one column list and return the positions from $11 (inclusive) to $1 (exclusive).
--- $2 maximum rows, $3 to $10 the selector, $12 state, $13 the history partition.
+-- the from_*.sql files, which share one column list and return the positions from $19 (inclusive) to $1 (exclusive).
+-- $2 maximum rows, $3 to $18 the selector, $20 state, $21 the history partition.
 -- Index: see the from_*.sql file. Locks: AccessShareLock.
 SELECT position, state, id, event_id, aggregate_type, aggregate_id, event_type, bucket, attempts, kind, error,
        CASE WHEN isfinite(created_at) THEN (extract(epoch FROM created_at) * 1000000)::bigint END AS created_at,
@@ -17,7 +17,10 @@ SELECT position, state, id, event_id, aggregate_type, aggregate_id, event_type, 
            AND ($8::bigint IS NULL OR changed_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
            AND ($9::bigint IS NULL OR changed_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
            AND ($10::text IS NULL OR error = $10)
-           AND ($12::text IS NULL OR state = $12)
+           AND ($11::text IS NULL OR error ~ $11)
+           AND ($12::text IS NULL OR right(event_id::text, length($12)) = $12)
+           AND {in_route}
+           AND ($20::text IS NULL OR state = $20)
          ORDER BY position DESC
          FETCH FIRST ($2::bigint) ROWS WITH TIES) AS page
  ORDER BY position DESC

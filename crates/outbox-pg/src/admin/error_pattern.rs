@@ -1,0 +1,64 @@
+//! Groups error texts that differ only in sizes, IDs or times. Pure.
+//!
+//! A *pattern* is an error text in which each word that contains a digit is replaced by `*`. HTTP status codes are kept,
+//! because they tell causes apart.
+
+/// The words after which a number of three digits is a status code.
+const BEFORE_STATUS: [&str; 3] = ["returned ", "status ", "HTTP "];
+
+/// What `*` stands for, as a PostgreSQL regular expression. An error can also contain a literal `*`.
+const VARIABLE: &str = r"(?:\*|[A-Za-z_-]*[0-9][A-Za-z0-9_-]*)";
+
+const fn is_in_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '_' | '-')
+}
+
+pub(crate) fn of(error: &str) -> String {
+    let (mut pattern, mut rest) = (String::with_capacity(error.len()), error);
+    while let Some(start) = rest.find(is_in_word) {
+        let (before, from_word) = rest.split_at(start);
+        let (word, after) = from_word.split_at(from_word.find(|c| !is_in_word(c)).unwrap_or(from_word.len()));
+        pattern.push_str(before);
+        let digits = word.bytes().filter(u8::is_ascii_digit).count();
+        let is_status = digits == 3 && word.len() == 3 && BEFORE_STATUS.iter().any(|text| pattern.ends_with(text));
+        pattern.push_str(if digits == 0 || is_status { word } else { "*" });
+        rest = after;
+    }
+    pattern + rest
+}
+
+/// Returns a PostgreSQL regular expression for the errors that have this pattern.
+pub(crate) fn regular_expression(pattern: &str) -> String {
+    let mut expression = "^".to_owned();
+    for c in pattern.chars() {
+        match c {
+            '*' => expression.push_str(VARIABLE),
+            _ if c.is_ascii_punctuation() => expression.extend(['\\', c]),
+            _ => expression.push(c),
+        }
+    }
+    expression + "$"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_and_ids_are_replaced_but_status_codes_are_kept() {
+        for (error, pattern) in [
+            ("", ""),
+            ("the body has 1048577 bytes, 1048576 allowed", "the body has * bytes, * allowed"),
+            ("a returned 422: {\"id\":\"req_7fK2\"}", "a returned 422: {\"id\":\"*\"}"),
+            ("event 0190a6e4-abcd-7000-8000-000000000001: ż 404", "event *: ż *"),
+            ("status 12345 *", "status * *"),
+        ] {
+            assert_eq!(of(error), pattern);
+        }
+    }
+
+    #[test]
+    fn only_the_star_is_special_in_a_pattern() {
+        assert_eq!(regular_expression(r"(a|\b) *."), format!(r"^\(a\|\\b\) {VARIABLE}\.$"));
+    }
+}
