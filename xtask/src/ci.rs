@@ -13,7 +13,7 @@ use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, scripts, test, ti
 
 /// Feature sets of `outbox-relay` that `--full` lints separately, in addition to each crate's default features. Each
 /// set needs a rebuild, so the short run relies on the dependency rules of `tidy` instead.
-const RELAY_FEATURES: [&str; 5] = ["", "postgres", "cli", "traces", "cli,traces"];
+const RELAY_FEATURES: [&str; 6] = ["", "postgres", "admin", "cli", "traces", "cli,traces"];
 
 /// Arguments for the end-to-end tests that must also pass with three relays.
 const THREE_RELAY_TESTS: &str = "--relays 3 --run-ignored=all -E \

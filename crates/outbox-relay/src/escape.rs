@@ -18,12 +18,28 @@ pub(crate) fn excerpt(text: &str) -> String {
     }
 }
 
+/// Escapes the control and bidirectional formatting characters that JSON allows in strings. The value stays the same.
+pub(crate) fn json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c >= '\u{7f}' && is_hidden(c) {
+            escaped += &format!("\\u{:04x}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+fn is_hidden(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 fn escape(text: &str, keep: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        let is_bidi =
-            matches!(c, '\u{61c}' | '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if (is_bidi || c.is_control()) && !keep.contains(&c) {
+        if is_hidden(c) && !keep.contains(&c) {
             escaped.extend(c.escape_debug());
         } else {
             escaped.push(c);
@@ -35,6 +51,14 @@ fn escape(text: &str, keep: &[char]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn json_keeps_its_value_without_raw_control_characters() {
+        let value = serde_json::json!({ "a\u{9b}": "ż\\\u{202e}\n\u{7f}" });
+        let escaped = json(&value.to_string());
+        assert_eq!(escaped, r#"{"a\u009b":"ż\\\u202e\n\u007f"}"#);
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&escaped).unwrap(), value);
+    }
 
     #[test]
     fn control_and_bidi_characters_are_escaped() {

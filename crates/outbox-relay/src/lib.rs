@@ -48,7 +48,8 @@
 //! | `sqs` | The Amazon SQS publisher, as [`sqs`] | no |
 //! | `webhook` | The HTTP webhook publisher, as [`webhook`] | no |
 //! | `traces` | Span export to an OpenTelemetry collector ([`traces`]) | no |
-//! | `cli` | The binary, with its commands, HTTP API and web console ([`cli`]); implies `wal` | no |
+//! | `admin` | Probes, metrics, the HTTP API and the web console as an axum router ([`http`]); implies `wal` | no |
+//! | `cli` | The binary and its commands ([`cli`]); implies `admin` | no |
 //!
 //! Without any feature, the crate has no database driver or broker client.
 //!
@@ -60,6 +61,7 @@
 //! | Configure filters, ordering, retries and memory limits | [`RouteConfig`] |
 //! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
+//! | Mount the console and the API in your application | [`http::AdminRouter`] |
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`metrics`] |
 //! | React to published, retried and dead-lettered events | [`Observer`] |
 //! | Use a custom store, or publish the backlog and exit | [`Relay`], [`Relay::run_until_idle`] |
@@ -81,7 +83,8 @@ mod telemetry;
 pub mod traces;
 mod wakeup;
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "admin")]
+#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line uses some of it"))]
 mod admin;
 #[cfg(feature = "cli")]
 mod brokers;
@@ -91,14 +94,18 @@ pub mod cli;
 mod credentials;
 #[cfg(feature = "cli")]
 mod daemon;
-#[cfg(feature = "cli")]
+#[cfg(feature = "admin")]
 mod escape;
-#[cfg(feature = "cli")]
+#[cfg(feature = "admin")]
+#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line uses some of it"))]
 mod failure;
-#[cfg(feature = "cli")]
-mod http;
+#[cfg(feature = "admin")]
+pub mod http;
 #[cfg(feature = "cli")]
 mod settings;
+#[cfg(feature = "admin")]
+#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line uses some of it"))]
+mod token;
 
 pub use config::{OnDead, Ordering, RouteConfig};
 pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};

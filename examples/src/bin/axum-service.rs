@@ -1,15 +1,16 @@
 //! An axum service with an embedded relay: `axum-service DATABASE_URL [LISTEN_ADDRESS]`.
 //! `curl -X POST localhost:3000/orders/17` places an order, and its event appears on standard output.
+//! The console is at `/outbox/ui/`; set `OUTBOX_TOKEN` and `OUTBOX_READ_TOKEN` to two secrets of at least 16 characters.
 
-use std::future::ready;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::{get, post};
+use axum::routing::post;
 use axum::{BoxError, Router};
 use outbox_core::Event;
 use outbox_pg::{Outbox, PgConfig, migrate};
+use outbox_relay::http::{AdminRouter, Auth};
 use outbox_relay::{PgRelay, RouteConfig, StdoutPublisher};
 use sqlx::PgPool;
 use tokio::signal::unix::{SignalKind, signal};
@@ -59,7 +60,8 @@ async fn main() -> Result<(), BoxError> {
     migrate::up(&mut database.connect().await?, &database.schema).await?;
     let publisher = StdoutPublisher::new()?;
     let relay = PgRelay::builder(database).route(RouteConfig::new("orders"), Arc::new(publisher)).build()?;
-    let health = relay.health();
-    let app = app.route("/metrics", get(move || ready(health.metrics())));
+    let token = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
+    let auth = Auth::token(token("OUTBOX_TOKEN")?)?.with_read_token(token("OUTBOX_READ_TOKEN")?)?;
+    let app = app.nest("/outbox", AdminRouter::new(&relay, auth).build());
     Ok(relay.run(axum::serve(listener, app).with_graceful_shutdown(shutdown)).await??)
 }

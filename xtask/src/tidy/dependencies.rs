@@ -47,6 +47,12 @@ fn rules() -> Vec<Rule> {
         },
         Rule {
             package: "outbox-relay",
+            features: vec!["--features", "admin"],
+            forbidden: vec!["clap", "mimalloc", "toml"],
+            remedy: "the router is for applications with their own configuration: put the dependency behind `cli`",
+        },
+        Rule {
+            package: "outbox-relay",
             features: vec!["--all-features"],
             forbidden: ALWAYS_FORBIDDEN.to_vec(),
             remedy: "the relay must have no crypto provider but `ring`, no system library and no test code: find the \

@@ -8,6 +8,7 @@ use outbox_pg::wal::{CaptureAdmin, CaptureError, CaptureState, CaptureStatus, In
 
 use super::check::Finding;
 use super::error::{AdminError, ErrorCode, Result};
+use super::request::ensure_auditable;
 use crate::settings::{Settings, format_duration};
 
 /// Separate from `AdminService` because it also uses a replication connection.
@@ -80,6 +81,7 @@ impl CaptureService {
 
     /// With `wait`, first lets capture catch up. Returns `false` if capture was not set up.
     pub(crate) async fn remove(&self, wait: Option<Duration>, operator: &Operator) -> Result<bool> {
+        ensure_auditable(operator.reason.as_deref(), None)?;
         if let Some(limit) = wait
             && self.status().await?.state != CaptureState::Off
         {
@@ -124,6 +126,7 @@ impl CaptureService {
 }
 
 fn require_reason(operator: &Operator) -> Result<()> {
+    ensure_auditable(operator.reason.as_deref(), None)?;
     if operator.reason.as_deref().is_none_or(|reason| reason.trim().is_empty()) {
         return Err(AdminError::invalid("reason", "must not be empty"));
     }

@@ -4,9 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::{Condition, EventId};
 use outbox_pg::events::{Record, State};
-use outbox_pg::routes::Routing;
+use outbox_pg::routes::{Member, Routing};
 use serde::Serialize;
 use utoipa::ToSchema;
+
+use super::local::LocalConfig;
 
 /// An event younger than this is more likely to be in flight than held by a paused topic.
 const NORMAL_DELAY: Duration = Duration::from_secs(2);
@@ -21,6 +23,9 @@ pub(crate) enum Cause {
     NoRoute,
     RoutePaused,
     NoRelay,
+    Rebalancing,
+    RelayLate,
+    RowsLocked,
     DatabaseError,
     BrokerUnavailable,
     BehindEvent,
@@ -57,6 +62,18 @@ impl Diagnosis {
             Cause::NoRelay => {
                 ("No relay", "Start a relay with this route. If one is running, it takes over within one lease period.")
             }
+            Cause::Rebalancing => {
+                ("Rebalancing", "A relay has left or joined. The others take its share within seconds.")
+            }
+            Cause::RelayLate => (
+                "A relay is late",
+                "It has missed a lease renewal. If it has crashed, another relay takes over when the lease expires.",
+            ),
+            Cause::RowsLocked => (
+                "Sent rows are locked",
+                "A sent event stays pending while another session locks its row, and later events pass it. End that \
+                 transaction. An event that is not one of them is only queued.",
+            ),
             Cause::DatabaseError => {
                 ("Database error", "Run `outbox-relay check --connect` with the relay's configuration.")
             }
@@ -89,6 +106,23 @@ impl Diagnosis {
         errors.into_iter().find_map(|(cause, error)| Some(Self::new(cause, Some(error.as_ref()?))))
     }
 
+    /// Why some of a route's buckets have no owner.
+    pub(super) fn of_unowned(routing: &Routing, route: &str) -> Self {
+        let has_relay = routing.members.iter().any(|member| member.route == route && !member.is_standby);
+        Self::new(if has_relay { Cause::Rebalancing } else { Cause::NoRelay }, None)
+    }
+
+    pub(super) fn of_lateness(member: &Member) -> Option<Self> {
+        let detail = || format!("relay {} has missed a lease renewal", member.name);
+        (member.is_late && !member.is_standby).then(|| Self::new(Cause::RelayLate, Some(&detail())))
+    }
+
+    pub(super) fn of_locks(member: &Member) -> Option<Self> {
+        let locked = member.report.as_ref().map(|report| report.locked).filter(|locked| *locked > 0)?;
+        let detail = format!("relay {} cannot delete {locked} of the events that it has sent", member.name);
+        Some(Self::new(Cause::RowsLocked, Some(&detail)))
+    }
+
     pub(super) fn of_topic(condition: &Condition) -> Option<Self> {
         let mut detail = condition.paused_topic.clone()?;
         if condition.paused_topics > 1 {
@@ -104,8 +138,7 @@ pub(super) struct Evidence<'a> {
     pub(super) routing: Routing,
     /// The failing events of the aggregates in question, oldest first.
     pub(super) failing: Vec<Record>,
-    /// Routes with `ordering = "none"`. The database does not record this setting.
-    pub(super) unordered: Vec<&'a str>,
+    pub(super) local: &'a LocalConfig,
     pub(super) now: SystemTime,
 }
 
@@ -139,8 +172,8 @@ impl Evidence<'_> {
         {
             return Diagnosis::new(Cause::RoutePaused, Some(&pause.reason));
         }
-        let Some(owner) = owner else { return Diagnosis::new(Cause::NoRelay, None) };
-        if let Some(outage) = Diagnosis::of_outage(&owner.condition) {
+        let Some(owner) = owner else { return Diagnosis::of_unowned(&self.routing, route) };
+        if let Some(outage) = Diagnosis::of_outage(&owner.condition).or_else(|| Diagnosis::of_lateness(owner)) {
             return outage;
         }
         let precedes = |other: &&Record| {
@@ -148,7 +181,7 @@ impl Evidence<'_> {
                 && (&other.aggregate_type, &other.aggregate_id) == (&event.aggregate_type, &event.aggregate_id)
                 && self.route(other) == Some(route)
         };
-        if let Some(head) = self.failing.iter().find(precedes).filter(|_| !self.unordered.contains(&route)) {
+        if let Some(head) = self.failing.iter().find(precedes).filter(|_| self.local.is_ordered(&self.routing, route)) {
             return Diagnosis {
                 behind: Some(head.event_id),
                 ..Diagnosis::new(Cause::BehindEvent, head.error.as_ref())
@@ -159,6 +192,9 @@ impl Evidence<'_> {
         let is_late = due_at.is_some_and(|due_at| due_at + NORMAL_DELAY < self.now);
         let ordinary =
             || Diagnosis::new(if is_retrying { Cause::Backoff } else { Cause::Queued }, event.error.as_ref());
-        Diagnosis::of_topic(&owner.condition).filter(|_| is_late).unwrap_or_else(ordinary)
+        Diagnosis::of_topic(&owner.condition)
+            .or_else(|| Diagnosis::of_locks(owner))
+            .filter(|_| is_late)
+            .unwrap_or_else(ordinary)
     }
 }

@@ -15,9 +15,8 @@ use utoipa::ToSchema;
 use super::database::{Database, query};
 use super::diagnosis::{Diagnosis, Evidence};
 use super::error::{AdminError, ErrorCode, Result};
+use super::local::LocalConfig;
 use super::response::EventSummary;
-use crate::Ordering;
-use crate::settings::Settings;
 
 const TIMELINE_EVENTS: u32 = 50;
 
@@ -58,7 +57,7 @@ pub(crate) struct EventList {
     pub(crate) cut_short: bool,
     /// Names the tables that were skipped for lack of a privilege.
     pub(crate) warning: Option<String>,
-    /// Whether `history.keep` is set. If not, an event that is not listed may have been delivered.
+    /// Whether the relays keep a history (`history.keep`). If not, an event that is not listed may have been delivered.
     pub(crate) has_history: bool,
 }
 
@@ -77,19 +76,19 @@ pub(crate) struct EventDetail {
     pub(crate) timeline: EventList,
 }
 
-pub(super) async fn list(database: &mut Database, settings: &Settings, search: &Search) -> Result<EventList> {
+pub(super) async fn list(database: &mut Database, local: &LocalConfig, search: &Search) -> Result<EventList> {
     let timeout = database.limits.read_timeout;
     let (conn, schema) = database.open().await?;
     let mut tx = query(schema, events::snapshot(conn, timeout)).await?;
     let page = query(schema, events::search(&mut tx, schema, search)).await?;
-    let evidence = query(schema, evidence(&mut tx, schema, settings, &page.records)).await?;
+    let evidence = query(schema, evidence(&mut tx, schema, local, &page.records)).await?;
     query(schema, tx.commit()).await?;
-    Ok(EventList::new(page, &evidence, schema, settings))
+    Ok(EventList::new(page, &evidence, schema))
 }
 
 pub(super) async fn show(
     database: &mut Database,
-    settings: &Settings,
+    local: &LocalConfig,
     id: EventId,
     at: Option<Cursor>,
 ) -> Result<EventDetail> {
@@ -104,7 +103,11 @@ pub(super) async fn show(
     } else {
         let search = Search::new(Selector::default().with_event_ids([id]), 1, limits.search_budget);
         let mut page = query(schema, events::search(&mut tx, schema, &search)).await?;
-        page.records.pop().ok_or_else(|| absent(id, &page, schema, settings))?
+        let Some(record) = page.records.pop() else {
+            let routing = query(schema, routes::list(&mut tx, schema)).await?;
+            return Err(absent(id, &page, schema, local.keeps_history(&routing)));
+        };
+        record
     };
     let content = query(schema, events::content(&mut tx, schema, &record, limits.content_length)).await?;
 
@@ -116,7 +119,7 @@ pub(super) async fn show(
         timeline.records.push(record.clone());
     }
     timeline.records.sort_by_key(|record| (record.due_at.filter(|_| record.state == State::Scheduled), record.id));
-    let evidence = query(schema, evidence(&mut tx, schema, settings, std::slice::from_ref(&record))).await?;
+    let evidence = query(schema, evidence(&mut tx, schema, local, std::slice::from_ref(&record))).await?;
     query(schema, tx.commit()).await?;
     Ok(EventDetail {
         event: Event::new(record, &evidence),
@@ -126,33 +129,27 @@ pub(super) async fn show(
         payload_base64: content.payload_bytes.map(|bytes| BASE64_STANDARD.encode(bytes)),
         payload_size: content.size,
         truncated: content.truncated,
-        timeline: EventList::new(timeline, &evidence, schema, settings),
+        timeline: EventList::new(timeline, &evidence, schema),
     })
 }
 
 async fn evidence<'a>(
     conn: &mut PgConnection,
     schema: &SchemaName,
-    settings: &'a Settings,
+    local: &'a LocalConfig,
     records: &[Record],
 ) -> sqlx::Result<Evidence<'a>> {
     let ids: Vec<&str> = records.iter().map(|record| record.aggregate_id.as_str()).collect();
-    let unordered = settings
-        .routes
-        .iter()
-        .filter(|route| route.config.ordering == Ordering::None)
-        .map(|route| route.config.name.as_str())
-        .collect();
     Ok(Evidence {
         routing: routes::list(conn, schema).await?,
         failing: events::failing(conn, schema, &ids).await?,
         now: operator::now(conn).await?,
-        unordered,
+        local,
     })
 }
 
 /// Reports `NotFound` only after a complete search.
-fn absent(id: EventId, page: &events::Page, schema: &SchemaName, settings: &Settings) -> AdminError {
+fn absent(id: EventId, page: &events::Page, schema: &SchemaName, has_history: bool) -> AdminError {
     if let Some(next) = page.next {
         let resume = format!("outbox-relay events list --event-id {id} --cursor {next}");
         return AdminError::new(ErrorCode::Busy, format!("the search was cut short; continue it with `{resume}`"));
@@ -163,9 +160,9 @@ fn absent(id: EventId, page: &events::Page, schema: &SchemaName, settings: &Sett
             format!("event {id} is not waiting and may have been delivered; {warning}"),
         );
     }
-    let explanation = match settings.history {
-        None => "history is off (history.keep), so it may have been delivered",
-        Some(_) => "it may be uncommitted, discarded, or delivered before the history begins",
+    let explanation = match has_history {
+        false => "history is off (history.keep), so it may have been delivered",
+        true => "it may be uncommitted, discarded, or delivered before the history begins",
     };
     AdminError::new(ErrorCode::NotFound, format!("event {id} was not found; {explanation}"))
 }
@@ -200,9 +197,9 @@ impl Event {
 }
 
 impl EventList {
-    fn new(page: events::Page, evidence: &Evidence<'_>, schema: &SchemaName, settings: &Settings) -> Self {
+    fn new(page: events::Page, evidence: &Evidence<'_>, schema: &SchemaName) -> Self {
         Self {
-            has_history: settings.history.is_some(),
+            has_history: evidence.local.keeps_history(&evidence.routing),
             warning: unreadable(&page, schema),
             items: page.records.into_iter().map(|record| Event::new(record, evidence)).collect(),
             next: page.next.map(|next| next.to_string()),

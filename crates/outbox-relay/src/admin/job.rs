@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Instant, SystemTime};
 
-use outbox_core::{Bisect, EventId, rfc3339_micros};
+use outbox_core::{Bisect, EventId, Routes, rfc3339_micros};
 use outbox_pg::dead_letters::Redriven;
 use outbox_pg::history::Published;
 use outbox_pg::operator::{Changed, Operator, Selector};
@@ -60,10 +60,16 @@ struct Scan {
 }
 
 impl Job {
-    pub(super) fn new(database: Database, action: Action, change: Change, now: SystemTime) -> Result<Self> {
+    pub(super) fn new(
+        database: Database,
+        action: Action,
+        change: Change,
+        now: SystemTime,
+        routes: Option<Routes>,
+    ) -> Result<Self> {
         let until = change.until()?.unwrap_or(now);
         ensure(until <= now, "until", "must not be in the future; use the value from the previous response")?;
-        let mut selector = change.filter.resolve(now)?;
+        let mut selector = change.filter.resolve(now, routes)?;
         let until = (action != Action::PurgeHistory).then_some(until);
         selector.before = selector.before.into_iter().chain(until).min();
         let mut operator = Operator::default();

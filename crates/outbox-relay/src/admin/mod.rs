@@ -1,21 +1,29 @@
 //! Operator actions shared by the CLI, the HTTP API and the console. Nothing here uses clap, axum or stdout.
 
+#[cfg(feature = "cli")]
 mod capture;
+#[cfg(feature = "cli")]
 pub(crate) mod check;
 mod database;
 mod diagnosis;
 mod error;
 pub(crate) mod events;
 mod job;
+mod local;
 mod request;
 pub(crate) mod response;
 pub(crate) mod routes;
 mod service;
 
+#[cfg(feature = "cli")]
 pub(crate) use self::capture::CaptureService;
 pub(crate) use self::database::Limits;
 pub(crate) use self::diagnosis::Cause;
 pub(crate) use self::error::{AdminError, ErrorCode};
+#[cfg(feature = "cli")]
 pub(crate) use self::job::Job;
-pub(crate) use self::request::{Action, Change, Due, ERROR_KINDS, EventQuery, Filter, Page, RouteChange};
+pub(crate) use self::local::LocalConfig;
+#[cfg(feature = "cli")]
+pub(crate) use self::request::Due;
+pub(crate) use self::request::{Action, Change, ERROR_KINDS, EventQuery, Filter, MAX_REASON_CHARS, Page, RouteChange};
 pub(crate) use self::service::AdminService;

@@ -2,18 +2,20 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::units::parse_time;
-use outbox_core::{EventId, parse_rfc3339};
+use outbox_core::units::{parse_duration, parse_time};
+use outbox_core::{EventId, Routes, parse_rfc3339};
 use outbox_pg::events::{Cursor, State};
-use outbox_pg::operator::Selector;
+use outbox_pg::operator::{RouteScope, Selector};
 
 use super::error::{AdminError, Result};
 use crate::escape::excerpt;
 use crate::failure::problem::nearest;
-use crate::settings::parse_duration;
 
 /// The error kinds that can be recorded for an event.
 pub(crate) const ERROR_KINDS: [&str; 5] = ["failed", "rejected", "unconfirmed", "undecodable", "crash"];
+
+/// The length limit of the reason and of the actor that a change records.
+pub(crate) const MAX_REASON_CHARS: usize = 500;
 
 /// Selects the events that meet every condition.
 #[derive(Debug, Default)]
@@ -25,6 +27,14 @@ pub(crate) struct Filter {
     pub(crate) kind: Option<String>,
     /// The exact text of the last error.
     pub(crate) error: Option<String>,
+    /// The last error, with `*` for each word that contains a digit.
+    pub(crate) error_pattern: Option<String>,
+    /// The end of the event ID.
+    pub(crate) short_id: Option<String>,
+    /// The name of an active route.
+    pub(crate) route: Option<String>,
+    /// Selects the events that no active route matches.
+    pub(crate) unrouted: bool,
     /// An age, a date or a timestamp, like `before`.
     pub(crate) since: Option<String>,
     pub(crate) before: Option<String>,
@@ -101,10 +111,13 @@ impl Filter {
             &self.event_type,
             &self.kind,
             &self.error,
+            &self.error_pattern,
+            &self.short_id,
+            &self.route,
             &self.since,
             &self.before,
         ];
-        !self.event_ids.is_empty() || texts.into_iter().any(Option::is_some)
+        !self.event_ids.is_empty() || self.unrouted || texts.into_iter().any(Option::is_some)
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
@@ -113,14 +126,38 @@ impl Filter {
             let hint = hint.unwrap_or_else(|| format!("use one of {}", ERROR_KINDS.join(", ")));
             return Err(AdminError::invalid("kind", format!("`{}` is not a valid error kind; {hint}", excerpt(kind))));
         }
+        ensure(!(self.unrouted && self.route.is_some()), "unrouted", "conflicts with `route`")?;
         // Only the syntax is checked here; ages are resolved later, by the database clock.
         time("since", self.since.as_deref(), SystemTime::UNIX_EPOCH)?;
         time("before", self.before.as_deref(), SystemTime::UNIX_EPOCH)?;
         ensure(!(self.all && self.has_conditions()), "all", "conflicts with other filters; use either `all` or filters")
     }
 
-    /// Resolves ages against `now`, so that the selection stays fixed while a job runs.
-    pub(super) fn resolve(self, now: SystemTime) -> Result<Selector> {
+    /// Whether [`resolve`](Self::resolve) needs the active routes.
+    pub(super) const fn needs_routes(&self) -> bool {
+        self.unrouted || self.route.is_some()
+    }
+
+    fn scope(&self, routes: Option<Routes>) -> Result<Option<RouteScope>> {
+        if !self.needs_routes() {
+            return Ok(None);
+        }
+        let field = if self.unrouted { "unrouted" } else { "route" };
+        let routes = routes.ok_or_else(|| AdminError::invalid(field, "no relay has run yet, so no route is known"))?;
+        let Some(name) = &self.route else { return Ok(Some(RouteScope::Unrouted(routes))) };
+        let route = routes.selection(name).ok_or_else(|| {
+            let active: Vec<&str> = routes.iter().map(|(name, _)| name).collect();
+            AdminError::invalid(
+                field,
+                format!("`{}` is not active; active routes: {}", excerpt(name), active.join(", ")),
+            )
+        })?;
+        Ok(Some(RouteScope::Route(route)))
+    }
+
+    /// Resolves ages against `now` and a route against `routes`, so that the selection stays fixed while a job runs.
+    pub(super) fn resolve(self, now: SystemTime, routes: Option<Routes>) -> Result<Selector> {
+        let route = self.scope(routes)?;
         let since = time("since", self.since.as_deref(), now)?;
         let before = time("before", self.before.as_deref(), now)?;
         let is_ordered = since.zip(before).is_none_or(|(since, before)| since < before);
@@ -128,7 +165,9 @@ impl Filter {
         let mut selector = Selector::default().with_event_ids(self.event_ids);
         (selector.aggregate_type, selector.aggregate_id) = (self.aggregate_type, self.aggregate_id);
         (selector.event_type, selector.kind, selector.error) = (self.event_type, self.kind, self.error);
-        (selector.since, selector.before) = (since, before);
+        (selector.since, selector.before, selector.route) = (since, before, route);
+        selector.error_pattern = self.error_pattern;
+        selector.event_id_suffix = self.short_id.map(|id| id.trim_start_matches('…').to_ascii_lowercase());
         Ok(selector)
     }
 }
@@ -137,6 +176,7 @@ impl Change {
     pub(crate) fn validate(&self, action: Action) -> Result<()> {
         let Self { filter, .. } = self;
         filter.validate()?;
+        ensure_auditable(self.reason.as_deref(), self.actor.as_deref())?;
         if action == Action::PurgeHistory {
             return ensure(filter.before.is_some(), "before", "is missing; specify a cutoff, such as 30d");
         }
@@ -144,6 +184,8 @@ impl Change {
         ensure(has_cutoff, "until", "is required with `after`; use the value from the previous response")?;
         ensure(action != Action::Replay || filter.kind.is_none(), "kind", "published events have no error kind")?;
         ensure(action != Action::Replay || filter.error.is_none(), "error", "published events have no error")?;
+        let has_pattern = filter.error_pattern.is_some();
+        ensure(action != Action::Replay || !has_pattern, "error_pattern", "published events have no error")?;
         ensure(filter.all || filter.has_conditions(), "all", "is required when no event filter is given")?;
         let has_reason = self.reason.is_some() || self.dry_run;
         match action {
@@ -166,9 +208,18 @@ impl Change {
 
 impl RouteChange {
     pub(crate) fn validate(&self) -> Result<()> {
+        ensure_auditable(self.reason.as_deref(), self.actor.as_deref())?;
         let has_reason = self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty());
         ensure(has_reason || !self.paused, "reason", "is missing; tell other operators why the route is paused")
     }
+}
+
+/// Limits the texts that the audit log stores.
+pub(super) fn ensure_auditable(reason: Option<&str>, actor: Option<&str>) -> Result<()> {
+    [("reason", reason), ("actor", actor)].into_iter().try_for_each(|(field, text)| {
+        let length = text.map_or(0, |text| text.chars().count());
+        ensure(length <= MAX_REASON_CHARS, field, &format!("has {length} characters; the limit is {MAX_REASON_CHARS}"))
+    })
 }
 
 pub(super) fn parse_state(name: &str) -> Result<State> {

@@ -138,7 +138,7 @@ pub(crate) struct Status {
     pub(crate) retrying: Count,
     pub(crate) blocked: Count,
     pub(crate) dead_letters: Count,
-    /// Pending events that no route matches, among the 5,000 oldest and 5,000 newest.
+    /// Pending events that no route matches. In a large backlog, this is an estimate.
     pub(crate) unrouted: Count,
     pub(crate) paused_routes: Vec<String>,
     /// Fingerprint of the active route configuration.

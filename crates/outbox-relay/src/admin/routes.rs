@@ -1,25 +1,25 @@
 //! The health, backlog and pause of each route. Pure.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use outbox_core::{Buckets, rfc3339_micros};
 use outbox_pg::routes::{Backlog, Member, Routing};
-use outbox_pg::status::COUNT_LIMIT;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::diagnosis::{Cause, Diagnosis};
+use super::diagnosis::Diagnosis;
 use super::error::{AdminError, ErrorCode, Result};
+use super::local::{LocalConfig, reports};
 use super::response::Count;
 use crate::escape::excerpt;
-use crate::settings::Settings;
 
 const MAX_UNROUTED_TYPES: usize = 20;
 
 /// A renewal this soon after a pause may have read the state from before its commit.
 const COMMIT_MARGIN: Duration = Duration::from_millis(250);
 
-/// Counts cover the 5,000 oldest and 5,000 newest undelivered events.
+/// In a large backlog, counts are estimated from a sample of the whole table.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RouteList {
     pub(crate) items: Vec<Route>,
@@ -35,8 +35,18 @@ pub(crate) struct Route {
     /// Null for a paused route that is not in the active configuration.
     pub(crate) filter: Option<String>,
     pub(crate) pending: Count,
-    /// Number of live relays.
+    /// Number of live relays, without those on standby.
     pub(crate) relays: usize,
+    /// The rate of all relays together, as of their last lease renewals; null until one has reported.
+    pub(crate) events_per_second: Option<f64>,
+    /// Where the relays publish to. More than one means that their configurations differ.
+    pub(crate) destinations: Vec<String>,
+    /// Whether the events of an aggregate wait for each other; null until a relay has reported.
+    pub(crate) ordered: Option<bool>,
+    /// Whether published events are kept; null until a relay has reported.
+    pub(crate) keeps_history: Option<bool>,
+    /// Up to 10 paused topics per relay, each with the reason.
+    pub(crate) paused_topics: Vec<String>,
     pub(crate) pause: Option<Pause>,
     /// A delivery problem other than a pause.
     pub(crate) problem: Option<Diagnosis>,
@@ -68,8 +78,7 @@ pub(crate) struct RouteChanged {
 }
 
 impl RouteList {
-    pub(super) fn new(routing: &Routing, backlog: &[Backlog]) -> Self {
-        let exact = backlog.iter().map(|group| group.events).sum::<u64>() < COUNT_LIMIT;
+    pub(super) fn new(routing: &Routing, backlog: &[Backlog], exact: bool) -> Self {
         // Until a relay has run, it is not known which events are unrouted.
         let backlog = backlog.iter().filter(|_| routing.routes.is_some());
         let routed: Vec<_> =
@@ -97,7 +106,7 @@ impl RouteList {
 
 impl Route {
     fn new(routing: &Routing, name: &str, filter: Option<String>, pending: Count) -> Self {
-        let members = || routing.members.iter().filter(|member| member.route == name);
+        let members = || routing.members.iter().filter(|member| member.route == name && !member.is_standby);
         let is_owned = members().map(|member| member.buckets.len()).sum::<usize>() >= Buckets::ALL.len();
         let pause = routing.pause_of(name).map(|pause| Pause {
             reason: pause.reason.clone(),
@@ -105,16 +114,33 @@ impl Route {
             since: rfc3339_micros(pause.since),
         });
         let problem = (!is_owned && filter.is_some())
-            .then(|| Diagnosis::new(Cause::NoRelay, None))
+            .then(|| Diagnosis::of_unowned(routing, name))
             .or_else(|| members().find_map(|member| Diagnosis::of_outage(&member.condition)))
+            .or_else(|| members().find_map(Diagnosis::of_lateness))
             // A paused route does not probe its topics, so their errors may be out of date.
             .or_else(|| {
                 members()
                     .filter(|member| pause.is_none() || !member.supports_pause)
                     .find_map(|member| Diagnosis::of_topic(&member.condition))
-            });
+            })
+            .or_else(|| members().find_map(Diagnosis::of_locks));
         let warnings = if pause.is_some() { outdated_relays(routing, name) } else { Vec::new() };
-        Self { name: name.to_owned(), filter, pending, relays: members().count(), pause, problem, warnings }
+        let reports = || reports(routing, name);
+        let distinct = |texts: BTreeSet<&String>| texts.into_iter().cloned().collect();
+        Self {
+            name: name.to_owned(),
+            filter,
+            pending,
+            relays: members().count(),
+            events_per_second: reports().map(|report| report.published_per_minute as f64 / 60.0).reduce(|a, b| a + b),
+            destinations: distinct(reports().map(|report| &report.destination).collect()),
+            ordered: reports().map(|report| report.is_ordered).max(),
+            keeps_history: reports().map(|report| report.keeps_history).min(),
+            paused_topics: distinct(reports().flat_map(|report| &report.paused_topics).collect()),
+            pause,
+            problem,
+            warnings,
+        }
     }
 }
 
@@ -137,10 +163,10 @@ pub(super) fn unaware_relays(routing: &Routing, route: &str) -> Vec<String> {
 }
 
 /// Accepts routes that are active or paused, and those in the local configuration, which may not be deployed yet.
-pub(super) fn ensure_known(routing: &Routing, settings: &Settings, route: &str) -> Result<()> {
+pub(super) fn ensure_known(routing: &Routing, local: &LocalConfig, route: &str) -> Result<()> {
     let mut known: Vec<&str> = routing.routes.iter().flat_map(|routes| routes.iter()).map(|(name, _)| name).collect();
     known.extend(routing.pauses.iter().map(|pause| pause.route.as_str()));
-    known.extend(settings.routes.iter().map(|route| route.config.name.as_str()));
+    known.extend(local.routes.iter().map(|(name, _)| name.as_str()));
     if known.contains(&route) {
         return Ok(());
     }

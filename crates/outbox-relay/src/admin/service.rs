@@ -1,8 +1,9 @@
 //! The entry point for every admin operation.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{EventId, NewEvent};
+use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::Search;
 use outbox_pg::migrate::{self, MigrationStatus};
 use outbox_pg::operator::{self, Operator, Selector};
@@ -11,11 +12,11 @@ use outbox_pg::{EnqueueError, Outbox, PgConfig, audit, blocked, dead_letters, re
 use sqlx::Connection as _;
 use tokio::time::{Instant, sleep};
 
-use super::check::{self, Finding};
 use super::database::{Database, Limits, query, read};
 use super::error::{AdminError, ErrorCode, Result};
 use super::events::{self, EventDetail, EventList};
 use super::job::Job;
+use super::local::LocalConfig;
 use super::request::{Action, Change, Due, EventQuery, Filter, Page, RouteChange, parse_cursor, parse_state};
 use super::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
@@ -23,7 +24,6 @@ use super::response::{
 };
 use super::routes::{RouteChanged, RouteList, ensure_known, outdated_relays, unaware_relays};
 use crate::failure::with_causes;
-use crate::settings::Settings;
 
 const MAX_REASONS: u32 = 100;
 
@@ -35,11 +35,12 @@ const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct AdminService {
     database: Database,
+    local: Arc<LocalConfig>,
 }
 
 impl AdminService {
-    pub(crate) const fn new(config: Option<PgConfig>, limits: Limits) -> Self {
-        Self { database: Database::new(config, limits) }
+    pub(crate) const fn new(config: Option<PgConfig>, limits: Limits, local: Arc<LocalConfig>) -> Self {
+        Self { database: Database::new(config, limits), local }
     }
 
     pub(crate) async fn status(&mut self) -> Result<Status> {
@@ -54,6 +55,12 @@ impl AdminService {
         Ok((Status::new(self.database.open().await?.1, status, routes.unrouted, paused), routes))
     }
 
+    /// Checks that the outbox can be read.
+    pub(crate) async fn ping(&mut self) -> Result<()> {
+        drop(read!(self.database, routes::list));
+        Ok(())
+    }
+
     pub(crate) async fn capture(&mut self) -> Result<CaptureStatus> {
         let (conn, schema) = self.database.open().await?;
         query(schema, wal::status(conn, schema)).await
@@ -61,13 +68,14 @@ impl AdminService {
 
     pub(crate) async fn routes(&mut self) -> Result<RouteList> {
         let routing = read!(self.database, routes::list);
-        Ok(RouteList::new(&routing, &read!(self.database, routes::backlog)))
+        let (backlog, is_exact) = read!(self.database, routes::estimate_backlog);
+        Ok(RouteList::new(&routing, &backlog, is_exact))
     }
 
-    pub(crate) async fn change_route(&mut self, settings: &Settings, change: RouteChange) -> Result<RouteChanged> {
+    pub(crate) async fn change_route(&mut self, change: RouteChange) -> Result<RouteChanged> {
         change.validate()?;
         let (routing, route) = (read!(self.database, routes::list), &change.route);
-        ensure_known(&routing, settings, route)?;
+        ensure_known(&routing, &self.local, route)?;
         let mut operator = Operator::default();
         (operator.os_user, operator.reason) = (change.actor, change.reason);
         let (conn, schema) = self.database.open().await?;
@@ -93,24 +101,27 @@ impl AdminService {
         }
     }
 
-    pub(crate) async fn events(&mut self, settings: &Settings, request: EventQuery) -> Result<EventList> {
+    pub(crate) async fn events(&mut self, request: EventQuery) -> Result<EventList> {
         let state = request.state.as_deref().map(parse_state).transpose()?;
         let cursor = parse_cursor("cursor", request.cursor.as_deref())?;
         let mut search =
             Search::new(self.selector(request.filter).await?, request.limit, self.database.limits.search_budget);
         (search.state, search.cursor) = (state, cursor);
-        Box::pin(events::list(&mut self.database, settings, &search)).await
+        Box::pin(events::list(&mut self.database, &self.local, &search)).await
     }
 
     /// `at` is where a search found the event. It saves a scan unless the event has moved.
-    pub(crate) async fn event(&mut self, settings: &Settings, id: EventId, at: Option<&str>) -> Result<EventDetail> {
+    pub(crate) async fn event(&mut self, id: EventId, at: Option<&str>) -> Result<EventDetail> {
         let at = parse_cursor("at", at)?;
-        Box::pin(events::show(&mut self.database, settings, id, at)).await
+        Box::pin(events::show(&mut self.database, &self.local, id, at)).await
     }
 
-    /// Groups dead letters by error.
-    pub(crate) async fn reasons(&mut self, filter: Filter) -> Result<Reasons> {
+    /// Groups dead letters by error, or by its pattern if `normalized`.
+    pub(crate) async fn reasons(&mut self, filter: Filter, normalized: bool) -> Result<Reasons> {
         let selector = self.selector(filter).await?;
+        if normalized {
+            return Ok(read!(self.database, dead_letters::patterns, &selector, MAX_REASONS).into());
+        }
         Ok(read!(self.database, dead_letters::reasons, &selector, MAX_REASONS).into())
     }
 
@@ -164,8 +175,8 @@ impl AdminService {
     /// Validates a change and fixes its selection. Nothing changes until [`Job::step`] is called.
     pub(crate) async fn start(mut self, action: Action, change: Change) -> Result<Job> {
         change.validate(action)?;
-        let now = self.now().await?;
-        Job::new(self.database, action, change, now)
+        let (now, routes) = (self.now().await?, self.routes_for(&change.filter).await?);
+        Job::new(self.database, action, change, now, routes)
     }
 
     /// Writes all events in one transaction.
@@ -219,13 +230,20 @@ impl AdminService {
     }
 
     /// Checks that a relay with these settings could run on the database.
-    pub(crate) async fn check(&mut self, settings: &Settings) -> Vec<Finding> {
-        check::database(&mut self.database, settings).await.unwrap_or_else(|error| vec![error.into()])
+    #[cfg(feature = "cli")]
+    pub(crate) async fn check(&mut self, settings: &crate::settings::Settings) -> Vec<super::check::Finding> {
+        super::check::database(&mut self.database, settings).await.unwrap_or_else(|error| vec![error.into()])
     }
 
     async fn selector(&mut self, filter: Filter) -> Result<Selector> {
         filter.validate()?;
-        filter.resolve(self.now().await?)
+        let routes = self.routes_for(&filter).await?;
+        filter.resolve(self.now().await?, routes)
+    }
+
+    /// The active routes, if the filter refers to them.
+    async fn routes_for(&mut self, filter: &Filter) -> Result<Option<Routes>> {
+        Ok(if filter.needs_routes() { read!(self.database, routes::list).routes } else { None })
     }
 
     async fn now(&mut self) -> Result<SystemTime> {

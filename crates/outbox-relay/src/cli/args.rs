@@ -90,6 +90,13 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  outbox-relay run --config /etc/outbox.toml --set log.format=json")]
     Run,
 
+    /// Serve the console and the API for a database, without publishing
+    ///
+    /// Needs no route and ignores any that is configured: it takes no lease and publishes nothing. Use it beside relays
+    /// that are embedded in your services. Serves /livez, /readyz, /api/v1 and the console at /ui/ on admin.listen.
+    #[command(after_help = "Example:\n  outbox-relay console --set database.url=postgres://localhost/app")]
+    Console,
+
     /// Create or upgrade the outbox schema
     #[command(subcommand)]
     Migrate(Migrate),

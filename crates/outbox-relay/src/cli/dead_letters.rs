@@ -45,7 +45,13 @@ pub(crate) enum DeadLettersCommand {
     List(ListArgs),
     /// Count dead letters by error, most frequent first
     #[command(after_help = "Example:\n  outbox-relay dead-letters reasons --since 2h")]
-    Reasons(FailedFilterArgs),
+    Reasons {
+        #[command(flatten)]
+        filter: FailedFilterArgs,
+        /// Group errors that differ only in sizes or IDs; select a group with --error-pattern
+        #[arg(long)]
+        normalized: bool,
+    },
     /// Show a dead letter's failure reason, headers and payload
     #[command(after_help = SHOW_EXAMPLE)]
     Show {
@@ -69,8 +75,8 @@ pub(super) async fn run(mut admin: AdminService, command: DeadLettersCommand, ou
             let (filter, page) = args.split();
             print_page(output, page, &admin.dead_letters(filter, page).await?, describe)
         }
-        DeadLettersCommand::Reasons(filter) => {
-            let found = admin.reasons(filter.into()).await?;
+        DeadLettersCommand::Reasons { filter, normalized } => {
+            let found = admin.reasons(filter.into(), normalized).await?;
             let line =
                 |Reason { kind, error, events, .. }: &Reason| one_line(&format!("{events:>7}  {kind}: {error}")) + "\n";
             let lines: String = found.items.iter().map(line).collect();

@@ -12,7 +12,6 @@ use crate::admin::response::EventSummary;
 use crate::admin::{Action, AdminService, EventQuery};
 use crate::escape::{multiline, one_line};
 use crate::failure::Failure;
-use crate::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -22,7 +21,7 @@ Examples:
 
 const DISCARD_EXAMPLES: &str = "\
 Examples:
-  outbox-relay events discard --aggregate-type test --dry-run
+  outbox-relay events discard --unrouted --dry-run
   outbox-relay events discard --aggregate-type customer --aggregate-id 17 --reason 'erasure request'";
 
 #[derive(Debug, Subcommand)]
@@ -61,16 +60,11 @@ pub(crate) struct SearchArgs {
     cursor: Option<String>,
 }
 
-pub(super) async fn run(
-    mut admin: AdminService,
-    settings: &Settings,
-    command: EventsCommand,
-    output: Output,
-) -> Result<(), Failure> {
+pub(super) async fn run(mut admin: AdminService, command: EventsCommand, output: Output) -> Result<(), Failure> {
     match command {
         EventsCommand::List(args) => {
             let SearchArgs { filter, state, limit, cursor } = *args;
-            let found = admin.events(settings, EventQuery { filter: filter.into(), state, cursor, limit }).await?;
+            let found = admin.events(EventQuery { filter: filter.into(), state, cursor, limit }).await?;
             let why = if found.cut_short { "the search was cut short" } else { "there may be more" };
             let more = found.next.as_ref().map(|next| format!("{why}: --cursor {next}\n")).unwrap_or_default();
             if !found.has_history {
@@ -79,7 +73,7 @@ pub(super) async fn run(
             print(output, &(lines(&found) + &more), &found)
         }
         EventsCommand::Show { event_id } => {
-            let found = admin.event(settings, EventId::from_uuid(event_id), None).await?;
+            let found = admin.event(EventId::from_uuid(event_id), None).await?;
             print(output, &details(&found), &found)
         }
         EventsCommand::Discard(args) => Box::pin(apply(admin, Action::DiscardEvents, (*args).into(), output)).await,

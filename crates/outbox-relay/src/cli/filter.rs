@@ -20,6 +20,12 @@ pub(crate) struct FilterArgs {
     /// Filter by event type
     #[arg(long, value_name = "NAME")]
     event_type: Option<String>,
+    /// Filter by the active route that matches
+    #[arg(long, value_name = "NAME", conflicts_with = "all")]
+    route: Option<String>,
+    /// Select events that no active route matches
+    #[arg(long, conflicts_with_all = ["all", "route"])]
+    unrouted: bool,
     /// Select events that last failed (scheduled, events discard: were written; replay: were published) since TIME: an
     /// age by the database clock (1h30m), a date (2026-12-24) or a timestamp (2026-12-24T18:00:00Z); UTC unless it has an
     /// offset
@@ -55,19 +61,34 @@ pub(crate) struct FailedFilterArgs {
     /// Filter by the exact text of the last error
     #[arg(long, value_name = "TEXT", conflicts_with = "all")]
     error: Option<String>,
+    /// Filter by a pattern that `dead-letters reasons --normalized` prints; * stands for a word with a digit
+    #[arg(long, value_name = "PATTERN", conflicts_with = "all")]
+    error_pattern: Option<String>,
 }
 
 impl From<FilterArgs> for Filter {
     fn from(args: FilterArgs) -> Self {
-        let FilterArgs { event_ids, aggregate_type, aggregate_id, event_type, since, before, all } = args;
+        let FilterArgs { event_ids, aggregate_type, aggregate_id, event_type, route, unrouted, since, before, all } =
+            args;
         let event_ids = event_ids.into_iter().map(EventId::from_uuid).collect();
-        Self { event_ids, aggregate_type, aggregate_id, event_type, kind: None, error: None, since, before, all }
+        Self {
+            event_ids,
+            aggregate_type,
+            aggregate_id,
+            event_type,
+            route,
+            unrouted,
+            since,
+            before,
+            all,
+            ..Self::default()
+        }
     }
 }
 
 impl From<FailedFilterArgs> for Filter {
     fn from(args: FailedFilterArgs) -> Self {
-        Self { kind: args.kind, error: args.error, ..args.filter.into() }
+        Self { kind: args.kind, error: args.error, error_pattern: args.error_pattern, ..args.filter.into() }
     }
 }
 

@@ -31,12 +31,13 @@ use std::ffi::OsString;
 use std::io::Write as _;
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use clap::{CommandFactory as _, Parser as _};
 
 use self::args::{Args, Command, Invocation, Migrate};
 use self::output::{Output, render_failure};
-use crate::admin::{AdminService, CaptureService, Limits};
+use crate::admin::{AdminService, CaptureService, Limits, LocalConfig};
 use crate::failure::Failure;
 use crate::settings::{self, Inputs, Needs};
 
@@ -101,10 +102,11 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(format!("cannot start the runtime: {error}")))?;
     let output = args.output;
-    let admin = AdminService::new(settings.database.pg.clone(), Limits::CLI);
+    let admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, Arc::new(LocalConfig::of(&settings)));
     let result = runtime.block_on(async {
         match command {
             Command::Run => crate::daemon::run(settings).await,
+            Command::Console => crate::daemon::console::run(&settings).await,
             Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
                 let wanted = (doorbell || no_doorbell).then_some(doorbell);
                 migrate::up(admin, &settings, wanted, output).await
@@ -114,8 +116,8 @@ fn dispatch(args: Args) -> Result<(), Failure> {
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
             Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
             Command::Status => status::run(admin, &settings, output).await,
-            Command::Events(command) => events::run(admin, &settings, command, output).await,
-            Command::Routes(command) => routes::run(admin, &settings, command, output).await,
+            Command::Events(command) => events::run(admin, command, output).await,
+            Command::Routes(command) => routes::run(admin, command, output).await,
             Command::Audit(command) => audit::run(admin, command, output).await,
             Command::DeadLetters(command) => dead_letters::run(admin, command, output).await,
             Command::Blocked(command) => blocked::run(admin, command, output).await,

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use clap::ValueEnum;
 use serde::Serialize;
 
+use crate::escape;
 use crate::failure::Failure;
 
 /// How results are printed.
@@ -23,7 +24,7 @@ pub(crate) fn print(output: Output, text: &str, json: &impl Serialize) -> Result
         Output::Text => format!("{text}\n"),
         Output::Json => {
             let json = serde_json::to_string(json).map_err(|error| Failure::failed(&error))?;
-            format!("{json}\n")
+            escape::json(&json) + "\n"
         }
     };
     write(line.as_bytes())
@@ -44,7 +45,7 @@ pub(crate) fn render_failure(failure: &Failure, output: Output) -> String {
             Failure::Usage(text) => serde_json::json!({ "error": "usage", "message": text }),
             Failure::Failed(text) => serde_json::json!({ "error": "failed", "message": text }),
         };
-        return format!("{value}\n");
+        return escape::json(&value.to_string()) + "\n";
     }
     match failure {
         Failure::Config(problems) => {

@@ -8,7 +8,6 @@ use crate::admin::routes::{Pause, RouteList, UnroutedType};
 use crate::admin::{AdminService, RouteChange};
 use crate::escape::one_line;
 use crate::failure::Failure;
-use crate::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -42,12 +41,7 @@ pub(crate) enum RoutesCommand {
     },
 }
 
-pub(super) async fn run(
-    mut admin: AdminService,
-    settings: &Settings,
-    command: RoutesCommand,
-    output: Output,
-) -> Result<(), Failure> {
+pub(super) async fn run(mut admin: AdminService, command: RoutesCommand, output: Output) -> Result<(), Failure> {
     let (route, paused, reason) = match command {
         RoutesCommand::List => {
             let routes = admin.routes().await?;
@@ -56,7 +50,7 @@ pub(super) async fn run(
         RoutesCommand::Pause { name, reason } => (name, true, Some(reason)),
         RoutesCommand::Resume { name, reason } => (name, false, reason),
     };
-    let result = admin.change_route(settings, RouteChange { route, paused, reason, actor: os_user() }).await?;
+    let result = admin.change_route(RouteChange { route, paused, reason, actor: os_user() }).await?;
     for warning in result.warnings.iter().filter(|_| output == Output::Text) {
         eprintln!("warning: {}", one_line(warning));
     }
@@ -72,13 +66,19 @@ pub(super) async fn run(
 fn text(routes: &RouteList) -> String {
     let mut text = String::new();
     let mut line = |name: &str, value: &str| text += &format!("{name:<12}{}\n", one_line(value));
-    let bound = if routes.unrouted.exact { "" } else { "at least " };
+    let bound = if routes.unrouted.exact { "" } else { "about " };
     if routes.items.is_empty() {
         line("routes", "none has run yet");
     }
     for route in &routes.items {
         line("route", &format!("{}: {bound}{} pending, {} relays", route.name, route.pending.rows, route.relays));
         line("  matches", route.filter.as_deref().unwrap_or("nothing; it is not in the active configuration"));
+        for destination in &route.destinations {
+            line("  sends to", destination);
+        }
+        if let Some(rate) = route.events_per_second {
+            line("  rate", &format!("{rate:.1} events/s"));
+        }
         if let Some(Pause { reason, actor, since }) = &route.pause {
             line("  paused", &format!("by {actor} at {since}: {reason}"));
         }

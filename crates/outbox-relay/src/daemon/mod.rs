@@ -1,45 +1,45 @@
 //! The `run` command: wires the store, publishers, engine and HTTP server, and supervises them.
 
+pub(crate) mod console;
+mod listener;
+mod server;
 mod signals;
 mod traces;
 
-use std::sync::Arc;
-
-use tokio_util::sync::CancellationToken;
-
+use self::server::Server;
 use self::traces::Tracer;
 use crate::brokers;
 use crate::failure::{Failure, with_causes};
-use crate::http;
+use crate::http::AdminRouter;
 use crate::settings::{Problem, Settings, Wakeup};
 use crate::{ConfigError, PgRelay};
 
 /// Runs until a signal. The database and brokers may be unavailable at startup.
 pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
-    let shutdown = CancellationToken::new();
-    signals::watch(shutdown.clone())
-        .map_err(|error| Failure::Failed(format!("cannot install signal handlers: {}", with_causes(&error))))?;
-    let settings = Arc::new(settings);
-    let listener = match settings.admin.listen {
-        Some(address) => Some(http::bind(address).await?),
+    let shutdown = signals::shutdown_token()?;
+    let server = match settings.admin.listen {
+        Some(address) => Some(Server::bind(address, ", or \"off\" for no probes").await?),
         None => None,
     };
     let traces = Tracer::start(settings.traces.as_ref())?;
     let relay = build_relay(&settings, &traces)?;
-    let probes = relay.health();
     let (name, version) = (&settings.name, env!("CARGO_PKG_VERSION"));
-    let listen = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-    let listen = listen.map_or_else(|| "off".to_owned(), |address| address.to_string());
+    let listen = server.as_ref().map_or_else(|| "off".to_owned(), |server| server.address.to_string());
+    let console = server.as_ref().map(Server::console_url);
     let names: Vec<&str> = settings.routes.iter().map(|route| route.config.name.as_str()).collect();
-    tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, "starting the relay");
+    tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, console, "starting the relay");
     for warning in crate::settings::warnings::all(&settings) {
         tracing::warn!("{warning}");
     }
 
+    let server = server.map(|server| {
+        let router = AdminRouter::new(&relay, server.auth(&settings));
+        server.serve(router, &settings)
+    });
     let mut running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     let server = async {
-        match listener {
-            Some(listener) => tokio::spawn(http::serve(listener, probes, Arc::clone(&settings))).await,
+        match server {
+            Some(server) => tokio::spawn(server).await,
             None => std::future::pending().await,
         }
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::failure::EXIT_FAILED;
+use crate::failure::{EXIT_FAILED, Failure, with_causes};
 
 /// Signals this close to the first are the same request: `timeout` signals both the process and its group.
 const DEBOUNCE: Duration = Duration::from_millis(500);
@@ -92,6 +92,14 @@ impl Signals {
 }
 
 #[cfg(unix)]
+/// Returns a token that the first signal cancels.
+pub(super) fn shutdown_token() -> Result<CancellationToken, Failure> {
+    let shutdown = CancellationToken::new();
+    watch(shutdown.clone())
+        .map_err(|error| Failure::Failed(format!("cannot install signal handlers: {}", with_causes(&error))))?;
+    Ok(shutdown)
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;

@@ -171,6 +171,10 @@ impl PgRelayBuilder {
             #[cfg(feature = "wal")]
             capture,
             health,
+            #[cfg(feature = "admin")]
+            database: self.database,
+            #[cfg(feature = "admin")]
+            name: self.name,
         })
     }
 

@@ -46,6 +46,10 @@ pub struct PgRelay {
     #[cfg(feature = "wal")]
     capture: Option<outbox_pg::wal::Capture>,
     health: PgRelayHealth,
+    #[cfg(feature = "admin")]
+    pub(crate) database: PgConfig,
+    #[cfg(feature = "admin")]
+    pub(crate) name: String,
 }
 
 impl PgRelay {

@@ -15,7 +15,6 @@ mod secret;
 mod secret_file;
 mod show;
 pub(crate) mod table;
-mod token;
 pub(crate) mod traces;
 pub(crate) mod warnings;
 
@@ -35,8 +34,8 @@ pub(crate) use self::keys::Value;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;
-pub(crate) use self::token::Token;
-pub(crate) use crate::failure::problem::{Problem, joined};
+use crate::failure::problem::{Problem, joined};
+pub(crate) use crate::token::Token;
 
 use self::layers::Layers;
 use self::model::Reader;

@@ -15,7 +15,6 @@ use super::layers::Layers;
 use super::path::Path;
 use super::resolve::Values;
 use super::table::{State, Table};
-use super::token::Token;
 use super::traces;
 use super::{
     Admin, DEFAULT_FILE, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration,
@@ -25,6 +24,7 @@ use crate::credentials;
 use crate::failure::Failure;
 use crate::failure::problem::{Origin, Problem, joined, list};
 use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
+use crate::token::Token;
 use crate::{OnDead, Ordering, RouteConfig};
 
 /// The Debezium format defaults to the topics of Debezium's router, where existing consumers subscribe.
@@ -239,7 +239,10 @@ impl Reader<'_> {
             // Validate `[relay]` even without routes.
             self.config(None, problems);
             if needed {
-                problems.push(self.missing(&Path::new(None, "route"), "a `[[route]]` with a table `[route.stdout]`"));
+                let problem = self.missing(&Path::new(None, "route"), "a `[[route]]` with a table `[route.stdout]`");
+                // Any route publishes and deletes events, which someone who only wants the console must not trigger.
+                let remedy = problem.remedy.clone().unwrap_or_default();
+                problems.push(problem.remedy(format!("to inspect an outbox without publishing, run `outbox-relay console`; to publish, add a route: {remedy}")));
             }
         }
         let (mut routes, mut names) = (Vec::<RouteSettings>::new(), BTreeMap::new());

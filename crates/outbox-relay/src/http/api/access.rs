@@ -10,7 +10,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri};
 
 use super::error::ApiError;
-use crate::settings::Token;
+use crate::token::Token;
 
 /// See <https://www.w3.org/TR/fetch-metadata/#sec-fetch-site-header>.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
@@ -68,9 +68,9 @@ impl Access<'_> {
     }
 }
 
-const NO_TOKEN: &str = "Authorization: missing or invalid; send `Authorization: Bearer <token>` with the token from \
-                        admin.token_file";
-const READ_ONLY: &str = "Authorization: this token is read-only; changes require admin.token";
+const NO_TOKEN: &str = "Authorization: missing or invalid; send `Authorization: Bearer <token>` with the admin token \
+                        (admin.token_file)";
+const READ_ONLY: &str = "Authorization: this access is read-only; changes require an operator (admin.token)";
 const NEEDS_TOKEN: &str = "admin.token: required when admin.listen is not a loopback address; set \
                            admin.token_file and send `Authorization: Bearer <token>`";
 const FROM_A_PAGE: &str = "Origin: browser requests require a token; set admin.token_file or omit the header";

@@ -1,28 +1,32 @@
 //! Calls the admin service within the API's rate, concurrency and time limits.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::rejection::ExtensionRejection;
-use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::extract::{ConnectInfo, FromRequestParts, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use outbox_core::rfc3339_micros;
+use outbox_pg::PgConfig;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::access::Access;
+use super::access::{Access, Role};
 use super::error::ApiError;
 use super::limiter::Limiter;
-use crate::admin::{Action, AdminError, AdminService, Change, Limits};
-use crate::http::listener::Deadline;
-use crate::settings::Settings;
+use crate::admin::routes::RouteChanged;
+use crate::admin::{Action, AdminError, AdminService, Change, Limits, LocalConfig, RouteChange};
+use crate::http::auth::{Auth, User};
+use crate::http::deadline::Deadline;
 
 /// Request timeout. It exceeds the 20 s for which a change may wait for another operator's lock.
 const TIMEOUT: Duration = Duration::from_secs(25);
 const TIMED_OUT: &str = "database request timed out; check whether the change was applied before retrying";
+
+const NO_USER: &str = "the application has not authorized this request; sign in to it first";
 
 /// Extra time for sending the response.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,19 +36,36 @@ pub(crate) type Reply<T> = Result<Json<T>, ApiError>;
 /// State shared by all requests.
 #[derive(Debug)]
 pub(crate) struct Api {
-    settings: Arc<Settings>,
-    is_loopback: bool,
+    database: PgConfig,
+    auth: Auth,
+    local: Arc<LocalConfig>,
     limiter: Limiter,
 }
 
 impl Api {
-    pub(crate) fn new(settings: Arc<Settings>, is_loopback: bool) -> Self {
-        Self { settings, is_loopback, limiter: Limiter::new() }
+    pub(crate) fn new(database: PgConfig, auth: Auth, local: LocalConfig) -> Self {
+        Self { database, auth, local: Arc::new(local), limiter: Limiter::new() }
     }
 
     pub(crate) fn access(&self) -> Access<'_> {
-        let admin = &self.settings.admin;
-        Access { token: admin.token.as_ref(), read_token: admin.read_token.as_ref(), is_loopback: self.is_loopback }
+        let Auth { token, read_token, is_loopback, .. } = &self.auth;
+        Access { token: token.as_ref(), read_token: read_token.as_ref(), is_loopback: *is_loopback }
+    }
+
+    /// Returns the role and name that the application gave a request, or `None` if the router uses tokens.
+    pub(crate) fn external_user(&self, request: &Request) -> Option<Result<(Role, String), ApiError>> {
+        self.auth.is_external.then(|| {
+            let user =
+                request.extensions().get::<User>().ok_or_else(|| ApiError::new(StatusCode::FORBIDDEN, NO_USER))?;
+            Ok((if user.can_write { Role::Operator } else { Role::Reader }, user.name.clone()))
+        })
+    }
+
+    pub(crate) fn authorize(&self, request: &Request) -> Result<Role, ApiError> {
+        match self.external_user(request) {
+            Some(user) => user.map(|(role, _)| role),
+            None => self.access().check(request.uri(), request.headers()),
+        }
     }
 }
 
@@ -65,30 +86,32 @@ pub(crate) struct Changed {
 /// One request's access to the admin service.
 pub(crate) struct Call {
     api: Arc<Api>,
-    deadline: Deadline,
+    /// Present in the binary, whose listener closes idle connections.
+    deadline: Option<Deadline>,
+    /// The name that the application has verified. It replaces the one in the request.
+    actor: Option<String>,
 }
 
 impl FromRequestParts<Arc<Api>> for Call {
-    type Rejection = ExtensionRejection;
+    type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Self::Rejection> {
-        let ConnectInfo(deadline) = ConnectInfo::from_request_parts(parts, api).await?;
-        Ok(Self { api: Arc::clone(api), deadline })
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Infallible> {
+        let deadline = parts.extensions.get().map(|ConnectInfo::<Deadline>(deadline)| deadline.clone());
+        let actor = parts.extensions.get::<User>().filter(|_| api.auth.is_external).map(|user| user.name.clone());
+        Ok(Self { api: Arc::clone(api), deadline, actor })
     }
 }
 
 impl Call {
-    pub(crate) fn settings(&self) -> &Settings {
-        &self.api.settings
-    }
-
     /// Pass the service's futures to [`Self::run`].
     pub(crate) fn admin(&self) -> AdminService {
-        AdminService::new(self.api.settings.admin.pg.clone(), Limits::HTTP)
+        AdminService::new(Some(self.api.database.clone()), Limits::HTTP, Arc::clone(&self.api.local))
     }
 
     pub(crate) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {
-        self.deadline.extend(Instant::now() + TIMEOUT + SEND_TIMEOUT);
+        if let Some(deadline) = &self.deadline {
+            deadline.extend(Instant::now() + TIMEOUT + SEND_TIMEOUT);
+        }
         let limited = Box::pin(async {
             let _permit = self.api.limiter.acquire().await?;
             Ok(Json(operation.await?))
@@ -97,8 +120,14 @@ impl Call {
         result.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, TIMED_OUT))?
     }
 
+    pub(crate) async fn change_route(&self, change: RouteChange) -> Reply<RouteChanged> {
+        let change = RouteChange { actor: self.actor.clone().or(change.actor), ..change };
+        self.run(self.admin().change_route(change)).await
+    }
+
     /// Applies one batch. Invalid requests do not count against the rate limit.
     pub(crate) async fn change(&self, action: Action, change: Change) -> Reply<Changed> {
+        let change = Change { actor: self.actor.clone().or(change.actor), ..change };
         change.validate(action)?;
         let batch = Box::pin(async {
             let mut job = self.admin().start(action, change).await?;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use axum::extract::OriginalUri;
 use axum::http::Uri;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -66,8 +67,8 @@ routes! {
 
 /// Get this OpenAPI document
 #[utoipa::path(get, path = "/openapi.json", responses((status = OK, body = Object)))]
-async fn describe(_: Query<NoFields>) -> Reply<serde_json::Value> {
-    Ok(Json(openapi::complete(&Document::openapi())))
+async fn describe(OriginalUri(uri): OriginalUri, _: Query<NoFields>) -> Reply<serde_json::Value> {
+    Ok(Json(openapi::complete(&Document::openapi(), uri.path().trim_end_matches("/openapi.json"))))
 }
 
 /// Show backlog, relay ownership and delivery problems
@@ -82,7 +83,7 @@ async fn status(call: Call, _: Query<NoFields>) -> Reply<Status> {
 /// limit sets `cut_short` and returns a cursor, possibly with no items.
 #[utoipa::path(get, path = "/events", params(ListEvents), responses((status = OK, body = EventList)))]
 async fn list_events(call: Call, Query(query): Query<ListEvents>) -> Reply<EventList> {
-    call.run(call.admin().events(call.settings(), query.into())).await
+    call.run(call.admin().events(query.into())).await
 }
 
 /// Show an event, why it is waiting, and the timeline of its aggregate
@@ -92,7 +93,7 @@ async fn list_events(call: Call, Query(query): Query<ListEvents>) -> Reply<Event
     responses((status = OK, body = EventDetail)))]
 async fn show_event(call: Call, uri: Uri, Query(query): Query<ShowEvent>) -> Reply<EventDetail> {
     let id = event_id(&uri)?;
-    call.run(call.admin().event(call.settings(), id, query.at.as_deref())).await
+    call.run(call.admin().event(id, query.at.as_deref())).await
 }
 
 /// Permanently delete undelivered events: pending, unrouted, retrying or blocked
@@ -114,14 +115,14 @@ async fn list_routes(call: Call, _: Query<NoFields>) -> Reply<RouteList> {
 #[utoipa::path(post, path = "/routes/pause", request_body = ChangeRoute, responses((status = OK, body = RouteChanged)))]
 async fn pause_route(call: Call, Body(body): Body<ChangeRoute>) -> Reply<RouteChanged> {
     let change = body.validate(true)?;
-    call.run(call.admin().change_route(call.settings(), change)).await
+    call.change_route(change).await
 }
 
 /// Resume a paused route
 #[utoipa::path(post, path = "/routes/resume", request_body = ChangeRoute, responses((status = OK, body = RouteChanged)))]
 async fn resume_route(call: Call, Body(body): Body<ChangeRoute>) -> Reply<RouteChanged> {
     let change = body.validate(false)?;
-    call.run(call.admin().change_route(call.settings(), change)).await
+    call.change_route(change).await
 }
 
 /// List operator changes, newest first
@@ -172,7 +173,8 @@ async fn list_dead_letters(call: Call, Query(query): Query<ListFailed>) -> Reply
 /// Count dead letters by error, most frequent first
 #[utoipa::path(get, path = "/dead-letters/reasons", params(GroupFailed), responses((status = OK, body = Reasons)))]
 async fn group_dead_letters(call: Call, Query(query): Query<GroupFailed>) -> Reply<Reasons> {
-    call.run(call.admin().reasons(query.into())).await
+    let normalized = query.normalized;
+    call.run(call.admin().reasons(query.into(), normalized)).await
 }
 
 /// Show a dead letter's failure reason, headers and payload

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::header::{CACHE_CONTROL, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CACHE_CONTROL, CONTENT_LENGTH, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -47,13 +47,25 @@ pub(super) fn router(api: Arc<Api>) -> Router {
 
 /// Authorizes every request and sets the common response headers.
 async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
-    let role = check_size(request.headers()).and_then(|()| api.access().check(request.uri(), request.headers()));
+    let role = check_size(request.headers()).and_then(|()| api.authorize(&request));
     let allowed = role.and_then(|role| if request.method().is_safe() { Ok(()) } else { role.require_write() });
     let response = match allowed {
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),
     };
-    ([(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], response).into_response()
+    ([(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], escaped(response).await).into_response()
+}
+
+/// Responses are often printed to a terminal, where JSON's own escaping is not enough.
+async fn escaped(response: Response) -> Response {
+    let (mut head, body) = response.into_parts();
+    // The handlers produce the whole body in memory, so reading it cannot fail.
+    let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
+    if bytes.iter().all(|byte| *byte < 0x7f) {
+        return Response::from_parts(head, bytes.into());
+    }
+    head.headers.remove(CONTENT_LENGTH);
+    Response::from_parts(head, crate::escape::json(&String::from_utf8_lossy(&bytes)).into())
 }
 
 fn check_size(headers: &HeaderMap) -> Result<(), ApiError> {

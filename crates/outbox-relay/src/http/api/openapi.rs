@@ -9,7 +9,8 @@ const DESCRIPTION: &str = "Responses match the CLI's `--output json`. A write re
 const TOKEN: &str = "The value of `admin.token`, or of `admin.read_token` for GET requests. Not required on a loopback listener with no token configured.";
 const FAILED: &str = "The request failed. Nothing was changed, except that a write may have been applied after a 503.";
 
-pub(super) fn complete(generated: &OpenApi) -> Value {
+/// `base` is the path at which the API is mounted.
+pub(super) fn complete(generated: &OpenApi, base: &str) -> Value {
     // Generated clients depend on the released names: utoipa's `Items_DeadLetter` is `DeadLetters`.
     let names = generated.components.iter().flat_map(|components| components.schemas.keys());
     let rename = |json: String, item| json.replace(&format!("Items_{item}\""), &format!("{item}s\""));
@@ -17,7 +18,7 @@ pub(super) fn complete(generated: &OpenApi) -> Value {
     let mut document: Value = serde_json::from_str(&json).unwrap_or_default();
     document["info"]["version"] = json!("1");
     document["info"]["description"] = json!(DESCRIPTION);
-    document["servers"] = json!([{ "url": super::PREFIX }]);
+    document["servers"] = json!([{ "url": base }]);
     document["security"] = json!([{ "token": [] }, {}]);
     document["components"]["securitySchemes"]["token"] =
         json!({ "type": "http", "scheme": "bearer", "description": TOKEN });

@@ -10,7 +10,7 @@ use utoipa::{IntoParams, ToSchema};
 use crate::admin::{self, AdminError, ERROR_KINDS, EventQuery, Filter, Page};
 
 macro_rules! filtered {
-    ($name:ident [$($kind:ident $error:ident)?] $($fields:tt)*) => {
+    ($name:ident [$($kind:ident $error:ident $pattern:ident)?] $($fields:tt)*) => {
         #[derive(Debug, Deserialize, ToSchema, IntoParams)]
         #[serde(deny_unknown_fields)]
         #[into_params(parameter_in = Query)]
@@ -27,6 +27,17 @@ macro_rules! filtered {
             event_type: Option<String>,
             $(#[schema(schema_with = error_kind)] #[param(schema_with = error_kind)] $kind: Option<String>,)?
             $(#[doc = "Exact text of the last error."] #[schema(nullable = false)] $error: Option<String>,)?
+            $(
+                /// The last error, with `*` for each word that contains a digit, as in normalized reasons.
+                #[schema(nullable = false)]
+                $pattern: Option<String>,
+            )?
+            /// The name of the active route that matches.
+            #[schema(nullable = false)]
+            route: Option<String>,
+            /// Select the events that no active route matches.
+            #[serde(default)]
+            unrouted: bool,
             /// A date or timestamp, in UTC unless it has an offset, or an age such as `1h30m` by the database clock.
             /// Applies to the last failure, the insertion of a scheduled event, or the publication of an event in the
             /// history.
@@ -43,9 +54,14 @@ macro_rules! filtered {
 
         impl From<$name> for Filter {
             fn from(request: $name) -> Self {
-                let $name { event_ids, aggregate_type, aggregate_id, event_type, since, before, all, .. } = request;
+                let $name { event_ids, aggregate_type, aggregate_id, event_type, route, unrouted, .. } = request;
+                let $name { since, before, all, .. } = request;
                 let (kind, error) = (None$(.or(request.$kind))?, None$(.or(request.$error))?);
-                Self { event_ids, aggregate_type, aggregate_id, event_type, kind, error, since, before, all }
+                let (error_pattern, short_id) = (None$(.or(request.$pattern))?, None);
+                Self {
+                    event_ids, aggregate_type, aggregate_id, event_type, kind, error, error_pattern, short_id, route,
+                    unrouted, since, before, all,
+                }
             }
         }
     };
@@ -112,16 +128,20 @@ macro_rules! change {
     };
 }
 
-list! { ListFailed [kind error] }
+list! { ListFailed [kind error error_pattern] }
 list! { ListScheduled [] }
-change! { Change [kind error] }
-change! { Discard [kind error] }
-change! { Redrive [kind error] new_id }
+change! { Change [kind error error_pattern] }
+change! { Discard [kind error error_pattern] }
+change! { Redrive [kind error error_pattern] new_id }
 change! { DiscardEvents [] }
 change! { Cancel [] }
 change! { Replay [] new_id }
-filtered! { GroupFailed [kind error] }
-filtered! { ListEvents [kind error]
+filtered! { GroupFailed [kind error error_pattern]
+    /// Group errors that differ only in sizes or IDs. Each `error` is then a value for `error_pattern`.
+    #[serde(default)]
+    pub(super) normalized: bool,
+}
+filtered! { ListEvents [kind error error_pattern]
     /// `pending`, `retrying`, `blocked`, `scheduled`, `dead` or `published` (the history).
     state: Option<String>,
     /// The `next` value from the previous response.

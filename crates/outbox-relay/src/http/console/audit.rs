@@ -23,7 +23,7 @@ pub(super) async fn page(call: Call, params: Params) -> Reply {
             } @else {
                 (table(["Action", "Affected", "Actor", "Reason", "Time"], found.items.iter().map(row)))
             }
-            (pager(after.map(|_| "/ui/audit".to_owned()), next))
+            (pager(after.map(|_| "audit".to_owned()), next))
         }
     };
     Ok(Page::new("Audit log", body).live())

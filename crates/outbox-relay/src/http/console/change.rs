@@ -8,7 +8,7 @@ use outbox_pg::events::State;
 
 use super::format;
 use super::layout::{Page, Reply};
-use super::params::{FILTERS, Params};
+use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
 use super::widgets::{Icon, Tone, empty, notice, reason_field, text};
 use crate::admin::response::Count;
@@ -26,7 +26,7 @@ struct Operation {
     effect: &'static str,
 }
 
-static OPERATIONS: [Operation; 7] = [
+static OPERATIONS: [Operation; 8] = [
     Operation {
         name: "redrive",
         action: Action::Redrive,
@@ -76,6 +76,14 @@ static OPERATIONS: [Operation; 7] = [
         effect: "Cancelled events are deleted permanently. This cannot be undone.",
     },
     Operation {
+        name: "discard-unrouted",
+        action: Action::DiscardEvents,
+        state: State::Pending,
+        verb: "Discard",
+        done: "discarded",
+        effect: "No active route matches these events. Discarded events are deleted permanently. This cannot be undone.",
+    },
+    Operation {
         name: "replay",
         action: Action::Replay,
         state: State::Published,
@@ -87,8 +95,15 @@ static OPERATIONS: [Operation; 7] = [
 
 impl Operation {
     fn requested(params: &Params) -> Result<&'static Self, Page> {
-        let found = OPERATIONS.iter().find(|operation| params.get("action") == Some(operation.name));
+        let found = OPERATIONS
+            .iter()
+            .find(|operation| params.get("action") == Some(operation.name) && operation.accepts(params));
         found.ok_or_else(|| Problem::new("action", "is missing or unknown").into())
+    }
+
+    /// The console discards pending events only if no route could be publishing them.
+    fn accepts(&self, selection: &Params) -> bool {
+        self.action != Action::DiscardEvents || selection.get("unrouted") == Some("true")
     }
 
     /// The page to return to.
@@ -101,8 +116,30 @@ impl Operation {
     }
 
     const fn deletes(&self) -> bool {
-        matches!(self.action, Action::Discard | Action::CancelScheduled)
+        matches!(self.action, Action::Discard | Action::DiscardEvents | Action::CancelScheduled)
     }
+}
+
+fn available(state: State, selection: &Params, user: &User) -> impl Iterator<Item = &'static Operation> {
+    OPERATIONS
+        .iter()
+        .filter(move |operation| operation.state == state && operation.accepts(selection) && user.can_write())
+}
+
+/// The form that the rows' checkboxes belong to, or `None` if the user can apply no operation to them.
+pub(super) fn selection_form(state: State, filters: &Params, user: &User) -> Option<Markup> {
+    available(state, filters, user).next()?;
+    Some(html! {
+        form #selection .actions action="change" {
+            input type="hidden" name=(SELECTED) value="";
+            @for (key, _) in FILTERS {
+                @if let Some(value) = filters.get(key) { input type="hidden" name=(key) value=(value); }
+            }
+            @for operation in available(state, filters, user) {
+                button name="action" value=(operation.name) { (operation.verb) " selected" }
+            }
+        }
+    })
 }
 
 /// Links to the operations that the user may apply to the selected events.
@@ -113,7 +150,7 @@ pub(super) fn buttons(state: State, selection: &Params, user: &User) -> Markup {
         (None, false) => " all",
     };
     html! {
-        @for operation in OPERATIONS.iter().filter(|operation| operation.state == state && user.can_write()) {
+        @for operation in available(state, selection, user) {
             @let recovers = matches!(operation.action, Action::Redrive | Action::RetryBlocked | Action::RetryNow);
             a.button.primary[recovers] href=(selection.with("action", operation.name).url("change")) {
                 (operation.verb) (scope) @if operation.action == Action::RetryNow { " now" }
@@ -127,7 +164,7 @@ pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params
     let (operation, filter) = (Operation::requested(&params)?, params.filter()?);
     let Json(preview) = call.run(call.admin().preview(operation.action, filter)).await?;
     let back = html! { a.button href=(operation.origin(&params)) { "Back" } };
-    if preview.count.rows == 0 {
+    if preview.count.rows == 0 && preview.count.exact {
         let body = html! { p { "No " (operation.state.as_str()) " event matches any more." } (back) };
         return Ok(Page::new(
             operation.verb,
@@ -135,6 +172,9 @@ pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params
         ));
     }
     let mut fixed = params.filters().with("action", operation.name);
+    if let Some(selected) = params.get(SELECTED) {
+        fixed = fixed.with(SELECTED, selected);
+    }
     // A retrying event may fail again before the operator confirms, so that cutoff is taken on submission.
     if operation.action != Action::RetryNow {
         fixed = fixed.with("before", preview.before);
@@ -152,6 +192,7 @@ pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params
             p { (operation.effect) }
             dl.facts {
                 dt { "State" } dd { (operation.state.as_str()) }
+                @if fixed.get(SELECTED).is_some() { dt { "Rows" } dd { "Only the selected ones" } }
                 @for (key, label) in FILTERS {
                     @if let Some(value) = fixed.get(key) { dt { (label) } dd { (text(value)) } }
                 }
@@ -208,7 +249,7 @@ pub(super) async fn apply(call: Call, Extension(user): Extension<User>, mut para
     let links = html! {
         .actions {
             @if remaining.is_some() { a.button.primary href=(operation.origin(&params)) { "View event" } }
-            a.button href=(operation.origin(&Params::default())) { "Back to the list" }
+            a.button href=(if operation.action == Action::DiscardEvents { "routes".to_owned() } else { operation.origin(&Params::default()) }) { "Back to the list" }
         }
     };
     let body = html! {

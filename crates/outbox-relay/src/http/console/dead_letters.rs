@@ -16,11 +16,11 @@ const MAX_REASONS: usize = 10;
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
     let (filter, query, mut admin) = (params.filter()?, params.with("state", "dead").query()?, call.admin());
-    let load = async { Ok((admin.reasons(filter).await?, admin.events(call.settings(), query).await?)) };
-    let Json((reasons, found)) = call.run(load).await?;
+    let load = async { Ok((admin.reasons(filter, true).await?, admin.events(query).await?)) };
+    let Json((reasons, found)) = call.run(load).await.map_err(Page::live_if_transient)?;
     let filters = params.filters();
     let rows = reasons.items.iter().take(MAX_REASONS).map(|reason| {
-        let link = filters.with("kind", &reason.kind).with("error", &reason.error).url("dead-letters");
+        let link = filters.with("kind", &reason.kind).with("error_pattern", &reason.error).url("dead-letters");
         [
             html! { a.clamp href=(link) { @if reason.error.is_empty() { "No message" } (text(&reason.error)) } },
             text(&reason.kind),
@@ -37,9 +37,9 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
         } @else {
             (events::filter_form(&params, "dead-letters"))
             @if !reasons.items.is_empty() {
-                (card("Most frequent reasons", "Select one to filter by it.", table(["Error", "Kind", "Events", "Latest"], rows)))
+                (card("Most frequent reasons", "Select one to filter by it. * stands for a number or an ID.", table(["Error", "Kind", "Events", "Latest"], rows)))
             }
-            (events::results(&found, &params, "dead-letters"))
+            (events::results(&found, &params, "dead-letters", change::selection_form(State::Dead, &filters, &user)))
         }
     };
     Ok(Page::new("Dead letters", body).live())

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use outbox_core::EventId;
 use outbox_pg::events::State;
 
-use super::events::{link, state_badge, tone};
+use super::events::{link, route_link, state_badge, tone};
 use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
@@ -19,7 +19,7 @@ use crate::http::api::{ApiError, Call};
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
     let id: EventId = params.require("event_id")?;
-    let result = call.run(call.admin().event(call.settings(), id, params.get("at"))).await;
+    let result = call.run(call.admin().event(id, params.get("at"))).await;
     let Json(found) = result.map_err(|error| absent(id, error))?;
     let event = &found.event;
     let mut selection = Params::of("event_id", id);
@@ -27,13 +27,16 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
         // Lets a replay skip older history partitions.
         selection = selection.with("since", &event.changed_at);
     }
+    if event.waiting.as_ref().is_some_and(|waiting| waiting.cause == Cause::NoRoute) {
+        selection = selection.with("unrouted", true);
+    }
     let title = html! { (text(&event.summary.event_type)) " " (state_badge(event.state)) };
     let body = html! {
         (heading(title, html! { code { (id) } }, change::buttons(event.state, &selection, &user)))
         (diagnosis(event))
         .columns {
             .stack { (card("Details", "", facts(event))) (content(&found)) }
-            (timeline(&found, call.settings().history.is_some()))
+            (timeline(&found))
         }
     };
     Ok(Page::new("Event", body).live())
@@ -65,7 +68,7 @@ fn diagnosis(event: &Event) -> Markup {
         );
     };
     let tone = match waiting.cause {
-        Cause::Queued | Cause::Scheduled => Tone::Info,
+        Cause::Queued | Cause::Scheduled | Cause::Rebalancing => Tone::Info,
         _ => tone(event.state).max(Tone::Warn),
     };
     let body = html! {
@@ -74,7 +77,7 @@ fn diagnosis(event: &Event) -> Markup {
         p {
             (waiting.remedy) " "
             @if let Some(id) = waiting.behind { a href=(Params::of("event_id", id).url("event")) { "Open the failing event" } }
-            @if matches!(waiting.cause, Cause::RoutePaused | Cause::NoRoute) { a href="/ui/routes" { "Open routes" } }
+            @if matches!(waiting.cause, Cause::RoutePaused | Cause::NoRoute) { a href="routes" { "Open routes" } }
         }
     };
     notice(tone, body)
@@ -85,7 +88,7 @@ fn facts(event: &Event) -> Markup {
         dl.facts {
             dt { "Aggregate" }
             dd { a href=(aggregate_url(event)) { (text(&event.summary.aggregate_type)) " " (text(&event.summary.aggregate_id)) } }
-            dt { "Route" } dd { (text(event.route.as_deref().unwrap_or("None"))) }
+            dt { "Route" } dd { (route_link(event, "None")) }
             dt { "Created" } dd { (time(&event.created_at)) small { (event.created_at) } }
             @if let Some(due_at) = &event.due_at { dt { "Due" } dd { (time(due_at)) small { (due_at) } } }
             dt { "Attempts" } dd { (event.attempts) }
@@ -118,7 +121,7 @@ fn content(found: &EventDetail) -> Markup {
     }
 }
 
-fn timeline(found: &EventDetail, has_history: bool) -> Markup {
+fn timeline(found: &EventDetail) -> Markup {
     let body = html! {
         ol.timeline {
             @for event in &found.timeline.items {
@@ -138,7 +141,7 @@ fn timeline(found: &EventDetail, has_history: bool) -> Markup {
             footer { small { "There may be more events." } a href=(aggregate_url(&found.event)) { "Search all" } }
         }
         @if let Some(warning) = &found.timeline.warning { footer { small { "Incomplete: " (warning) } } }
-        @if !has_history { footer { small { "History is off, so delivered events are not shown." } } }
+        @if !found.timeline.has_history { footer { small { "History is off, so delivered events are not shown." } } }
     };
     card("Aggregate timeline", "in delivery order", body)
 }

@@ -8,7 +8,7 @@ use outbox_pg::events::State;
 
 use super::change;
 use super::layout::{Page, Reply};
-use super::params::{FILTERS, Params};
+use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
 use super::widgets::{Icon, Tone, badge, empty, heading, notice, pager, table, text, time};
 use crate::admin::events::{Event, EventList};
@@ -23,17 +23,27 @@ const TABS: [(State, &str); 6] = [
     (State::Published, "History"),
 ];
 
-/// The search box. A UUID is looked up as an event id first.
+/// Lists show this many characters of an event ID. They are its end, because time-ordered IDs share their beginning.
+const SHORT_ID_CHARS: usize = 12;
+
+/// The search box. A UUID, or the short form that lists show, is looked up as an event id first.
 pub(super) async fn search(params: Params) -> Redirect {
     let wanted = params.get("q").unwrap_or_default().trim();
-    let (key, page) =
-        if wanted.parse::<EventId>().is_ok() { ("event_id", "event") } else { ("aggregate_id", "events") };
-    Redirect::to(&Params::of(key, wanted).url(page))
+    let bare = wanted.trim_start_matches('…');
+    // Twelve decimal digits are more likely to be an aggregate ID.
+    let is_short = bare.len() == SHORT_ID_CHARS
+        && bare.bytes().all(|byte| byte.is_ascii_hexdigit())
+        && !wanted.bytes().all(|byte| byte.is_ascii_digit());
+    Redirect::to(&match wanted.parse::<EventId>() {
+        Ok(_) => Params::of("event_id", wanted).url("event"),
+        Err(_) if is_short => Params::of("short_id", bare).url("events"),
+        Err(_) => Params::of("aggregate_id", wanted).url("events"),
+    })
 }
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
     let query = params.query()?;
-    let Json(found) = call.run(call.admin().events(call.settings(), query)).await?;
+    let Json(found) = call.run(call.admin().events(query)).await.map_err(Page::live_if_transient)?;
     let (state, filters) = (params.get("state").and_then(State::named), params.filters());
     let actions = state.filter(|_| !found.items.is_empty()).map(|state| change::buttons(state, &filters, &user));
     let body = html! {
@@ -46,13 +56,13 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
             }
         }
         (filter_form(&params, "events"))
-        @if call.settings().history.is_none() && matches!(state, None | Some(State::Published)) {
+        (results(&found, &params, "events", state.and_then(|state| change::selection_form(state, &filters, &user))))
+        @if !found.has_history && matches!(state, None | Some(State::Published)) {
             (notice(Tone::Neutral, html! {
-                p { "History is off, so an event that is not listed may have been delivered. Set "
+                p { "History is off on the running relays, so an event that is not listed may have been delivered. Set "
                     code { "history.keep" } " to keep published events." }
             }))
         }
-        (results(&found, &params, "events"))
     };
     Ok(Page::new("Events", body).live())
 }
@@ -60,12 +70,13 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
 pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
     let cleared = params.get("state").map(|state| Params::of("state", state)).unwrap_or_default();
     html! {
-        form.filters action={ "/ui/" (page) } {
+        a.jump href="#filters" { @if params.is_filtered() { "Filtered. Change filters" } @else { "Filter" } }
+        form #filters .filters action=(page) {
             @if let Some(state) = params.get("state") { input type="hidden" name="state" value=(state); }
             @for (key, label) in FILTERS {
                 @let example = matches!(key, "since" | "before").then_some("1h30m or 2026-12-24");
-                @if params.get(key).is_some() || !matches!(key, "event_id" | "kind" | "error") {
-                    label { (label) input name=(key) value=[params.get(key)] placeholder=[example] readonly[key == "error"]; }
+                @if params.get(key).is_some() || !matches!(key, "event_id" | "short_id" | "unrouted" | "kind" | "error" | "error_pattern") {
+                    label { (label) input name=(key) value=[params.get(key)] placeholder=[example] readonly[key.starts_with("error") || key == "unrouted"]; }
                 }
             }
             .actions {
@@ -76,7 +87,8 @@ pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
     }
 }
 
-pub(super) fn results(found: &EventList, params: &Params, page: &str) -> Markup {
+/// With a `selection` form, each row has a checkbox.
+pub(super) fn results(found: &EventList, params: &Params, page: &str, selection: Option<Markup>) -> Markup {
     let next = found.next.as_ref().map(|cursor| params.with("cursor", cursor).url(page));
     let first = params.get("cursor").map(|_| params.without("cursor").url(page));
     let (title, hint) = match (found.cut_short, first.is_some(), params.is_filtered()) {
@@ -94,30 +106,53 @@ pub(super) fn results(found: &EventList, params: &Params, page: &str) -> Markup 
         }
         .card {
             @if found.items.is_empty() {
-                (empty(Tone::Neutral, Icon::Search, title, html! { p { (hint) } }))
+                (empty(Tone::Neutral, Icon::Search, title, html! {
+                    p { (hint) }
+                    @if let Some(id) = params.get("short_id") {
+                        a.button href=(Params::of("aggregate_id", id).url("events")) { "Search as an aggregate id" }
+                    } @else if let Some(id) = params.get("aggregate_id").filter(|id| id.len() == SHORT_ID_CHARS) {
+                        a.button href=(Params::of("short_id", id).url("events")) { "Search as the end of an event id" }
+                    }
+                }))
             } @else {
-                (table(["Event", "Aggregate", "State", "Delivery", "Route", "Updated"], found.items.iter().map(row)))
+                (list(&found.items, selection.is_some()))
+                @if let Some(form) = selection { footer { (form) } }
             }
             (pager(first, next))
         }
     }
 }
 
-fn row(event: &Event) -> [Markup; 6] {
+pub(super) fn list(events: &[Event], is_selectable: bool) -> Markup {
+    let columns = ["Event", "Aggregate", "State", "Delivery", "Route", "Updated"];
+    table(columns, events.iter().map(|event| row(event, is_selectable)))
+}
+
+fn row(event: &Event, is_selectable: bool) -> [Markup; 6] {
     let id = event.summary.event_id.to_string();
+    let short = &id[id.len() - SHORT_ID_CHARS..];
     [
-        // Show the end of the ID, because time-ordered IDs share their prefix.
-        html! { (link(event)) small { code title=(id) { "…" (id.rsplit('-').next().unwrap_or_default()) } } },
+        html! {
+            .selectable {
+                @if is_selectable {
+                    input type="checkbox" form="selection" name=(SELECTED) value=(id) aria-label={ "Select event " (short) };
+                }
+                div { (link(event)) small { code title=(id) { "…" (short) } } }
+            }
+        },
         html! { (text(&event.summary.aggregate_id)) small { (text(&event.summary.aggregate_type)) } },
         state_badge(event.state),
         html! {
             @if let Some(waiting) = &event.waiting {
                 (waiting.summary)
                 @if event.attempts > 0 { " · attempt " (event.attempts) }
+                @if let Some(due_at) = event.due_at.as_ref().filter(|_| matches!(event.state, State::Scheduled | State::Retrying)) {
+                    small { "Due " (time(due_at)) }
+                }
                 @if let Some(detail) = &waiting.detail { small.clamp { (text(detail)) } }
             } @else { "Delivered" }
         },
-        text(event.route.as_deref().unwrap_or("–")),
+        route_link(event, "–"),
         time(&event.changed_at),
     ]
 }
@@ -125,6 +160,13 @@ fn row(event: &Event) -> [Markup; 6] {
 pub(super) fn link(event: &Event) -> Markup {
     let url = Params::of("event_id", event.summary.event_id).with("at", &event.at).url("event");
     html! { a href=(url) { (text(&event.summary.event_type)) } }
+}
+
+pub(super) fn route_link(event: &Event, none: &str) -> Markup {
+    html! {
+        @if let Some(route) = &event.route { a href=(Params::of("route", route).url("route")) { (text(route)) } }
+        @else { (none) }
+    }
 }
 
 pub(super) fn state_badge(state: State) -> Markup {

@@ -27,6 +27,15 @@ pub(super) fn counted(amount: &Count, noun: &str) -> String {
     format!("{} {noun}{}", count(amount), if amount.rows == 1 && amount.exact { "" } else { "s" })
 }
 
+/// A count that is an estimate rather than a lower bound.
+pub(super) fn estimate(count: &Count) -> String {
+    format!("{}{}", if count.exact { "" } else { "~" }, number(count.rows))
+}
+
+pub(super) fn rate(per_second: f64) -> String {
+    if per_second < 10.0 { format!("{per_second:.1}/s") } else { rounded(per_second) + "/s" }
+}
+
 pub(super) fn duration(seconds: f64) -> String {
     match seconds {
         ..120.0 => format!("{seconds:.0} s"),

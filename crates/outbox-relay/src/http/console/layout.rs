@@ -20,11 +20,11 @@ const MAX_REFRESH: Duration = Duration::from_secs(30);
 
 /// Label, icon and paths of each section. The first path is its link.
 const SECTIONS: [(&str, Icon, &[&str]); 5] = [
-    ("Overview", Icon::Pulse, &["/ui/"]),
-    ("Events", Icon::List, &["/ui/events", "/ui/event"]),
-    ("Dead letters", Icon::Archive, &["/ui/dead-letters"]),
-    ("Routes", Icon::Fork, &["/ui/routes", "/ui/routes/change"]),
-    ("Audit log", Icon::Clock, &["/ui/audit"]),
+    ("Overview", Icon::Pulse, &["./"]),
+    ("Events", Icon::List, &["events", "event"]),
+    ("Dead letters", Icon::Archive, &["dead-letters"]),
+    ("Routes", Icon::Fork, &["routes", "route", "route-change"]),
+    ("Audit log", Icon::Clock, &["audit"]),
 ];
 
 /// A page, or the page that explains an error.
@@ -47,6 +47,11 @@ impl Page {
     /// Makes the browser refresh the content. Only for responses to GET.
     pub(super) fn live(self) -> Self {
         Self { is_live: true, ..self }
+    }
+
+    /// Explains an error, and keeps reloading if it may pass.
+    pub(super) fn live_if_transient(error: ApiError) -> Self {
+        Self { is_live: error.status.is_server_error(), ..error.into() }
     }
 
     pub(super) fn with_status(self, status: StatusCode) -> Self {
@@ -72,18 +77,18 @@ impl Page {
                     }
                 }
                 header.toolbar {
-                    form role="search" action="/ui/search" {
+                    form role="search" action="search" {
                         input #search type="search" name="q" required aria-keyshortcuts="/"
                             aria-label="Find by event or aggregate id" placeholder="Find by event or aggregate id";
                     }
                     button #live hidden title="Turn live refresh on or off" {}
                     button #theme aria-label="Switch theme" title="Switch theme" { (Icon::Moon) }
                     @if !user.can_write() { (badge(Tone::Neutral, "Read-only")) }
-                    @if let Some(name) = &user.name {
-                        form method="post" action="/ui/logout" { button title={ "Signed in as " (name) } { "Sign out" } }
+                    @if let Some(name) = user.name.as_ref().filter(|_| user.has_session) {
+                        form method="post" action="logout" { button title={ "Signed in as " (name) } { "Sign out" } }
                     }
                 }
-                main #content data-refresh=[refresh] { (self.body) }
+                main #content data-refresh=[refresh] data-failed[self.status.is_server_error()] { (self.body) }
             }
         })
     }
@@ -96,9 +101,9 @@ impl Page {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) " · outbox" }
-                    link rel="icon" href="/ui/icon.svg";
-                    link rel="stylesheet" href="/ui/console.css";
-                    script src="/ui/console.js" {}
+                    link rel="icon" href="icon.svg";
+                    link rel="stylesheet" href="console.css";
+                    script src="console.js" {}
                 }
                 body { (body) }
             }
@@ -108,7 +113,7 @@ impl Page {
 }
 
 fn brand() -> Markup {
-    html! { a.brand href="/ui/" { img src="/ui/icon.svg" width="28" height="28" alt=""; "outbox" } }
+    html! { a.brand href="./" { img src="icon.svg" width="28" height="28" alt=""; "outbox" } }
 }
 
 impl IntoResponse for Page {
@@ -131,7 +136,8 @@ impl From<ApiError> for Page {
         let explanation = html! {
             p { (error.error) }
             @if lacks_privilege {
-                p { "To keep the relay's own login restricted, give the console another in " code { "admin.database_url" } "." }
+                p { "To keep the relay's own login restricted, give the console another in " code { "admin.database_url" }
+                    ", or with " code { "AdminRouter::with_database" } " in an application." }
             }
         };
         Self::new(title, html! { .card role="alert" { (empty(tone, icon, title, explanation)) } })

@@ -17,7 +17,7 @@ use crate::http::api::Api;
 
 const MAX_NAME_CHARS: usize = 64;
 
-/// `next` is the page to return to.
+/// `next` is the page to return to, relative to the console.
 pub(super) fn form(next: &str, error: Option<&str>) -> Response {
     let body = html! {
         form.card.dialog.stack method="post" action=(Params::of("next", next).url("login")) {
@@ -31,7 +31,7 @@ pub(super) fn form(next: &str, error: Option<&str>) -> Response {
             label {
                 "Token"
                 input name="token" type="password" required autocomplete="current-password";
-                small { "The relay's " code { "admin.token" } " or " code { "admin.read_token" } "." }
+                small { "The admin token, or the read-only one." }
             }
             button.primary { "Sign in" }
         }
@@ -44,8 +44,10 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, headers: HeaderMap, par
         Ok(params) => params,
         Err(error) => return error.unframed(),
     };
-    let is_ours = |next: &&str| next.starts_with("/ui/") && next.bytes().all(|byte| byte.is_ascii_graphic());
-    let next = params.get("next").filter(is_ours).unwrap_or("/ui/");
+    let is_page =
+        |next: &str| next.split('?').next().unwrap_or_default().bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'-'));
+    let is_ours = |next: &&str| is_page(next) && next.bytes().all(|byte| byte.is_ascii_graphic());
+    let next = params.get("next").filter(is_ours).unwrap_or_default();
     let [name, token] = ["name", "token"].map(|key| params.get(key).unwrap_or_default().trim());
     if !(1..=MAX_NAME_CHARS).contains(&name.chars().count()) {
         return form(next, Some(&format!("Enter a name of 1 to {MAX_NAME_CHARS} characters.")));
@@ -57,12 +59,12 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, headers: HeaderMap, par
     if headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:")) {
         cookie += "; Secure";
     }
-    ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
+    ([(SET_COOKIE, cookie)], Redirect::to(&format!("./{next}"))).into_response()
 }
 
 pub(super) async fn sign_out(headers: HeaderMap) -> Response {
     match session::require_same_origin(&headers) {
-        Ok(()) => ([(SET_COOKIE, session::close())], Redirect::to("/ui/")).into_response(),
+        Ok(()) => ([(SET_COOKIE, session::close())], Redirect::to("./")).into_response(),
         Err(error) => Page::from(error).unframed(),
     }
 }

@@ -1,5 +1,7 @@
 //! The web console under `/ui/`: server-rendered pages that share the API's admin service, access rules and limits.
 //!
+//! Every page is directly under `/ui/` and every link is relative, so the console works under any path prefix.
+//!
 //! Templates escape every value, and nothing here uses `PreEscaped`. The content security policy is a second defence.
 
 mod audit;
@@ -13,6 +15,7 @@ mod layout;
 mod login;
 mod overview;
 mod params;
+mod route;
 mod routes;
 mod samples;
 mod session;
@@ -21,41 +24,46 @@ mod widgets;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use axum::extract::{Request, State};
-use axum::http::StatusCode;
+use axum::extract::{OriginalUri, Request, State};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
+use axum::http::{StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::{get, post};
+use axum::routing::{any, get, post};
 use axum::{Extension, Router};
 
 use self::layout::Page;
+pub(super) use self::overview::Host;
 pub(super) use self::samples::Samples;
+use self::session::User;
 use super::api::{Api, ApiError};
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-pub(super) fn router(api: Arc<Api>, samples: Arc<Samples>) -> Router {
+pub(super) fn router(api: Arc<Api>, host: Host) -> Router {
     let asset = |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
     let unknown = async || Page::from(ApiError::new(StatusCode::NOT_FOUND, "This page does not exist."));
     Router::new()
-        .route("/ui/", get(overview::page).layer(Extension(samples)))
+        .route("/ui/", get(overview::page).layer(Extension(Arc::new(host))))
         .route("/ui/search", get(events::search))
         .route("/ui/events", get(events::page))
         .route("/ui/event", get(event::page))
         .route("/ui/dead-letters", get(dead_letters::page))
         .route("/ui/change", get(change::confirm).post(change::apply))
         .route("/ui/routes", get(routes::page))
-        .route("/ui/routes/change", get(routes::confirm).post(routes::apply))
+        .route("/ui/route", get(route::page))
+        .route("/ui/route-change", get(routes::confirm).post(routes::apply))
         .route("/ui/audit", get(audit::page))
-        .route("/ui/{*unknown}", get(unknown))
+        .route("/ui/{unknown}", get(unknown))
         .route_layer(from_fn_with_state(Arc::clone(&api), authenticated))
         // The routes below need no session.
-        .route("/ui", get(async || Redirect::to("/ui/")))
-        .route("/ui/login", post(login::sign_in).get(async || Redirect::to("/ui/")))
+        .route("/", get(async |OriginalUri(uri)| below(&uri, "ui/")))
+        .route("/ui", get(async |OriginalUri(uri)| below(&uri, "")))
+        .route("/ui/routes/change", any(moved))
+        .route("/ui/login", post(login::sign_in).get(async || Redirect::to("./")))
         .route("/ui/logout", post(login::sign_out))
         .route("/ui/console.css", asset("text/css; charset=utf-8", include_str!("assets/console.css")))
         .route("/ui/console.js", asset("text/javascript; charset=utf-8", include_str!("assets/console.js")))
@@ -73,23 +81,43 @@ pub(super) fn router(api: Arc<Api>, samples: Arc<Samples>) -> Router {
         .with_state(api)
 }
 
+/// Redirects to a path below the requested one, whether or not that ends with a slash.
+fn below(uri: &Uri, path: &str) -> Redirect {
+    match uri.path().rsplit('/').next().unwrap_or_default() {
+        "" => Redirect::to(&format!("./{path}")),
+        last => Redirect::to(&format!("./{last}/{path}")),
+    }
+}
+
+/// The address that release 0.1.1 used.
+async fn moved(uri: Uri) -> Redirect {
+    Redirect::temporary(&format!("../route-change?{}", uri.query().unwrap_or_default()))
+}
+
 /// Authorizes a request and puts the navigation around the resulting [`Page`].
 async fn authenticated(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
-    let (started, uri) = (Instant::now(), request.uri().clone());
-    let user = match session::authenticate(&api.access(), &uri, request.headers(), SystemTime::now()) {
+    let started = Instant::now();
+    let target = request.uri().path_and_query().and_then(|target| target.as_str().strip_prefix("/ui/"));
+    let target = target.unwrap_or_default().to_owned();
+    let name = target.split('?').next().filter(|name| !name.is_empty()).unwrap_or("./");
+    let user = match api.external_user(&request) {
+        Some(user) => user.map(|(role, name)| User { role, name: Some(name), has_session: false }),
+        None => session::authenticate(&api.access(), request.uri(), request.headers(), SystemTime::now()),
+    };
+    let user = match user {
         Ok(user) => user,
-        Err(error) if error.status == StatusCode::UNAUTHORIZED => return login::form(&uri.to_string(), None),
+        Err(error) if error.status == StatusCode::UNAUTHORIZED => return login::form(&target, None),
         Err(error) => return Page::from(error).unframed(),
     };
     if !request.method().is_safe()
         && let Err(error) = session::require_same_origin(request.headers()).and_then(|()| user.role.require_write())
     {
-        return Page::from(error).framed(&user, uri.path(), started.elapsed());
+        return Page::from(error).framed(&user, name, started.elapsed());
     }
     request.extensions_mut().insert(user.clone());
     let mut response = next.run(request).await;
     match response.extensions_mut().remove::<Page>() {
-        Some(page) => page.framed(&user, uri.path(), started.elapsed()),
+        Some(page) => page.framed(&user, name, started.elapsed()),
         None => response,
     }
 }

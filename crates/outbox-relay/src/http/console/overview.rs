@@ -1,5 +1,6 @@
 //! The overview: health, counts, charts, routes and relays.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::{Extension, Json};
@@ -20,17 +21,22 @@ use crate::http::api::Call;
 /// An older backlog is reported even if no cause is known.
 const LATE_SECONDS: f64 = 60.0;
 
-pub(super) async fn page(
-    call: Call,
-    Extension(user): Extension<User>,
-    Extension(samples): Extension<Arc<Samples>>,
-    probes: Option<Extension<Arc<PgRelayHealth>>>,
-) -> Reply {
+/// What this process knows beyond the database.
+#[derive(Debug)]
+pub(crate) struct Host {
+    /// The name and health of the relay in this process.
+    pub(crate) relay: Option<(String, PgRelayHealth)>,
+    pub(crate) samples: Samples,
+}
+
+pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension(host): Extension<Arc<Host>>) -> Reply {
     let mut admin = call.admin();
     let load = async { Ok((admin.overview().await?, admin.capture().await)) };
     let Json(((status, routes), capture)) = call.run(load).await.map_err(|error| Page::from(error).live())?;
-    let problem = capture_problem(capture.as_ref().ok(), probes.as_ref().map(|probes| &*probes.0));
-    let samples = samples.recent();
+    let health_here = host.relay.as_ref().map(|(_, health)| health);
+    let problem = capture_problem(capture.as_ref().ok(), health_here);
+    let served_by = host.relay.as_ref().map(|(name, _)| format!(" · served by relay {name}")).unwrap_or_default();
+    let samples = host.samples.recent();
     let series = |value: fn(&Sample) -> Option<f64>| samples.iter().map(value).collect::<Vec<_>>();
     // The gauges are sampled less often than this page loads, so their charts end with the current value.
     let gauge = |title, value, current: f64, unit| {
@@ -39,23 +45,23 @@ pub(super) async fn page(
         values.push(Some(current));
         chart(title, "cluster-wide", Some(current), &values, unit)
     };
-    let throughput = series(|sample| Some(sample.throughput));
+    let throughput = routes.items.iter().filter_map(|route| route.events_per_second).fold(0.0, |a, b| a + b);
     let oldest = status.oldest_pending_age_seconds.unwrap_or_default();
     let body = html! {
-        (heading("Overview", text(&format!("Schema {} · served by relay {}", status.schema, call.settings().name)), ""))
+        (heading("Overview", text(&format!("Schema {}{served_by}", status.schema)), ""))
         (health(&status, &routes, problem.as_ref()))
         .card.counts {
-            a href="/ui/events?state=pending" {
+            a href="events?state=pending" {
                 small { "Backlog" }
-                .value { @if !status.pending.exact { "~" } (format::number(status.pending.rows)) }
+                .value { (format::estimate(&status.pending)) }
             }
-            a href="/ui/events?state=scheduled" { small { "Scheduled" } .value { (format::count(&status.scheduled)) } }
+            a href="events?state=scheduled" { small { "Scheduled" } .value { (format::count(&status.scheduled)) } }
             @for (label, _, count, tone, link) in problem_counts(&status) {
-                a href=(link) class=[(count.rows > 0).then_some(tone)] { small { (label) } .value { (format::count(count)) } }
+                a href=(link) class=[(count.rows > 0).then_some(tone)] { small { (label) } .value { @if label == "Unrouted" { (format::estimate(count)) } @else { (format::count(count)) } } }
             }
         }
         .charts {
-            (chart("Throughput", "this relay", throughput.last().copied().flatten(), &throughput, rate))
+            (gauge("Throughput", |sample| sample.throughput, throughput, format::rate))
             (gauge("Backlog", |sample| sample.backlog, status.pending.rows as f64, format::rounded))
             (gauge("Oldest pending event", |sample| sample.oldest_seconds, oldest, format::duration))
         }
@@ -63,28 +69,24 @@ pub(super) async fn page(
         @match &capture {
             Ok(capture) if capture.state != CaptureState::Off || problem.is_some() => (capture_card(capture, problem.as_ref())),
             // Roles that predate capture cannot read its state, which matters only where it is configured.
-            Err(error) if call.settings().capture.is_some() => (notice(Tone::Warn, format!("Capture: {error}"))),
+            Err(error) if health_here.is_some_and(|health| health.capture.is_some()) => (notice(Tone::Warn, format!("Capture: {error}"))),
             _ => {}
         }
         @if status.owners.iter().any(|owner| owner.relay.is_some()) {
             @let columns = ["Relay", "Route", "State", "Buckets", "Version", "Last heartbeat"];
-            (card("Relays", "", table(columns, status.owners.iter().filter_map(relay))))
+            #relays { (card("Relays", "", table(columns, status.owners.iter().filter_map(relay)))) }
         }
     };
     Ok(Page::new("Overview", body).live())
 }
 
-fn rate(per_second: f64) -> String {
-    if per_second < 10.0 { format!("{per_second:.1}/s") } else { format::rounded(per_second) + "/s" }
-}
-
 /// The counts that are zero in a healthy outbox: label, noun, count, tone and link.
 const fn problem_counts(status: &Status) -> [(&str, &str, &Count, Tone, &str); 4] {
     [
-        ("Retrying", "retrying event", &status.retrying, Tone::Warn, "/ui/events?state=retrying"),
-        ("Blocked", "blocked event", &status.blocked, Tone::Bad, "/ui/events?state=blocked"),
-        ("Unrouted", "unrouted event", &status.unrouted, Tone::Warn, "/ui/routes"),
-        ("Dead letters", "dead letter", &status.dead_letters, Tone::Warn, "/ui/dead-letters"),
+        ("Retrying", "retrying event", &status.retrying, Tone::Warn, "events?state=retrying"),
+        ("Blocked", "blocked event", &status.blocked, Tone::Bad, "events?state=blocked"),
+        ("Unrouted", "unrouted event", &status.unrouted, Tone::Warn, "routes"),
+        ("Dead letters", "dead letter", &status.dead_letters, Tone::Warn, "dead-letters"),
     ]
 }
 
@@ -92,14 +94,20 @@ const fn problem_counts(status: &Status) -> [(&str, &str, &Count, Tone, &str); 4
 fn health(status: &Status, routes: &RouteList, capture: Option<&CaptureProblem>) -> Markup {
     let mut problems = Vec::new();
     if routes.items.is_empty() {
-        problems.push((Tone::Bad, "No relay has run yet".to_owned(), "/ui/routes"));
+        problems.push((Tone::Bad, "No relay has run yet".to_owned(), "routes"));
     }
     problems.extend(capture.map(|problem| (Tone::Bad, format!("Capture {}", problem.state), "#capture")));
     for route in &routes.items {
-        let problem = route.problem.as_ref().map(|problem| (Tone::Bad, format!("{}: {}", route.name, problem.summary)));
+        let problem = route
+            .problem
+            .as_ref()
+            .map(|problem| (routes::tone(problem.cause), format!("{}: {}", route.name, problem.summary)));
         let pause = route.pause.as_ref().map(|_| (Tone::Warn, format!("{} is paused", route.name)));
-        problems.extend(problem.into_iter().chain(pause).map(|(tone, label)| (tone, label, "/ui/routes")));
+        problems.extend(problem.into_iter().chain(pause).map(|(tone, label)| (tone, label, "routes")));
     }
+    let standby: BTreeSet<&str> =
+        status.owners.iter().filter(|owner| owner.standby).filter_map(|owner| owner.relay.as_deref()).collect();
+    problems.extend(standby.into_iter().map(|name| (Tone::Warn, format!("Relay {name} is on standby"), "#relays")));
     for (_, noun, count, tone, link) in problem_counts(status) {
         problems.extend((count.rows > 0).then(|| (tone, format::counted(count, noun), link)));
     }
@@ -107,7 +115,7 @@ fn health(status: &Status, routes: &RouteList, capture: Option<&CaptureProblem>)
         problems.push((
             Tone::Warn,
             format!("Oldest event has waited {}", format::duration(age)),
-            "/ui/events?state=pending",
+            "events?state=pending",
         ));
     }
     problems.sort_by_key(|(tone, ..)| std::cmp::Reverse(*tone));
@@ -153,7 +161,9 @@ fn relay(owner: &Owner) -> Option<[Markup; 6]> {
     let (tone, state, detail) = if owner.lease_left_seconds.is_none_or(|left| left <= 0.0) {
         (Tone::Bad, "Lease expired", None)
     } else if owner.standby {
-        (Tone::Neutral, "Standby", condition.difference)
+        (Tone::Warn, "Standby", condition.difference)
+    } else if owner.told_seconds.zip(owner.lease_left_seconds).is_some_and(|(age, left)| age > 2.0 * left) {
+        (Tone::Warn, "Late", None)
     } else if error.is_some() {
         (Tone::Bad, "Failing", error)
     } else {

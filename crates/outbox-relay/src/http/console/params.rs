@@ -15,8 +15,11 @@ use crate::http::api::read_body;
 pub(super) const PAGE_SIZE: u32 = 50;
 
 /// The parameters that select events, with their labels.
-pub(super) const FILTERS: [(&str, &str); 8] = [
+pub(super) const FILTERS: [(&str, &str); 12] = [
     ("event_id", "Event id"),
+    ("short_id", "Event id ends with"),
+    ("route", "Route"),
+    ("unrouted", "Unrouted"),
     ("aggregate_type", "Aggregate type"),
     ("aggregate_id", "Aggregate id"),
     ("event_type", "Event type"),
@@ -24,7 +27,11 @@ pub(super) const FILTERS: [(&str, &str); 8] = [
     ("before", "Before"),
     ("kind", "Error kind"),
     ("error", "Error"),
+    ("error_pattern", "Error pattern"),
 ];
+
+/// The event IDs of the checked rows. It may be repeated, and is kept as one comma-separated list.
+pub(super) const SELECTED: &str = "selected";
 
 const OTHERS: [&str; 16] = [
     "action",
@@ -38,7 +45,7 @@ const OTHERS: [&str; 16] = [
     "q",
     "reason",
     "rejection",
-    "route",
+    SELECTED,
     "skipped",
     "state",
     "token",
@@ -65,8 +72,13 @@ impl<S: Sync> FromRequest<S> for Params {
             if value.contains('\0') {
                 return Err(Problem::new(key, "contains a NUL character").into());
             }
-            // Forms submit their blank fields. `error` comes only from links, and an error text can be empty.
-            if (!value.is_empty() || key == "error") && params.0.insert(key, value.into_owned()).is_some() {
+            if key == SELECTED {
+                let list = params.0.entry(key).or_default();
+                list.extend([if list.is_empty() || value.is_empty() { "" } else { "," }, &value]);
+                continue;
+            }
+            // Forms submit their blank fields. Errors come only from links, and an error text can be empty.
+            if (!value.is_empty() || key.starts_with("error")) && params.0.insert(key, value.into_owned()).is_some() {
                 return Err(Problem::new(key, "duplicate parameter").into());
             }
         }
@@ -118,12 +130,24 @@ impl Params {
 
     pub(super) fn url(&self, page: &str) -> String {
         let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(&self.0).finish();
-        format!("/ui/{page}{}{query}", if query.is_empty() { "" } else { "?" })
+        format!("{page}{}{query}", if query.is_empty() { "" } else { "?" })
     }
 
     pub(super) fn filter(&self) -> Result<Filter, Page> {
+        let event_ids = match self.get(SELECTED) {
+            // An empty selection must not fall back to the other filters, which may match everything.
+            Some("") => return Err(Problem::new(SELECTED, "no event is selected; check at least one row").into()),
+            Some(list) => {
+                list.split(',').map(|id| Self::of(SELECTED, id).require(SELECTED)).collect::<Result<_, _>>()?
+            }
+            None => self.parse("event_id")?.into_iter().collect(),
+        };
         Ok(Filter {
-            event_ids: self.parse("event_id")?.into_iter().collect(),
+            event_ids,
+            short_id: self.owned("short_id"),
+            route: self.owned("route"),
+            unrouted: self.parse("unrouted")?.unwrap_or(false),
+            error_pattern: self.owned("error_pattern"),
             aggregate_type: self.owned("aggregate_type"),
             aggregate_id: self.owned("aggregate_id"),
             event_type: self.owned("event_type"),

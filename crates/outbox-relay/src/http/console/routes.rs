@@ -3,26 +3,29 @@
 use axum::response::Redirect;
 use axum::{Extension, Json};
 use maud::{Markup, html};
+use outbox_pg::events::State;
 
-use super::format;
 use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
 use super::widgets::{Icon, Tone, badge, card, empty, heading, notice, reason_field, table, text, time};
-use crate::admin::RouteChange;
+use super::{change, format};
 use crate::admin::response::Count;
 use crate::admin::routes::{Route, RouteList};
+use crate::admin::{Cause, RouteChange};
 use crate::failure::problem::Problem;
 use crate::http::api::Call;
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>) -> Reply {
     let Json(routes) = call.run(call.admin().routes()).await?;
+    let all_unrouted = Params::of("unrouted", true);
     let unrouted = routes.unrouted_types.iter().map(|group| {
-        let link = Params::of("aggregate_type", &group.aggregate_type).with("event_type", &group.event_type);
+        let link = all_unrouted.with("aggregate_type", &group.aggregate_type).with("event_type", &group.event_type);
         [
             html! { a href=(link.with("state", "pending").url("events")) { (text(&group.event_type)) } },
             text(&group.aggregate_type),
-            html! { (format::count(&Count { rows: group.events, ..routes.unrouted })) },
+            html! { (format::estimate(&Count { rows: group.events, ..routes.unrouted })) },
+            html! { .actions { (change::buttons(State::Pending, &link, &user)) } },
         ]
     });
     let body = html! {
@@ -32,7 +35,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>) -> Reply 
         }
         .card { (list(&routes, &user)) }
         @if routes.unrouted.rows > 0 {
-            (card("Unrouted events", "They wait until you add a matching route.", table(["Event type", "Aggregate type", "Events"], unrouted)))
+            (card("Unrouted events", "They wait until you add a matching route or discard them.", table(["Event type", "Aggregate type", "Events", ""], unrouted)))
         }
     };
     Ok(Page::new("Routes", body).live())
@@ -47,33 +50,50 @@ pub(super) fn list(routes: &RouteList, user: &User) -> Markup {
             html! { p { "Routes appear when the first relay joins." } },
         );
     }
-    table(["Route", "State", "Backlog", "Relays", ""], routes.items.iter().map(|route| row(route, user)))
+    table(["Route", "State", "Rate", "Backlog", "Relays", ""], routes.items.iter().map(|route| row(route, user)))
 }
 
-fn row(route: &Route, user: &User) -> [Markup; 5] {
-    let (action, label) = if route.pause.is_some() { ("resume", "Resume") } else { ("pause", "Pause") };
-    let link = Params::of("route", &route.name).with("action", action).url("routes/change");
+fn row(route: &Route, user: &User) -> [Markup; 6] {
     [
         html! {
-            strong { (text(&route.name)) }
+            a href=(Params::of("route", &route.name).url("route")) { (text(&route.name)) }
             small.clamp { (text(route.filter.as_deref().unwrap_or("not in the active configuration"))) }
         },
-        html! {
-            @if let Some(pause) = &route.pause {
-                (badge(Tone::Warn, if route.warnings.is_empty() { "Paused" } else { "Partly paused" }))
-                small { (text(&pause.reason)) " · " (text(&pause.actor)) ", " (time(&pause.since)) }
-            }
-            @if let Some(problem) = &route.problem {
-                (badge(Tone::Bad, problem.summary))
-                small { (text(problem.detail.as_deref().unwrap_or(problem.remedy))) }
-            } @else if route.pause.is_none() {
-                (badge(Tone::Good, "Delivering"))
-            }
-        },
-        html! { (format::count(&route.pending)) },
+        state(route),
+        html! { (route.events_per_second.map_or_else(|| "–".to_owned(), format::rate)) },
+        html! { (format::estimate(&route.pending)) },
         html! { (route.relays) },
-        html! { @if user.can_write() { .actions { a.button href=(link) { (label) } } } },
+        html! { @if user.can_write() { .actions { (pause_button(route)) } } },
     ]
+}
+
+pub(super) fn state(route: &Route) -> Markup {
+    html! {
+        @if let Some(pause) = &route.pause {
+            (badge(Tone::Warn, if route.warnings.is_empty() { "Paused" } else { "Partly paused" }))
+            small { (text(&pause.reason)) " · " (text(&pause.actor)) ", " (time(&pause.since)) }
+        }
+        @if let Some(problem) = &route.problem {
+            (badge(tone(problem.cause), problem.summary))
+            small { (text(problem.detail.as_deref().unwrap_or(problem.remedy))) }
+        } @else if route.pause.is_none() {
+            (badge(Tone::Good, "Delivering"))
+        }
+    }
+}
+
+/// The severity of a route's problem.
+pub(super) const fn tone(cause: Cause) -> Tone {
+    match cause {
+        Cause::Rebalancing => Tone::Info,
+        Cause::RelayLate | Cause::RowsLocked => Tone::Warn,
+        _ => Tone::Bad,
+    }
+}
+
+pub(super) fn pause_button(route: &Route) -> Markup {
+    let (action, label) = if route.pause.is_some() { ("resume", "Resume") } else { ("pause", "Pause") };
+    html! { a.button href=(Params::of("route", &route.name).with("action", action).url("route-change")) { (label) } }
 }
 
 pub(super) async fn confirm(Extension(user): Extension<User>, params: Params) -> Reply {
@@ -85,11 +105,11 @@ pub(super) async fn confirm(Extension(user): Extension<User>, params: Params) ->
         ("Resume route", "Each relay continues at its next heartbeat, starting with the backlog.")
     };
     let body = html! {
-        form.card.dialog.stack method="post" action=(params.without("reason").url("routes/change")) {
+        form.card.dialog.stack method="post" action=(params.without("reason").url("route-change")) {
             h1 { (title) " " (text(&route)) "?" }
             p { (effect) }
             (reason_field(paused))
-            .actions { button.primary { (title) } a.button href="/ui/routes" { "Back" } }
+            .actions { button.primary { (title) } a.button href="routes" { "Back" } }
         }
     };
     Ok(Page::new(title, body))
@@ -98,8 +118,8 @@ pub(super) async fn confirm(Extension(user): Extension<User>, params: Params) ->
 pub(super) async fn apply(call: Call, Extension(user): Extension<User>, params: Params) -> Result<Redirect, Page> {
     let change = change(&params, &user)?;
     // The routes page shows the result, including warnings about old relays.
-    let Json(_) = call.run(call.admin().change_route(call.settings(), change)).await?;
-    Ok(Redirect::to("/ui/routes"))
+    let Json(_) = call.change_route(change).await?;
+    Ok(Redirect::to("routes"))
 }
 
 fn change(params: &Params, user: &User) -> Result<RouteChange, Page> {

@@ -1,15 +1,13 @@
-//! Recent values for the charts, recorded from the relay's in-memory counters and gauges.
+//! Recent values for the charts, recorded from the database gauges.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use outbox_pg::LatestFigures;
-use tokio::time::{Instant, sleep};
-
-use crate::RelayHealth;
+use outbox_pg::{LatestFigures, Sampler};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
@@ -18,37 +16,62 @@ const CAPACITY: usize = 361;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sample {
-    /// Events per second that this relay published.
-    pub(super) throughput: f64,
-    /// `None` while the database is unavailable, like `oldest_seconds`.
+    /// Events per second, of all relays. `None` while the database is unavailable, like the other fields.
+    pub(super) throughput: Option<f64>,
     pub(super) backlog: Option<f64>,
     pub(super) oldest_seconds: Option<f64>,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Samples(Mutex<VecDeque<Sample>>);
+/// Records samples in the background until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Samples {
+    recorded: Arc<Mutex<VecDeque<Sample>>>,
+    /// The sources, until a runtime is available to read them.
+    sources: Mutex<Option<(LatestFigures, Option<Sampler>)>>,
+    tasks: Mutex<JoinSet<()>>,
+}
 
 impl Samples {
-    /// The recorded samples, oldest first.
-    pub(super) fn recent(&self) -> VecDeque<Sample> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Also runs `sampler`, if nothing else feeds `figures`.
+    pub(crate) fn new(figures: LatestFigures, sampler: Option<Sampler>) -> Self {
+        let samples =
+            Self { recorded: Arc::default(), sources: Mutex::new(Some((figures, sampler))), tasks: Mutex::default() };
+        samples.start();
+        samples
     }
 
-    pub(crate) async fn record(&self, relay: &RelayHealth, figures: &LatestFigures) -> Infallible {
-        let published = || relay.routes().iter().map(|route| route.counters().published.load(Relaxed)).sum::<u64>();
-        loop {
-            let (started, before) = (Instant::now(), published());
-            sleep(INTERVAL).await;
-            let pending = figures.get().pending;
-            let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            if samples.len() == CAPACITY {
-                samples.pop_front();
-            }
-            samples.push_back(Sample {
-                throughput: published().saturating_sub(before) as f64 / started.elapsed().as_secs_f64(),
-                backlog: pending.map(|pending| pending.count.rows as f64),
-                oldest_seconds: pending.map(|pending| pending.oldest_age.unwrap_or_default().as_secs_f64()),
-            });
+    /// The recorded samples, oldest first.
+    pub(super) fn recent(&self) -> VecDeque<Sample> {
+        self.start();
+        lock(&self.recorded).clone()
+    }
+
+    /// A router can be built outside a runtime. Recording then starts with the first page.
+    fn start(&self) {
+        let Some((figures, sampler)) = lock(&self.sources).take_if(|_| Handle::try_current().is_ok()) else { return };
+        let mut tasks = lock(&self.tasks);
+        tasks.spawn(record(figures, Arc::clone(&self.recorded)));
+        if let Some(sampler) = sampler {
+            tasks.spawn(async { match sampler.run().await {} });
         }
     }
+}
+
+async fn record(figures: LatestFigures, recorded: Arc<Mutex<VecDeque<Sample>>>) {
+    loop {
+        sleep(INTERVAL).await;
+        let (latest, mut samples) = (figures.get(), lock(&recorded));
+        if samples.len() == CAPACITY {
+            samples.pop_front();
+        }
+        samples.push_back(Sample {
+            throughput: latest.published_per_minute.map(|events| events as f64 / 60.0),
+            backlog: latest.pending.map(|pending| pending.count.rows as f64),
+            oldest_seconds: latest.pending.map(|pending| pending.oldest_age.unwrap_or_default().as_secs_f64()),
+        });
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,17 +12,20 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use ring::hmac;
 
 use crate::http::api::{Access, ApiError, Role};
-use crate::settings::Token;
+use crate::token::Token;
 
 const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 const COOKIE_PREFIX: &str = "outbox_session=";
-const ATTRIBUTES: &str = "Path=/ui; HttpOnly; SameSite=Lax";
+/// Without `Path`, the browser limits the cookie to the directory of the sign-in form, whatever its prefix.
+const ATTRIBUTES: &str = "HttpOnly; SameSite=Lax";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct User {
     pub(super) role: Role,
-    /// The name given at sign-in; `None` without a session.
+    /// The name given at sign-in or by the application.
     pub(super) name: Option<String>,
+    /// Whether the user signed in here, and can therefore sign out.
+    pub(super) has_session: bool,
 }
 
 impl User {
@@ -57,7 +60,7 @@ pub(super) fn authenticate(
     if headers.get("sec-fetch-dest").is_some_and(|destination| destination == "document") {
         headers.remove("sec-fetch-site");
     }
-    Ok(User { role: access.check(uri, &headers)?, name: None })
+    Ok(User { role: access.check(uri, &headers)?, name: None, has_session: false })
 }
 
 fn verify(access: &Access<'_>, session: &str, now: SystemTime) -> Option<User> {
@@ -68,7 +71,7 @@ fn verify(access: &Access<'_>, session: &str, now: SystemTime) -> Option<User> {
     let (role, _) = access.tokens().find(|(_, token)| signed(token))?;
     let (expiry, name) = claims.split_once('.')?;
     let name = String::from_utf8(BASE64.decode(name).ok()?).ok()?;
-    (seconds(now) < expiry.parse().ok()?).then_some(User { role, name: Some(name) })
+    (seconds(now) < expiry.parse().ok()?).then_some(User { role, name: Some(name), has_session: true })
 }
 
 /// The `Set-Cookie` value of a new session; `None` if the token is wrong.
@@ -121,7 +124,10 @@ mod tests {
         for (secret, role) in secrets.into_iter().zip([Role::Operator, Role::Reader]) {
             let cookie = open(&access, secret, "Zoë", now).unwrap();
             assert!(!cookie.contains(secret));
-            assert_eq!(user(&access, &cookie, now), Some(User { role, name: Some("Zoë".to_owned()) }));
+            assert_eq!(
+                user(&access, &cookie, now),
+                Some(User { role, name: Some("Zoë".to_owned()), has_session: true })
+            );
             assert_eq!(user(&access, &cookie, now + LIFETIME), None);
             assert_eq!(user(&access, &cookie.replacen('=', "=9", 1), now), None);
             assert_eq!(user(&Access { token: Some(&rotated), read_token: None, ..access }, &cookie, now), None);

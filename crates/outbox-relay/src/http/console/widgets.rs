@@ -6,6 +6,7 @@ use maud::{Markup, Render, html};
 use outbox_core::parse_rfc3339;
 
 use super::format;
+use crate::admin::MAX_REASON_CHARS;
 use crate::escape::one_line;
 
 /// A status color, in order of severity. Renders as its CSS class.
@@ -98,7 +99,7 @@ pub(super) fn empty(tone: Tone, icon: Icon, title: &str, body: impl Render) -> M
 pub(super) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
     html! {
         table {
-            thead { tr { @for column in columns { th scope="col" { (column) } } } }
+            thead { tr { @for column in columns { th scope="col" { (column) @if column.is_empty() { span.unseen { "Actions" } } } } } }
             tbody {
                 @for row in rows {
                     tr { @for (column, cell) in columns.into_iter().zip(row) { td data-label=(column) { div { (cell) } } } }
@@ -124,7 +125,7 @@ pub(super) fn reason_field(required: bool) -> Markup {
     html! {
         label {
             "Reason" @if !required { " (optional)" }
-            input name="reason" required[required] autofocus maxlength="500" autocomplete="off";
+            input name="reason" required[required] autofocus maxlength=(MAX_REASON_CHARS) autocomplete="off";
             small { "Recorded in the audit log." }
         }
     }

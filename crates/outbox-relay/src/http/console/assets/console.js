@@ -5,6 +5,8 @@
 /** Spaces the batches of a bulk change below the rate limit of 10 requests per second. */
 const BATCH_DELAY_MS = 200;
 const REQUEST_TIMEOUT_MS = 30_000;
+/** The page shows its age once a refresh is this much overdue. */
+const STALE_AFTER_MS = 3_000;
 
 // Runs before the first paint, to avoid a flash of the other theme.
 document.documentElement.dataset.theme = localStorage.getItem("outbox-theme") ?? "";
@@ -49,18 +51,27 @@ function patchChildren(current, fresh) {
  */
 function refreshLive(main, button) {
   let enabled = true;
-  let failed = false;
+  let failed = "failed" in main.dataset;
+  let updatedAt = Date.now();
   const render = () => {
-    [button.textContent, button.className] = !enabled ? ["Frozen", ""] : failed ? ["Stale", "bad"] : ["Live", "good"];
+    const age = Date.now() - updatedAt;
+    const isStale = failed || age > Number(main.dataset.refresh) + STALE_AFTER_MS;
+    const since = age < 120_000 ? `${Math.round(age / 1000)} s` : `${Math.round(age / 60_000)} min`;
+    [button.textContent, button.className] = !enabled
+      ? [`Frozen for ${since}`, ""]
+      : isStale
+        ? [`Stale for ${since}`, failed ? "bad" : "warn"]
+        : ["Live", "good"];
     button.setAttribute("aria-pressed", String(enabled));
   };
-  const isInUse = () => getSelection()?.type === "Range" || main.querySelector("tbody :focus-visible") !== null;
+  const isInUse = () => getSelection()?.type === "Range" || main.querySelector("tbody :is(:focus-visible, :checked)") !== null;
   const refresh = async () => {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
     if (response.status === 401) location.reload();
     const fresh = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
     failed = !fresh || (!response.ok && response.status !== 404);
     if (!fresh || response.status === 429 || !enabled) return;
+    if (!failed) updatedAt = Date.now();
     main.dataset.refresh = fresh.dataset.refresh ?? main.dataset.refresh;
     patchChildren(main, fresh);
   };
@@ -74,6 +85,7 @@ function refreshLive(main, button) {
     render();
   });
   button.hidden = false;
+  setInterval(render, 1000);
   render();
   setTimeout(tick, Number(main.dataset.refresh));
 }
@@ -86,7 +98,7 @@ function handleShortcut(event) {
   const { key, target } = event;
   if (event.ctrlKey || event.metaKey || event.altKey || !(target instanceof HTMLElement)) return;
   if (key === "Escape") target.blur();
-  if (target.matches("input, select")) return;
+  if (target.matches("input:not([type=checkbox]), select")) return;
   if (key === "/") {
     event.preventDefault();
     document.getElementById("search")?.focus();

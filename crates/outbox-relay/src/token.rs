@@ -13,6 +13,7 @@ const MIN_BYTES: usize = 16;
 const MAX_BYTES: usize = 512;
 
 /// A secret with a redacting `Debug`.
+#[derive(Clone)]
 pub(crate) struct Token {
     text: String,
     source: Option<SecretSource>,

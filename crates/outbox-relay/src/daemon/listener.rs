@@ -15,6 +15,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use crate::http::Deadline;
+
 /// At this limit, a new connection evicts the least recently served one.
 const MAX_CONNECTIONS: usize = 64;
 
@@ -115,20 +117,6 @@ impl Lru {
         self.next += 1;
         self.connections.insert(rank, connection);
         rank
-    }
-}
-
-/// Lets a handler keep its connection open for a slow response.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Deadline(Arc<Mutex<Option<Instant>>>);
-
-impl Deadline {
-    pub(crate) fn extend(&self, then: Instant) {
-        *self.lock() = Some(then);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

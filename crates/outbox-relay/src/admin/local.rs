@@ -1,0 +1,40 @@
+//! Combines what the running relays report with the caller's own configuration.
+
+use outbox_core::RouteReport;
+use outbox_pg::routes::Routing;
+
+/// The caller's configuration, which may differ from the relays'. It applies only where no relay has reported: none is
+/// running, or they are of a release before 0.1.2.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LocalConfig {
+    /// Each route's name, and whether it is ordered.
+    pub(crate) routes: Vec<(String, bool)>,
+    pub(crate) keeps_history: bool,
+}
+
+impl LocalConfig {
+    #[cfg(feature = "cli")]
+    pub(crate) fn of(settings: &crate::settings::Settings) -> Self {
+        let routes = settings.routes.iter().map(|route| &route.config);
+        Self {
+            routes: routes.map(|route| (route.name.clone(), route.ordering == crate::Ordering::Aggregate)).collect(),
+            keeps_history: settings.history.is_some(),
+        }
+    }
+
+    pub(super) fn is_ordered(&self, routing: &Routing, route: &str) -> bool {
+        let reported = reports(routing, route).map(|report| report.is_ordered).max();
+        reported.unwrap_or_else(|| self.routes.iter().all(|(name, is_ordered)| name != route || *is_ordered))
+    }
+
+    /// Whether every relay keeps the events that it publishes.
+    pub(super) fn keeps_history(&self, routing: &Routing) -> bool {
+        let reported = routing.members.iter().filter_map(|member| Some(member.report.as_ref()?.keeps_history)).min();
+        reported.unwrap_or(self.keeps_history)
+    }
+}
+
+/// The reports of a route's live relays.
+pub(super) fn reports<'a>(routing: &'a Routing, route: &str) -> impl Iterator<Item = &'a RouteReport> {
+    routing.members.iter().filter(move |member| member.route == route).filter_map(|member| member.report.as_ref())
+}

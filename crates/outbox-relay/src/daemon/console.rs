@@ -1,0 +1,28 @@
+//! The `console` command: the console and the API, without a relay.
+
+use super::server::Server;
+use super::signals;
+use crate::failure::{Failure, with_causes};
+use crate::http::AdminRouter;
+use crate::settings::{Problem, Settings};
+
+/// Runs until a signal. The database may be unavailable at startup.
+pub(crate) async fn run(settings: &Settings) -> Result<(), Failure> {
+    let shutdown = signals::shutdown_token()?;
+    let invalid = |problem| Failure::Config(vec![problem]);
+    let off = Problem::new("admin.listen", "is off").remedy("the console needs an address, such as 127.0.0.1:9464");
+    let address = settings.admin.listen.ok_or_else(|| invalid(off))?;
+    let database = settings.admin.pg.clone().ok_or_else(|| invalid(Problem::new("database.url", "is missing")))?;
+    let server = Server::bind(address, " with --set admin.listen=127.0.0.1:9465").await?;
+    let router = AdminRouter::without_relay(database, server.auth(settings));
+    let router = router.map_err(|error| invalid(Problem::new(format!("database.{}", error.field), error.problem)))?;
+    let (admin, console) = (server.address.to_string(), server.console_url());
+    tracing::info!(version = env!("CARGO_PKG_VERSION"), admin, console, "serving the console; nothing is published");
+    if !server.address.ip().is_loopback() && settings.admin.token.is_none() && settings.admin.read_token.is_none() {
+        tracing::warn!("admin.listen is not a loopback address, so every request is refused until admin.token is set");
+    }
+    match shutdown.run_until_cancelled(server.serve(router, settings)).await {
+        Some(Err(error)) => Err(Failure::Failed(format!("admin server failed: {}", with_causes(&error)))),
+        _ => Ok(()),
+    }
+}

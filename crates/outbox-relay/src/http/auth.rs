@@ -1,0 +1,90 @@
+//! How callers of the router are authenticated.
+
+use outbox_core::ConfigError;
+
+use crate::token::Token;
+
+/// The authentication of an [`AdminRouter`](super::AdminRouter). There is no unauthenticated mode.
+#[derive(Debug, Clone)]
+pub struct Auth {
+    pub(super) token: Option<Token>,
+    pub(super) read_token: Option<Token>,
+    /// The binary listens on a loopback address, where it needs no token.
+    pub(super) is_loopback: bool,
+    pub(super) is_external: bool,
+}
+
+impl Auth {
+    /// Requires a token that allows everything. API clients send it as a bearer token; console users sign in with it.
+    ///
+    /// # Errors
+    /// Fails unless the token has 16 to 512 visible ASCII characters.
+    pub fn token(token: impl Into<String>) -> Result<Self, ConfigError> {
+        let token = Token::new(token.into()).map_err(|problem| ConfigError::new("token", problem))?;
+        Ok(Self::of_listener(Some(token), None, false))
+    }
+
+    /// Also accepts a token that allows no changes.
+    ///
+    /// # Errors
+    /// Fails if the token is invalid, as for [`token`](Self::token), or equals that one, or with
+    /// [`from_extension`](Self::from_extension), which uses no tokens.
+    pub fn with_read_token(self, token: impl Into<String>) -> Result<Self, ConfigError> {
+        let (text, invalid) = (token.into(), |problem: String| ConfigError::new("read_token", problem));
+        match &self.token {
+            None => Err(invalid("needs `Auth::token`".to_owned())),
+            Some(token) if token.is(text.as_bytes()) => Err(invalid("must differ from the token".to_owned())),
+            Some(_) => Ok(Self { read_token: Some(Token::new(text).map_err(invalid)?), ..self }),
+        }
+    }
+
+    /// Relies on your own middleware, which must insert a [`User`] into the extensions of each request that it allows.
+    /// Requests without one are refused.
+    ///
+    /// ```
+    /// use axum::extract::Request;
+    /// use axum::middleware::map_request;
+    /// use outbox_relay::http::{AdminRouter, Auth, User};
+    ///
+    /// # fn signed_in_administrator(_: &Request) -> Option<String> { None }
+    /// async fn identify(mut request: Request) -> Request {
+    ///     if let Some(name) = signed_in_administrator(&request) {
+    ///         request.extensions_mut().insert(User::operator(name));
+    ///     }
+    ///     request
+    /// }
+    ///
+    /// fn router(relay: &outbox_relay::PgRelay) -> axum::Router {
+    ///     AdminRouter::new(relay, Auth::from_extension()).build().layer(map_request(identify))
+    /// }
+    /// ```
+    #[must_use]
+    pub const fn from_extension() -> Self {
+        Self { token: None, read_token: None, is_loopback: false, is_external: true }
+    }
+
+    pub(crate) const fn of_listener(token: Option<Token>, read_token: Option<Token>, is_loopback: bool) -> Self {
+        Self { token, read_token, is_loopback, is_external: false }
+    }
+}
+
+/// A user whom the application has authenticated. See [`Auth::from_extension`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct User {
+    pub(super) name: String,
+    pub(super) can_write: bool,
+}
+
+impl User {
+    /// A user who may make changes. The audit log records this name, whatever a request claims.
+    #[must_use]
+    pub fn operator(name: impl Into<String>) -> Self {
+        Self { name: name.into(), can_write: true }
+    }
+
+    /// A user who may read everything, including payloads, but change nothing.
+    #[must_use]
+    pub fn reader(name: impl Into<String>) -> Self {
+        Self { name: name.into(), can_write: false }
+    }
+}
