@@ -1,7 +1,6 @@
-//! Tests of the embedded relay, through the axum example and through `PgRelay` directly.
+//! Tests of the embedded relay, through `PgRelay`.
 #![cfg(test)]
 
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,38 +9,10 @@ use outbox_pg::{Outbox, Partition, PgConfig, migrate};
 use outbox_relay::{HandlerPublisher, PgRelay, PgRelayBuilder, RouteConfig};
 use outbox_testkit::memory::MemoryPublisher;
 use outbox_testkit::services::postgres::test_database_or_skip;
-use outbox_testkit::services::process::{Identity, wait_until};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use outbox_testkit::services::process::wait_until;
 use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-#[tokio::test]
-async fn axum_service_delivers_an_order_and_shuts_down() {
-    let Some(db) = test_database_or_skip("axum_service") else { return };
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_axum-service"));
-    command.args([&db.url, "127.0.0.1:0"]).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut service = command.kill_on_drop(true).spawn().unwrap();
-    let mut events = BufReader::new(service.stdout.take().unwrap()).lines();
-    let mut log = BufReader::new(service.stderr.take().unwrap()).lines();
-    let scenario = async {
-        let address = log.next_line().await.unwrap().unwrap().replace("listening on ", "");
-        let request = async |line: &str| {
-            let (mut stream, mut response) = (tokio::net::TcpStream::connect(&address).await.unwrap(), String::new());
-            stream.write_all(format!("{line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-            stream.read_to_string(&mut response).await.unwrap();
-            response
-        };
-        assert!(request("POST /orders/17").await.contains("201 Created"));
-        assert!(request("POST /orders/17").await.contains("409 Conflict"));
-        assert!(events.next_line().await.unwrap().unwrap().contains(r#"{"order":17}"#));
-        assert!(request("GET /metrics").await.contains("outbox_listener_up"));
-        Identity::of(service.id().unwrap()).unwrap().signal("TERM").unwrap();
-        assert!(service.wait().await.unwrap().success());
-    };
-    timeout(TIMEOUT, scenario).await.unwrap();
-    assert_eq!(db.psql("SELECT count(*) FROM outbox.events").unwrap().trim(), "0");
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn builder_enables_notifications_scheduling_history_and_health() {

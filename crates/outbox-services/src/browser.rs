@@ -13,7 +13,8 @@ const CHROMIUM_VARIABLE: &str = "OUTBOX_TEST_CHROMIUM";
 
 const PROGRAMS: [&str; 3] = ["chromium-headless-shell", "chromium", "google-chrome"];
 
-const NODE_PACKAGES: [&str; 6] = [
+const NODE_PACKAGES: [&str; 7] = [
+    "axe-core@4.11.0",
     "playwright-core@1.64.1",
     "eslint@9.39.1",
     "@eslint/js@9.39.1",
@@ -27,7 +28,7 @@ const NODE_PACKAGES: [&str; 6] = [
 /// # Errors
 /// Fails if npm is not installed or the download fails.
 pub fn node_modules(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    npm("console-tools", &NODE_PACKAGES, progress)
+    npm("console-tools-2", &NODE_PACKAGES, progress)
 }
 
 /// Returns a `node` command whose script can load `playwright-core` and finds the browser in `OUTBOX_TEST_CHROMIUM`.

@@ -1,18 +1,57 @@
-// Drives the console for console.rs, which prepares the events and checks the database afterwards.
+// Drives the console for a Rust test, which prepares the events and checks the database afterwards.
+// Arguments: the URL at which the router is mounted, the markup in every field, and optionally a stuck event's ID.
 "use strict";
 
 const assert = require("node:assert/strict");
+const http = require("node:http");
+const axe = require("axe-core");
 const { chromium } = require("playwright-core");
 
 /** @typedef {import("playwright-core").Page} Page */
 
-const [origin, stuckId, markup] = process.argv.slice(2);
+const [mounted, markup, stuckId] = process.argv.slice(2);
+
+/** The address that the browser uses. A nested router is reached through a proxy that adds another prefix. */
+let base = mounted;
 
 /** Longer than the slowest live refresh. */
 const TIMEOUT_MS = 90_000;
 
 /** Keeps a fast machine below the relay's limit of 10 requests per second. */
 const ACTION_INTERVAL_MS = 100;
+
+/**
+ * Starts a proxy that removes the prefix `/tools`, and returns the router's address behind it.
+ * @returns {Promise<string>}
+ */
+async function startProxy() {
+  const target = new URL(mounted);
+  const proxy = http.createServer((request, response) => {
+    const path = request.url?.match(/^\/tools(\/.*)/)?.[1];
+    if (!path) return response.writeHead(502).end();
+    const options = { host: target.hostname, port: target.port, path, method: request.method, headers: request.headers };
+    const forwarded = http.request(options, (reply) => reply.pipe(response.writeHead(reply.statusCode ?? 502, reply.headers)));
+    request.pipe(forwarded).on("error", () => response.destroy());
+  });
+  await new Promise((resolve) => proxy.listen(0, "127.0.0.1", () => resolve(undefined)).unref());
+  return `http://127.0.0.1:${/** @type {import("node:net").AddressInfo} */ (proxy.address()).port}/tools${target.pathname}`;
+}
+
+/**
+ * Runs axe-core on the page, wide and light, then narrow and dark. Only the run without a proxy does this.
+ * @param {Page} page
+ * @returns {Promise<void>}
+ */
+async function checkAccessibility(page) {
+  if (base !== mounted) return;
+  await page.evaluate(axe.source);
+  for (const [width, colorScheme] of /** @type {const} */ ([[390, "dark"], [1280, "light"]])) {
+    await page.setViewportSize({ width, height: 800 });
+    await page.emulateMedia({ colorScheme });
+    const findings = "(await axe.run({ preload: false })).violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`)";
+    assert.deepEqual(await page.evaluate(`(async () => ${findings})()`), []);
+  }
+}
 
 /**
  * Waits for a text, then checks that no field was rendered as markup.
@@ -39,7 +78,7 @@ async function follow(page, name) {
 }
 
 /**
- * Opens a confirmation page, gives a reason and submits it.
+ * Opens a confirmation page and submits it.
  * @param {Page} page
  * @param {string} link
  * @param {string} button
@@ -47,6 +86,16 @@ async function follow(page, name) {
  */
 async function confirm(page, link, button) {
   await follow(page, link);
+  await submit(page, button);
+}
+
+/**
+ * Gives a reason on a confirmation page and submits it.
+ * @param {Page} page
+ * @param {string} button
+ * @returns {Promise<void>}
+ */
+async function submit(page, button) {
   await see(page, button, "h1");
   await page.getByLabel("Reason").fill(markup);
   await page.getByRole("button", { name: button }).click();
@@ -74,10 +123,10 @@ async function signIn(page, token) {
  */
 async function expectRefusal(page, headers, status, message) {
   const now = new Date().toISOString();
-  for (const path of [`change?action=discard&before=${now}`, "routes/change?action=pause&route=orders"]) {
+  for (const path of [`change?action=discard&before=${now}`, "route-change?action=pause&route=orders"]) {
     // A fresh connection each time, because the relay closes idle ones.
     const options = { headers: { ...headers, connection: "close" } };
-    const response = await page.request.post(`${origin}/ui/${path}&reason=test`, options);
+    const response = await page.request.post(`${base}/ui/${path}&reason=test`, options);
     assert.equal(response.status(), status);
     assert.match(await response.text(), message);
   }
@@ -88,22 +137,31 @@ async function expectRefusal(page, headers, status, message) {
  * @returns {Promise<void>}
  */
 async function browseAsReader(page) {
-  const response = await page.goto(`${origin}/ui/dead-letters?${new URLSearchParams({ aggregate_id: markup })}`);
+  const response = await page.goto(`${base}/ui/dead-letters?${new URLSearchParams({ aggregate_id: markup })}`);
   assert.match(response?.headers()["content-security-policy"] ?? "", /default-src 'none'/);
-  await expectRefusal(page, { origin }, 401, /Sign in/);
+  await checkAccessibility(page);
+  await expectRefusal(page, { origin: new URL(base).origin }, 401, /Sign in/);
   await signIn(page, "incorrect-0123456789");
   await see(page, "The token is not valid");
   await signIn(page, "reader-0123456789");
   await see(page, "2,101 matching events");
   assert.equal(await page.locator("input[name=aggregate_id]").inputValue(), markup);
-  assert.equal(await page.locator("a[href*='change?']").count(), 0);
-  await expectRefusal(page, { origin }, 403, /read-only/);
+  assert.equal(await page.locator("a[href*='change?'], [name=selected]").count(), 0);
+  await expectRefusal(page, { origin: new URL(base).origin }, 403, /read-only/);
 
   await page.locator("td[data-label=Event] a").first().click();
   for (const part of ["h1", ".notice", ".facts", ".timeline", "[aria-label=Payload] pre", "[aria-label=Headers]"]) {
     await see(page, markup, part);
   }
   await see(page, "Truncated");
+  await checkAccessibility(page);
+
+  await page.locator("h1").selectText();
+  await see(page, "Stale for", "#live");
+  const short = (await page.locator(".heading code").innerText()).slice(-12);
+  await page.getByRole("searchbox").fill(`…${short}`);
+  await page.keyboard.press("Enter");
+  await see(page, short, "td[data-label=Event]");
   await page.getByRole("button", { name: "Sign out" }).click();
 }
 
@@ -114,6 +172,7 @@ async function browseAsReader(page) {
 async function recoverStuckEvent(page) {
   await see(page, "1 blocked event");
   await see(page, markup, "[aria-label=Relays]");
+  await checkAccessibility(page);
   await page.keyboard.press("/");
   await page.keyboard.insertText(stuckId);
   await page.keyboard.press("Enter");
@@ -144,6 +203,10 @@ async function pauseAndResume(page) {
   await see(page, markup, "td");
   await confirm(page, "Resume", "Resume route");
   await see(page, "Delivering", ".badge");
+  await follow(page, "orders");
+  await see(page, "Per aggregate", ".facts");
+  await see(page, markup, "[aria-label='Recent failures']");
+  await checkAccessibility(page);
 }
 
 /**
@@ -152,15 +215,28 @@ async function pauseAndResume(page) {
  */
 async function discardOneReason(page) {
   await follow(page, "Dead letters");
-  await follow(page, markup);
-  await confirm(page, "Discard matching", "Discard 2,100 events");
-  await see(page, "2,100 events discarded");
+  await page.getByRole("button", { name: "Discard selected" }).click();
+  await see(page, "no event is selected");
+  await follow(page, "Dead letters");
+  for (const row of [0, 2]) await page.getByRole("checkbox").nth(row).check();
+  await page.getByRole("button", { name: "Discard selected" }).click();
+  await submit(page, "Discard 2 events");
+  await see(page, "2 events discarded");
+
+  await follow(page, "Dead letters");
+  await follow(page, `${markup} *`);
+  await page.getByLabel("Route", { exact: true }).fill("orders");
+  await Promise.all([page.waitForEvent("load"), page.getByRole("button", { name: "Filter" }).click()]);
+  await checkAccessibility(page);
+  await confirm(page, "Discard matching", "Discard 2,098 events");
+  await see(page, "2,098 events discarded");
   await follow(page, "Audit log");
   for (const column of ["Action", "Actor", "Reason"]) await see(page, markup, `td[data-label=${column}]`);
 }
 
 /** @returns {Promise<void>} */
 async function main() {
+  if (new URL(mounted).pathname !== "/") base = await startProxy();
   const browser = await chromium.launch({
     executablePath: process.env.OUTBOX_TEST_CHROMIUM,
     // Playwright turns background networking off; in addition, no other host resolves.
@@ -173,12 +249,13 @@ async function main() {
   const problems = [];
   context.on("weberror", (error) => problems.push(error.error().message));
   context.on("console", (message) => /Content.Security.Policy/.test(message.text()) && problems.push(message.text()));
-  context.on("request", (request) => request.url().startsWith(`${origin}/ui/`) || problems.push(request.url()));
+  context.on("request", (request) => request.url().startsWith(`${base}/ui/`) || problems.push(request.url()));
   const page = await context.newPage();
   try {
     await browseAsReader(page);
     await signIn(page, "operator-0123456789");
-    await recoverStuckEvent(page);
+    await see(page, "Overview", "h1");
+    if (stuckId) await recoverStuckEvent(page);
     await expectRefusal(page, { origin: "null" }, 403, /did not come from this console/);
     await pauseAndResume(page);
     await discardOneReason(page);

@@ -50,17 +50,15 @@ fn operator_recovers_a_stuck_event_and_reader_changes_nothing() {
     db.psql(&format!(
         "SELECT outbox.enqueue('order', '17', 'order.placed', '{{}}', event_id => '{FAILING}');
          SELECT outbox.enqueue('order', '17', 'order.paid', '{{}}', event_id => '{STUCK}');
-         INSERT INTO outbox.dead_letters
-         SELECT 100 + n, gen_random_uuid(), m, m, m, json_build_array(m, repeat('x', n / 2100 * 100000)), NULL, m,
-                json_build_object(m, m), now(), 1, 'failed', CASE n WHEN 0 THEN 'kept' ELSE m END
-           FROM generate_series(0, 2100) AS n, CAST('{MARKUP}' AS text) AS m"
+         {}",
+        include_str!("console_dead_letters.sql").replace("{markup}", MARKUP)
     ))
     .unwrap();
 
     let running = Running::start(directory.path(), &env);
     let origin = format!("http://{}", running.log_with("admin")["admin"].as_str().unwrap());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/console.cjs");
-    assert!(node.args([script, &origin, STUCK, MARKUP]).status().unwrap().success());
+    assert!(node.args([script, &origin, MARKUP, STUCK]).status().unwrap().success());
 
     let mut delivered = delivered.lock().unwrap().clone();
     delivered.dedup();

@@ -29,7 +29,7 @@ impl Running {
         Self::spawn(released(directory, "run --set admin.listen=off --set relay.lease=3s", env))
     }
 
-    fn spawn(mut command: Command) -> Self {
+    pub(crate) fn spawn(mut command: Command) -> Self {
         let mut child = command.stdin(Stdio::null()).spawn().unwrap();
         let stdout = lines(child.stdout.take().unwrap());
         let stderr = lines(child.stderr.take().unwrap());
