@@ -78,7 +78,7 @@ async fn axum_service_delivers_orders_and_protects_its_metrics() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standalone_console_takes_nothing_from_a_restarting_service() {
+async fn standalone_console_publishes_no_events_while_the_service_restarts() {
     let Some(db) = test_database_or_skip("axum_restart") else { return };
     let binary = std::env::var("OUTBOX_RELAY_BIN");
     let binary = binary.map_err(|_| outbox_testkit::services::ServiceError::new("run `cargo xtask test`"));
@@ -111,7 +111,7 @@ async fn standalone_console_takes_nothing_from_a_restarting_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn application_decides_who_may_read_and_write() {
+async fn application_middleware_grants_read_or_write_access_to_the_admin_router() {
     let Some(db) = test_database_or_skip("own_authentication") else { return };
     let database = PgConfig::new(&db.url);
     migrate::up(&mut database.connect().await.unwrap(), &database.schema).await.unwrap();

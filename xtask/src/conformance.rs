@@ -210,7 +210,7 @@ mod tests {
     use super::{SERVERS, cluster_runs, is_current, lines, missing_cluster_run, table};
 
     #[test]
-    fn results_are_compared_but_server_versions_are_not() {
+    fn staleness_check_compares_results_but_ignores_server_versions() {
         for version in ["3.10.8", "4.2.5"] {
             let page = format!("results{SERVERS}| RabbitMQ | {version} |\n");
             assert!(is_current(&page, "results"));

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_suite_is_listed_instead_of_failing_the_run() {
+    fn tests_skipped_for_a_missing_tool_are_listed_without_failing_the_run() {
         let missing = [Missing { name: "Kafka", key: "kafka", needs: "a JDK", cause: "no `java`".to_owned() }];
         let ledger = "pg\tused\ta\nkafka\tskipped\tb\nkafka\tskipped\tb\nkafka\tskipped\tc\n";
         assert_eq!(summarize_services(ledger, false, &missing).1, Vec::<String>::new());

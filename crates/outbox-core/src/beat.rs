@@ -40,7 +40,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn schedule_keeps_its_offset_regardless_of_elapsed_time() {
+    fn timer_fires_at_the_same_offset_in_every_interval() {
         let beat = Beat::new(SECOND, 0.3);
         let ms = Duration::from_millis;
         assert_eq!(beat.pause(ms(0)), ms(300));

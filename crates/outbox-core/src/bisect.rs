@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_halves_to_one_and_recovers_to_the_maximum() {
+    fn batch_size_halves_on_failure_and_doubles_on_success_up_to_the_maximum() {
         let mut bisect = Bisect::new(6);
         let sizes = [false, false, false, true, true, true].map(|succeeded| {
             if succeeded {

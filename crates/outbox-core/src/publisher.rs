@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unfilled_slot_is_unconfirmed() {
+    fn event_without_a_recorded_outcome_is_reported_as_unconfirmed() {
         let mut report = PublishReport::unfilled(2);
         report.set(1, Ok(Receipt::confirmed()));
         report.set(7, Ok(Receipt::confirmed()));
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_collected_outcomes_are_unconfirmed() {
+    fn report_collected_from_too_few_outcomes_marks_the_rest_as_unconfirmed() {
         let report: PublishReport = [Ok(Receipt::duplicate())].into_iter().collect();
         let outcomes = report.into_outcomes(2);
         assert!(outcomes[0].as_ref().is_ok_and(|receipt| receipt.duplicate));

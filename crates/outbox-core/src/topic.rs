@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_suffix_keeps_dots_in_every_placeholder() {
+    fn tokens_modifier_leaves_dots_unescaped_in_any_placeholder() {
         let event = crate::NewEvent::new("shop.order", "eu.1", "placed", crate::Payload::raw_json("{}"));
         let event = Envelope::new(
             1,
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_suffix_splits_event_type_at_dots() {
+    fn tokens_modifier_replaces_dots_in_event_type_with_the_topic_separator() {
         let check = |separator: char, event_type: &str, topic: &str| {
             let syntax = TopicSyntax { separator: Some(separator), ..DOTTED };
             let template = TopicTemplate::parse("{event_type:tokens}", syntax).unwrap();

@@ -33,7 +33,7 @@ fn struct_round_trips_through_an_envelope() {
 }
 
 #[test]
-fn variants_inherit_override_or_forward() {
+fn enum_variants_inherit_or_override_attributes_or_delegate_to_an_inner_event() {
     #[derive(Serialize, Event)]
     #[serde(untagged)]
     #[event(aggregate_type = "order")]
@@ -54,7 +54,7 @@ fn variants_inherit_override_or_forward() {
 }
 
 #[test]
-fn id_and_headers_survive_generics_wrappers_and_pointers() {
+fn event_id_and_headers_are_kept_through_generics_wrappers_and_smart_pointers() {
     #[derive(Serialize, Event)]
     #[event(crate = renamed, aggregate_type = "order", event_type = "noted")]
     struct Noted<'a, K, T> {

@@ -18,7 +18,7 @@ use sdk::{Received, read_or_skip};
 const PROTOCOLS: [(&str, &str); 3] = [("http", "ce-"), ("kafka", "ce_"), ("amqp", "cloudEvents:")];
 
 #[test]
-fn python_sdk_decodes_both_modes_over_http_kafka_and_amqp() {
+fn python_sdk_decodes_binary_and_structured_cloudevents_over_http_kafka_and_amqp() {
     let mut sent = Vec::new();
     let mut expected = Vec::new();
     for (format, (protocol, prefix)) in

@@ -251,7 +251,7 @@ fn structured_mode_sets_content_type_and_no_format_headers() {
 
 /// In binary mode, the payload's content type would make consumers mistake the payload for the outer event.
 #[test]
-fn cloudevent_payload_forces_structured_mode() {
+fn payload_that_is_itself_a_cloudevent_is_sent_in_structured_mode() {
     let mut event = event();
     for content_type in ["application/cloudevents+json", " APPLICATION/CloudEvents-batch+json"] {
         event.payload = Payload::bytes("{}", content_type);

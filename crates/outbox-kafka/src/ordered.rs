@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_and_its_split_pieces_stay_within_size_limits() {
+    fn ordered_batch_stays_within_size_limits_even_if_split_into_quarters() {
         let repeat = std::iter::repeat;
         assert_eq!(accepted(repeat(1_000), 50_000), 49);
         assert_eq!(accepted(repeat(1_024), 1 << 20), 480);

@@ -154,7 +154,7 @@ mod tests {
     const SIZES: [usize; 100] = [64 * 1024; 100];
 
     #[tokio::test(start_paused = true)]
-    async fn window_follows_recent_throughput() {
+    async fn in_flight_limit_adapts_to_recent_throughput() {
         let pacer = Pacer::new();
         let records = || pacer.try_reserve(&SIZES, false).unwrap().records;
         assert_eq!(records(), 8);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn full_window_blocks_records_only_while_throttled() {
+    async fn in_flight_limit_blocks_records_only_while_the_broker_throttles() {
         let pacer = Pacer::new();
         let _full = pacer.try_reserve(&SIZES, false).unwrap();
         let deadline = || Instant::now() + QUOTA_PERIOD;

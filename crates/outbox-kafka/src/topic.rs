@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn event_data_is_escaped_into_one_valid_token() {
+    fn event_fields_are_escaped_to_valid_topic_name_characters() {
         let check = |template: &str, aggregate_id: &str, topic: &str| {
             let rendered = render(&parse(template).unwrap(), &event(aggregate_id), &Format::Plain).unwrap();
             assert_eq!(rendered, topic);

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_prefix_is_confirmed_only_by_an_ack_with_a_sequence_number() {
+    fn batched_messages_count_as_stored_only_after_an_ack_with_a_stream_sequence_number() {
         let all = r#"{"stream":"S","seq":9,"batch":"b","count":5}"#;
         assert_eq!(stored(&[(1, r#"{"type":"ack","seq":3,"msgs":500}"#), (2, "{}"), (3, ERROR)]), None);
         assert_eq!(stored(&[(5, all)]), Some(5));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn reply_subjects_carry_the_position() {
+    fn reply_subject_encodes_the_position_of_the_message_in_its_batch() {
         let suffixes = [(1, 3), (2, 3), (3, 3), (1, 1)].map(|(position, length)| reply_suffix(position, length));
         assert_eq!(suffixes, ["1000.fail.1.0.$FI", "1000.fail.2.1.$FI", "1000.fail.3.2.$FI", "1000.fail.1.2.$FI"]);
         assert_eq!([position(&suffixes[2]), position("_INBOX.x.7")], [Some(3), None]);

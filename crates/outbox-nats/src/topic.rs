@@ -26,7 +26,7 @@ mod tests {
     use super::subject_filter;
 
     #[test]
-    fn placeholders_become_wildcards() {
+    fn template_placeholders_become_wildcards_in_the_subject_filter() {
         for (template, filter) in [
             ("orders.placed", "orders.placed"),
             ("{aggregate_type}.{event_type}", "*.*"),

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn active_context_is_used_unless_the_event_has_its_own() {
+    fn current_trace_context_is_added_unless_the_event_has_its_own() {
         assert_eq!(with_current_context(Headers::new()), Headers::new());
         let span = SpanContext::new(0xab.into(), 0xcd.into(), TraceFlags::default(), true, "a=b".parse().unwrap());
         let _active = Context::new().with_remote_span_context(span).attach();
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn entered_tracing_span_reaches_the_headers_column() {
+    fn current_tracing_span_is_stored_as_a_traceparent_header() {
         let tracer = opentelemetry_sdk::trace::SdkTracerProvider::builder().build().tracer("test");
         let subscriber = tracing_subscriber::registry().with(tracing_opentelemetry::layer().with_tracer(tracer));
         let _default = tracing::subscriber::set_default(subscriber);

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn lapin_errors_map_to_closed_or_lost() {
+    fn lapin_errors_are_classified_as_closed_by_broker_or_connection_lost() {
         let amqp = lapin::protocol::AMQPError::from_id(404, "NOT_FOUND".into()).unwrap();
         let closed = lapin::Error::from(lapin::ErrorKind::ProtocolError(amqp));
         assert_eq!(Fault::of(&closed), Closed(404, "NOT_FOUND"));

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn next_job_for_a_failed_topic_is_sent_alone() {
+    fn first_publish_after_a_topic_fails_is_not_grouped_with_others() {
         let queue = JobQueue::default();
         queue.isolate("failed");
         let mut replies = Vec::new();

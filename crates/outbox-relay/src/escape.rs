@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_keeps_its_value_without_raw_control_characters() {
+    fn escaping_control_characters_in_json_preserves_its_value() {
         let value = serde_json::json!({ "a\u{9b}": "ż\\\u{202e}\n\u{7f}" });
         let escaped = json(&value.to_string());
         assert_eq!(escaped, r#"{"a\u009b":"ż\\\u202e\n\u007f"}"#);

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_rejections_back_off() {
+    fn token_refresh_backs_off_after_repeated_token_rejections() {
         let (mut cache, start) = (Cache::default(), Instant::now());
         store(&mut cache, start).reject();
         assert!(cache.fresh(start).is_none());

@@ -23,7 +23,7 @@ async fn consume(topic: &mut KafkaTopic, consumed: &mut Vec<EventId>) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
-async fn partition_increase_quota_and_password_rotation_keep_order_without_duplicates() {
+async fn added_partitions_quotas_and_password_rotation_cause_no_reordering_or_duplicates() {
     let (Some(mut db), Some(mut topic)) = (Database::own().await, KafkaTopic::shared()) else { return };
     topic.provision().await;
     db.psql("CREATE ROLE relay LOGIN SUPERUSER PASSWORD 'first'");

@@ -14,35 +14,35 @@ use crate::fixtures::relay::RelayConfig;
 const OBSERVED: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_rabbitmq_exchange_pauses_until_created() {
+async fn missing_rabbitmq_exchange_pauses_delivery_until_created() {
     if let Some(queue) = RabbitMqQueue::shared().await {
         assert_pauses_until_created(queue).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_nats_stream_pauses_until_created() {
+async fn missing_nats_stream_pauses_delivery_until_created() {
     if let Some(stream) = NatsStream::shared().await {
         assert_pauses_until_created(stream).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_nats_stream_pauses_despite_plain_subscriber() {
+async fn missing_nats_stream_pauses_delivery_despite_a_core_nats_subscriber() {
     if let Some(stream) = NatsStream::shared().await {
         assert_pauses_until_created(stream.with_plain_subscriber().await).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_kafka_topic_pauses_until_created() {
+async fn missing_kafka_topic_pauses_delivery_until_created() {
     if let Some(topic) = KafkaTopic::shared() {
         assert_pauses_until_created(topic).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_sqs_queue_pauses_until_created() {
+async fn missing_sqs_queue_pauses_delivery_until_created() {
     for kind in [SqsKind::Standard, SqsKind::Fifo] {
         if let Some(queue) = SqsQueue::shared(kind) {
             assert_pauses_until_created(queue.with_predicted_url().await).await;
@@ -51,7 +51,7 @@ async fn missing_sqs_queue_pauses_until_created() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_webhook_path_pauses_until_created() {
+async fn missing_webhook_path_pauses_delivery_until_created() {
     assert_pauses_until_created(WebhookEndpoint::own().await).await;
 }
 

@@ -36,7 +36,7 @@ fn nats_users(generation: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn delivers_through_a_host_list_a_full_stream_and_rotated_secrets() {
+async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_secrets() {
     let Some(mut db) = Database::own().await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let options = Options { extra: nats_users(1), ..Options::default() };
@@ -140,7 +140,7 @@ async fn full_replicated_stream_on_nats_2_11_uses_no_attempts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_row_is_dead_lettered_and_a_second_destination_is_reported() {
+async fn oversized_row_is_dead_lettered_and_relays_with_different_destinations_warn() {
     let Some(db) = Database::shared("oversized_row").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(nats) = require_or_skip("nats", Nats::start(Version::New)) else { return };

@@ -122,12 +122,12 @@ enum Owner {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn failover_to_lagging_replica_delivers_reused_ids() {
+async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_lagging_replica() {
     fail_over_with_reused_ids(Owner::Replicated).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failover_to_replica_without_the_lease_delivers_reused_ids() {
+async fn events_with_reused_row_ids_are_delivered_after_a_failover_that_loses_the_lease() {
     fail_over_with_reused_ids(Owner::Unknown).await;
 }
 

@@ -83,7 +83,7 @@ async fn committed_late(open: Duration) {
 
 /// Three seconds is long enough for the reader to track the transaction as a long-running writer.
 #[tokio::test(flavor = "multi_thread")]
-async fn late_commit_is_delivered_after_three_seconds() {
+async fn event_of_a_transaction_open_for_three_seconds_is_delivered() {
     within(seconds(60), committed_late(seconds(3))).await;
 }
 

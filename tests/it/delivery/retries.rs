@@ -17,7 +17,7 @@ use crate::fixtures::embedded::{Embedded, config};
 
 /// With `on_dead = "continue"`, later events overtake a dead letter. A redrive appends it to the end of its aggregate.
 #[tokio::test(flavor = "multi_thread")]
-async fn redriven_dead_letter_is_delivered_after_earlier_enqueues() {
+async fn redriven_dead_letter_is_delivered_after_events_enqueued_before_the_redrive() {
     let Some(db) = Database::shared("redriven").await else { return };
     within(seconds(60), async {
         let new = |name: &str| NewEvent::new("order", "a", name, Payload::raw_json("1"));

@@ -76,7 +76,7 @@ async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_are_promoted_once_in_order_despite_freeze_and_kill() {
+async fn scheduled_events_are_promoted_once_and_in_order_despite_frozen_and_killed_relays() {
     const EVENTS: i64 = 20_000;
     let Some(db) = Database::shared("scheduled_kills").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };

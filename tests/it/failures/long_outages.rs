@@ -22,7 +22,7 @@ const MAX_LINES_PER_MINUTE: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_long_rabbitmq_outage_uses_no_attempts() {
+async fn long_rabbitmq_outage_uses_no_attempts_on_private_broker() {
     if let Some(queue) = RabbitMqQueue::own().await {
         survives_long_outage(queue).await;
     }

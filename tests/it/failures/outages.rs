@@ -17,7 +17,7 @@ const WINDOW: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_rabbitmq_kills_lose_no_events() {
+async fn rabbitmq_kills_lose_no_events_on_private_broker() {
     if let Some(queue) = RabbitMqQueue::own().await {
         survives_repeated_kills(queue).await;
     }

@@ -64,7 +64,7 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn relay_waits_for_own_broker_at_startup() {
+async fn relay_waits_for_stopped_private_broker_at_startup() {
     let Some(mut node) = block_in_place(|| require_or_skip("amqp", RabbitMq::start())) else { return };
     let Some(db) = Database::shared("broker_late").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };

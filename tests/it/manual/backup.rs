@@ -121,7 +121,7 @@ async fn restored_dump_delivers_without_loss_or_duplicates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn roles_script_revokes_functions_after_a_restore_without_privileges() {
+async fn roles_script_revokes_public_function_access_after_a_restore_without_privileges() {
     const RESTORE: &str = r#"
         pg_dump --no-acl --no-owner --schema=outbox --file=outbox.sql "$DATABASE"
         (echo 'DROP SCHEMA outbox CASCADE;'; cat outbox.sql) | psql -X --set=ON_ERROR_STOP=1 --dbname="$DATABASE""#;

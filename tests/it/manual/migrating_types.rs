@@ -146,7 +146,7 @@ async fn database() -> Option<Database> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cut_over_rollback_and_requeue_convert_column_types() {
+async fn cut_over_rollback_and_requeue_scripts_convert_column_types() {
     let Some(db) = database().await else { return };
     let page = page("migrating.md");
     within(seconds(100), async {
@@ -177,7 +177,7 @@ async fn cut_over_rollback_and_requeue_convert_column_types() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unsupported_setup_fails_before_commit_and_inserts_still_work() {
+async fn cut_over_script_rejects_unsupported_tables_and_leaves_inserts_working() {
     let Some(db) = database().await else { return };
     let page = page("migrating.md");
     within(seconds(100), async {
@@ -198,7 +198,7 @@ async fn unsupported_setup_fails_before_commit_and_inserts_still_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn service_keeps_its_insert_privilege() {
+async fn application_role_can_still_insert_after_the_cut_over() {
     let Some(db) = database().await else { return };
     let page = page("migrating.md");
     within(seconds(100), async {

@@ -223,7 +223,7 @@ async fn getting_started_commands_print_documented_output() {
 }
 
 #[test]
-fn page_is_split_into_steps_and_output_matches_wildcards() {
+fn markdown_is_split_into_shell_steps_whose_expected_output_may_contain_wildcards() {
     let page = "# A\n\n```sh\na\nb\n```\n\nText.\n\n```sh\nc\n```\n\n```text\nd …\n```\n";
     assert_eq!(steps(page), [Step { shell: "a\nb", prints: None }, Step { shell: "c", prints: Some("d …") }]);
     for (text, expected, same) in [

@@ -170,7 +170,7 @@ async fn scrape_reports_activity_and_works_without_database() {
 
 /// One unrouted event is an hour old, and the transaction that inserts another stays open.
 #[tokio::test(flavor = "multi_thread")]
-async fn gauges_report_unrouted_event_and_open_writer() {
+async fn gauges_report_age_of_unrouted_event_and_of_open_transaction() {
     let Some(db) = Database::shared("metrics_gauges").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {

@@ -182,7 +182,7 @@ async fn unresponsive_collector_blocks_neither_delivery_nor_shutdown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn buffered_spans_reach_late_collector_over_tls() {
+async fn buffered_spans_are_exported_over_tls_once_the_collector_starts() {
     let Some(db) = Database::shared("traces_late").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(60), async {

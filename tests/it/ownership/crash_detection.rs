@@ -107,7 +107,7 @@ async fn delivery_resumes_after_kill_without_lease_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relay_without_the_lock_keeps_its_lease() {
+async fn killed_relay_with_crash_detection_disabled_keeps_its_lease() {
     let Some(db) = Database::shared("crash_disabled").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let config = config.with("route.0.stdout", "{}").with("route.0.name", "orders").with("relay.lease", "1h");
@@ -118,7 +118,7 @@ async fn relay_without_the_lock_keeps_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relay_that_locks_again_or_renews_keeps_its_lease() {
+async fn relay_is_not_evicted_if_it_regains_its_liveness_lock_or_renews_its_lease() {
     let Some(db) = Database::shared("crash_reconnect").await else { return };
     let _reconnecting = Member::with_marker(&db, &PgConfig::new(db.url())).await;
     let backend = db.number(&format!("SELECT pid::bigint FROM {LOCKS}")).await;
@@ -134,7 +134,7 @@ async fn relay_that_locks_again_or_renews_keeps_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn database_restart_is_not_a_relay_crash() {
+async fn database_restart_is_not_mistaken_for_a_relay_crash() {
     let options = postgres::Options::default().with_setting("synchronous_commit", "on");
     let Some(mut db) = Database::own_with(options).await else { return };
     run(&mut db.connect().await, &migrate::roles_sql(&SchemaName::default())).await;
@@ -158,7 +158,7 @@ async fn database_restart_is_not_a_relay_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transaction_pooler_falls_back_to_the_lease() {
+async fn crash_detection_falls_back_to_lease_expiry_behind_a_transaction_pooler() {
     let Some(db) = Database::shared("crash_pooler").await else { return };
     let pooler = block_in_place(|| Pooler::start(&db.authority(), &|line| println!("{line}")));
     let Some(pooler) = require_or_skip("pgbouncer", pooler) else { return };
@@ -206,7 +206,7 @@ impl Publisher for Gate {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn evicted_live_relay_duplicates_but_does_not_reorder() {
+async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
     let Some(db) = Database::shared("crash_overlap").await else { return };
     load::prepare(&db).await;
     load::fill(&db, 3_000, 10).await;

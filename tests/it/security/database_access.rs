@@ -44,7 +44,7 @@ async fn with_capture() -> Option<(Database, RelayConfig)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_connection_follows_a_rotating_password_command() {
+async fn every_connection_uses_the_rotated_password_from_the_password_command() {
     let Some((mut db, config)) = with_capture().await else { return };
     db.psql("CREATE ROLE app LOGIN SUPERUSER REPLICATION PASSWORD 'planted-first'");
     let rules = "local all all trust\nhost all app 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";
@@ -129,7 +129,7 @@ async fn rds_iam_token_is_sent_as_the_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn verify_ca_warns_and_replication_trusts_only_the_ca_file() {
+async fn sslmode_verify_ca_logs_a_warning_and_replication_trusts_only_the_ca_file() {
     let Some((mut db, config)) = with_capture().await else { return };
     let (private, public, dir) = (Authority::new(), Authority::new(), tempfile::tempdir().unwrap());
     let (ca_file, system_store) = (dir.path().join("private.pem"), dir.path().join("system.pem"));

@@ -314,7 +314,7 @@ async fn migration_replaces_old_trigger_and_keeps_its_enabled_state() {
 
 /// The binary uses the doorbell by default, and `check` reports a mismatch between the trigger and the configuration.
 #[tokio::test(flavor = "multi_thread")]
-async fn binary_uses_doorbell_by_default_and_check_reports_mismatches() {
+async fn binary_uses_doorbell_by_default_and_check_reports_a_broken_doorbell_setup() {
     let Some(db) = Database::shared("doorbell_binary").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(other) = Database::shared("doorbell_deaf").await else { return };

@@ -73,7 +73,7 @@ async fn awake_relay_drains_the_notification_queue() {
 
 /// A listener connection that has been idle for a while gets a keepalive check, which must not delay events.
 #[tokio::test(flavor = "multi_thread")]
-async fn hung_listener_keepalive_does_not_delay_events() {
+async fn hung_keepalive_on_the_listen_connection_does_not_delay_events() {
     let Some(db) = Database::shared("doorbell_deaf").await else { return };
     within(seconds(100), async {
         let listener_proxy = FaultProxy::start(db.authority()).await.unwrap();

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_cycles_in_every_import_form() {
+    fn finds_import_cycles_in_every_import_syntax() {
         for text in [
             "use crate::a::A;",
             "use crate::{c::{C, D}, a::{self}};",
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn ignores_comments_literals_tests_and_parent_items() {
+    fn structure_check_ignores_comments_literals_tests_and_parent_items() {
         for text in [
             "/// [crate::a]\n/* crate::a */",
             "f(\"\\\" crate::a\", r#\"\" crate::a\"#);",

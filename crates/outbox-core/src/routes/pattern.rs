@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn covers_and_overlaps_compare_wildcard_patterns() {
+    fn patterns_detect_whether_they_contain_or_overlap_each_other() {
         let check = |ours: &str, theirs: &str, covers: bool, overlaps: bool| {
             let (a, b) = (pattern(ours), pattern(theirs));
             assert_eq!(a.covers(&b), covers, "{ours} covers {theirs}");

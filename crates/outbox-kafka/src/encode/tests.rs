@@ -144,7 +144,7 @@ fn murmur2_partition_matches_the_java_client() {
 }
 
 #[test]
-fn tombstone_needs_both_the_setting_and_the_header() {
+fn record_is_a_tombstone_only_if_the_configured_tombstone_header_is_true() {
     let (template, enabled) = (topic::parse("orders").unwrap(), config().with_tombstone_header("deleted"));
     for (config, value, is_tombstone) in
         [(&enabled, "true", true), (&enabled, "false", false), (&config(), "true", false)]

@@ -112,7 +112,7 @@ fn client_errors_map_to_expected_kind_at_each_stage() {
 /// A missing acknowledgement must never be reported as "not sent". A queued record is `Unconfirmed` unless the client
 /// states that it was never written, or the broker reports a topic, cluster or load problem.
 #[test]
-fn no_broker_error_marks_a_queued_record_as_unavailable() {
+fn broker_error_for_a_possibly_sent_record_is_never_classified_as_unavailable() {
     for code in -1..=140 {
         let kind = classify(&KrafkaError::broker(Code::from_i16(code), "x"), Queued).kind;
         assert!(matches!(kind, Unconfirmed | Misconfigured | Throttled), "{code}: {kind}");

@@ -52,7 +52,7 @@ async fn assert_stored(topic: &Topic, expected: &[Envelope]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_call_stores_hundreds_of_events_of_one_aggregate() {
+async fn one_publish_call_delivers_hundreds_of_events_of_one_aggregate() {
     let Some(address) = address() else { return };
     let (topic, events) = (Topic::created(&address).await, aggregate_events([300; 700]));
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
@@ -97,7 +97,7 @@ async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowe
 
 /// The fake broker has no `DescribeConfigs`, like a cluster that denies it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unreadable_topic_limit_disables_batching_unless_configured() {
+async fn ordered_batching_is_disabled_if_topic_size_limit_is_neither_readable_nor_configured() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
     let (config, events) =
@@ -113,7 +113,7 @@ async fn unreadable_topic_limit_disables_batching_unless_configured() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_batch_resends_only_the_first_event() {
+async fn only_the_first_event_is_resent_after_an_ordered_batch_is_rejected() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
     broker.on_times(ApiKey::Produce, 1, |_| Control::Error(ErrorCode::InvalidRecord));

@@ -20,7 +20,7 @@ const KILLS: usize = 3;
 /// Publishes 20,000 events while the broker is killed three times. Like the relay, the test sends an aggregate's next
 /// event only after the previous one is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn own_broker_killed_three_times_loses_nothing_and_keeps_order() {
+async fn three_broker_kills_lose_no_events_and_keep_order_on_private_broker() {
     let started = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default())));
     let Some(mut broker) = started else { return };
     let topic = Topic::created(&broker.address()).await;

@@ -11,13 +11,13 @@ use crate::fixture::managed::Managed;
 const SECRET: &str = "hunter2";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn token_reaches_the_broker() {
+async fn configured_oauth_token_is_sent_to_the_broker() {
     let keys = [("SASL", "oauthbearer"), ("TOKEN", SECRET), ("OAUTH_EXTENSIONS", "pool=p1")];
     assert_login(&Managed::start().await, &keys, &["auth=Bearer hunter2\x01pool=p1"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn oauth_client_reaches_the_token_endpoint() {
+async fn configured_oauth_client_credentials_are_sent_to_the_token_endpoint() {
     let mut mock = Managed::start().await;
     let url = mock.token_endpoint(200, r#"{"access_token":"issued","expires_in":3600}"#).await;
     let keys = [

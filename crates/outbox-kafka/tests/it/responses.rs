@@ -58,7 +58,7 @@ async fn lost_acknowledgement_is_retried_without_duplicates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_acknowledgement_is_unconfirmed() {
+async fn missing_acknowledgement_is_reported_as_unconfirmed() {
     for fault in [Control::Silence, Control::Disconnect, Control::Error(ErrorCode::RequestTimedOut)] {
         let broker = broker(1).await;
         let publisher = connected_with_short_timeouts(&broker).await;
@@ -110,7 +110,7 @@ async fn broker_errors_are_classified_and_name_their_code() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn topic_deleted_between_publishes_is_misconfigured_until_recreated() {
+async fn topic_deleted_between_publishes_is_reported_as_misconfigured_until_recreated() {
     let broker = broker(3).await;
     let publisher = with_short_timeouts(&broker);
     until(|| async { publish(&publisher, &events(9)).await.iter().all(Result::is_ok) }).await;
@@ -128,7 +128,7 @@ async fn topic_deleted_between_publishes_is_misconfigured_until_recreated() {
 /// The broker rejects a batch without naming the invalid record. When each is resent alone, only that record is
 /// rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_record_is_isolated_from_its_rejected_batch() {
+async fn rejected_batch_is_resent_one_by_one_so_only_the_invalid_record_fails() {
     let broker = broker(1).await;
     // The first request carries all ten records. The following requests carry one each, in order.
     broker.on(ApiKey::Produce, |request| match request.api_call_index {
@@ -147,7 +147,7 @@ async fn invalid_record_is_isolated_from_its_rejected_batch() {
 /// Another producer has the same producer ID, as can happen after a cluster is restored. The publisher must open a new
 /// session with a new ID.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fenced_producer_is_replaced() {
+async fn producer_fenced_by_the_broker_is_replaced() {
     let broker = broker(1).await;
     let publisher = connect(config(&broker));
     broker.on_times(ApiKey::Produce, 2, |_| Control::Error(ErrorCode::InvalidProducerEpoch));
@@ -160,7 +160,7 @@ async fn fenced_producer_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn denied_producer_id_request_is_misconfigured() {
+async fn denied_producer_id_request_is_reported_as_misconfigured() {
     let broker = broker(1).await;
     broker.on(ApiKey::InitProducerId, |_| Control::Error(ErrorCode::ClusterAuthorizationFailed));
     let publisher = connect(config(&broker));
@@ -172,7 +172,7 @@ async fn denied_producer_id_request_is_misconfigured() {
 
 /// The batch exceeds the client's buffer. Records that do not fit must be throttled instead of waiting indefinitely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_behind_an_unacknowledged_record_are_throttled() {
+async fn records_are_reported_as_throttled_while_an_unacknowledged_record_fills_the_buffer() {
     let broker = broker(1).await;
     broker.on(ApiKey::Produce, |_| Control::Silence);
     let mut batch = events(40);

@@ -22,7 +22,7 @@ const PRINCIPALS: [&str; 2] = ["User:relay", "User:CN=relay"];
 
 /// The scenarios share one test because every test runs in its own process and would start its own broker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn own_broker_enforces_tls_sasl_and_write_only_acls() {
+async fn publisher_works_with_tls_sasl_and_write_only_acls_on_private_broker() {
     let Some(broker) = SecuredBroker::start().await else { return };
     let mut topic = VerifiedTopic::create(&broker.server.address(), &[]);
     broker.grant_write(&topic.name).await;

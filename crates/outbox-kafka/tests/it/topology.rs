@@ -47,7 +47,7 @@ async fn missing_topic_fails_only_its_events_until_created() {
 
 /// The health check detects the deletion first. Produce errors for unknown topics are covered in `responses`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_topic_is_misconfigured_until_recreated() {
+async fn deleted_topic_is_reported_as_misconfigured_until_recreated() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));

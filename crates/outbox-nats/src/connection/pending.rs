@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn publish_denial_fails_one_subject_and_disconnect_fails_all() {
+    async fn denied_publish_fails_pending_requests_for_its_subject_and_disconnect_fails_all() {
         let pending = Arc::new(PendingReplies::default());
         let mut denied = [pending.register("a", Expected::Ack), pending.register("a", Expected::Ack)];
         let mut other = pending.register("b", Expected::Ack);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_waiter_removes_its_entry() {
+    fn dropped_request_is_removed_from_the_pending_replies() {
         let pending = Arc::new(PendingReplies::default());
         drop(pending.register("a", Expected::Ack));
         assert_eq!(entry_count(&pending), 0);

@@ -58,7 +58,7 @@ async fn assert_stored(namespace: &Namespace, expected: &[Envelope]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_call_stores_hundreds_of_events_until_batches_are_disabled() {
+async fn one_publish_call_delivers_hundreds_of_events_until_the_stream_disables_batching() {
     let Some(namespace) = batching(json!({})).await else { return };
     let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 705]));
     assert_eq!(drain(&publisher, &events[..700]).await, (2, None), "expected one trial call and one batch");
@@ -118,7 +118,7 @@ async fn events_that_may_have_been_sent_before_are_not_batched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn denied_batch_replies_fall_back_to_single_messages() {
+async fn publisher_sends_single_messages_if_it_may_not_subscribe_to_batch_replies() {
     let permissions = r#"permissions: { subscribe: ["_INBOX.*", "_INBOX.*.*"] }"#;
     let users =
         format!("no_auth_user: relay\nauthorization {{ users: [{{ user: relay, password: x, {permissions} }}] }}");

@@ -78,7 +78,7 @@ async fn publisher_starts_while_the_server_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publish_to_a_paused_server_is_unconfirmed_and_recovers_on_resume() {
+async fn publish_to_a_paused_server_is_reported_as_unconfirmed_and_succeeds_after_resume() {
     let Some(server) = own_server(Version::New, Options::default()) else { return };
     let namespace = Namespace::with_stream(&server.url()).await;
     let short = Duration::from_millis(800);
@@ -115,7 +115,7 @@ async fn publisher_fails_over_to_the_next_listed_server() {
 
 /// All calls share the in-flight window. Events that get no permit in time are not sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_window_throttles_events_without_sending_them() {
+async fn events_beyond_max_in_flight_are_reported_as_throttled_and_not_sent() {
     let Some(server) = own_server(Version::New, Options::default()) else { return };
     let namespace = Namespace::with_stream(&server.url()).await;
     let config = namespace.config().with_max_in_flight(10).with_confirm_timeout(Duration::from_millis(700));

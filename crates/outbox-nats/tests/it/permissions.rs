@@ -62,7 +62,7 @@ async fn denied_subject_fails_only_its_events_until_permission_is_granted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn denied_inbox_subscription_is_misconfigured_until_permission_is_granted() {
+async fn denied_reply_subscription_is_reported_as_misconfigured_until_permission_is_granted() {
     for version in VERSIONS {
         let all = "\">\"";
         let Some(mut server) = own_server_with(version, &users(all, "\"nothing\"")) else { return };
@@ -86,7 +86,7 @@ async fn denied_inbox_subscription_is_misconfigured_until_permission_is_granted(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn authentication_failure_is_unavailable_and_omits_the_password() {
+async fn authentication_failure_is_reported_as_unavailable_without_the_password() {
     for version in VERSIONS {
         let Some(server) = own_server_with(version, &users("\">\"", "\">\"")) else { return };
         let wrong = [

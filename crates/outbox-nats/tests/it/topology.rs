@@ -96,7 +96,7 @@ async fn full_stream_throttles_events_until_it_has_space() {
 
 /// A message that the stream discards as a duplicate must never be reported as newly stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn resend_is_a_duplicate_even_if_the_original_was_deleted() {
+async fn resent_event_is_reported_as_duplicate_even_if_the_original_was_deleted() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -113,7 +113,7 @@ async fn resend_is_a_duplicate_even_if_the_original_was_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn expected_stream_mismatch_is_misconfigured() {
+async fn stream_other_than_expected_stream_is_reported_as_misconfigured() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -133,7 +133,7 @@ async fn expected_stream_mismatch_is_misconfigured() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sealed_stream_is_misconfigured() {
+async fn sealed_stream_is_reported_as_misconfigured() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -166,7 +166,7 @@ const SHORT: std::time::Duration = std::time::Duration::from_millis(500);
 /// A core NATS subscriber never acknowledges an event, even if it replies. It also suppresses the server's "no
 /// responders" status, which would reveal that no stream captures the subject.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn subject_with_a_core_subscriber_but_no_stream_is_misconfigured() {
+async fn subject_with_a_core_nats_subscriber_but_no_stream_is_reported_as_misconfigured() {
     let replies = [None, Some("{\"ok\":true}"), Some(r#"{"error":{"code":400,"description":"no such order"}}"#)];
     for (version, reply) in VERSIONS.into_iter().flat_map(|version| replies.map(|reply| (version, reply))) {
         let Some(url) = url(version) else { return };
@@ -194,7 +194,7 @@ async fn subject_with_a_core_subscriber_but_no_stream_is_misconfigured() {
 
 /// The error is restricted to the topic, so the relay uses no attempt and continues with other topics.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_ack_stream_is_unconfirmed_and_pauses_only_its_topic() {
+async fn stream_with_acks_disabled_leaves_events_unconfirmed_and_pauses_only_its_topic() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::bare(&url).await;

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_ids_are_replaced_but_status_codes_are_kept() {
+    fn error_pattern_replaces_sizes_and_ids_with_wildcards_but_keeps_status_codes() {
         for (error, pattern) in [
             ("", ""),
             ("the body has 1048577 bytes, 1048576 allowed", "the body has * bytes, * allowed"),

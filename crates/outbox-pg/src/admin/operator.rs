@@ -403,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batch_respects_the_byte_limit_without_splitting_equal_ids() {
+    fn batch_respects_the_byte_limit_but_keeps_rows_with_the_same_id_together() {
         let check = |selected: &[(i64, i64)], expected| {
             assert_eq!(batch_len(selected.iter().copied()), expected, "{selected:?}");
         };

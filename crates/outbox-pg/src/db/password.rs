@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_call_survives_a_cancelled_caller() {
+    async fn slow_password_callback_is_not_restarted_when_its_caller_is_cancelled() {
         let calls = AtomicU32::new(0);
         let source = PasswordSource::new(move |_| {
             let call = calls.fetch_add(1, Relaxed);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hanging_call_times_out() {
+    async fn hanging_password_callback_times_out() {
         let source = PasswordSource::new(|_| pending::<Result<String, String>>()).with_name("vault");
         let error = source.current(&login("relay")).await.unwrap_err();
         assert_eq!(error.to_string(), "no password from vault: timed out after 8s");

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn schema_placeholder_in_the_name_is_not_expanded() {
+    fn schema_name_that_looks_like_the_placeholder_is_not_expanded_again() {
         let schema = SchemaName::new("{schema}").unwrap();
         assert_eq!(&*schema.sql("SELECT 1 FROM {schema}.events"), "SELECT 1 FROM \"{schema}\".events");
     }

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn estimate_follows_rate_changes_within_few_notifications() {
+    fn rate_estimate_adapts_within_a_few_notifications() {
         let (mut rate, mut now) = (NotifyRate::default(), Instant::now());
         rate.start_measuring(now);
         let mut until = |gap, low| {
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn low_rate_threshold_scales_with_route_count() {
+    fn threshold_for_a_low_notification_rate_depends_on_route_count() {
         let after = |gap, routes| {
             let (mut rate, started) = (NotifyRate::default(), Instant::now());
             rate.start_measuring(started);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn notify_contention_marks_rate_as_high() {
+    fn notification_rate_counts_as_high_after_contention_on_notify() {
         let (mut rate, started) = (NotifyRate::default(), Instant::now());
         rate.start_measuring(started);
         let notify = |rate: &mut NotifyRate, number| {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_lock_conflicts_mark_rate_as_high() {
+    fn notification_rate_counts_as_high_after_repeated_doorbell_lock_conflicts() {
         let mut rate = NotifyRate::default();
         let tries = (1..).find(|_| {
             rate.record_lock_conflict();

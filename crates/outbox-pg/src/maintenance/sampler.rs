@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writer_without_a_visible_start_time_is_aged_from_first_observation() {
+    fn age_of_transaction_with_hidden_start_time_counts_from_when_it_was_first_seen() {
         let second = Duration::from_secs(1);
         let (begun, mut writers) = (Instant::now(), Writers::default());
         let all = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), None)).collect::<Vec<_>>();

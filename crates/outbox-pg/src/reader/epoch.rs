@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_restarts_and_sequence_resets_start_a_new_epoch() {
+    fn only_server_restarts_and_sequence_resets_invalidate_the_cursor() {
         let before = Identity { started: "1".into(), processes: vec![10, 11, 12], sequence_file: 7, value: 100 };
         let check = |later: Identity, expected: Option<&str>| {
             let found = before.discontinuity(&later);

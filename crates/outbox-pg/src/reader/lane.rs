@@ -532,7 +532,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lock_holder_gets_its_oldest_transaction_id() {
+    fn lock_holder_with_several_transaction_ids_is_tracked_by_the_oldest() {
         let xids = ["3/7 4294967295".to_owned(), "3/7 2".to_owned(), "9/1 5".to_owned()];
         let holders = with_xids(vec!["3/7".into(), "4/4".into()], &xids);
         assert_eq!(holders[0], LockHolder { vxid: "3/7".into(), xid: Some(u32::MAX) });

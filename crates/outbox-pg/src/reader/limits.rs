@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dead_socket_does_not_grow_the_timeout() {
+    fn read_timeout_does_not_grow_when_the_connection_is_dead() {
         let mut read_limit = ReadLimit::default();
         for _ in 0..3 {
             read_limit.responded();

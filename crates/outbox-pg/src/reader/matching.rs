@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_covers_buckets_and_overlapping_earlier_routes() {
+    fn sql_filter_restricts_buckets_and_excludes_events_of_earlier_routes() {
         let matching = |name: &str, routes: &Routes| Matching::of(&routes.selection(name).unwrap());
         let all = matching("a", &Routes::everything("a"));
         assert!(!all.is_needed(Buckets::ALL) && all.is_needed(Buckets::ALL.difference(Buckets::NONE.with(7))));

@@ -189,7 +189,7 @@ mod tests {
     /// Only the SQL text is checked: reading the sequence's row while it is ahead would need a debugger on two
     /// backends.
     #[test]
-    fn sample_reads_sequence_with_pg_sequence_last_value() {
+    fn watermark_query_reads_the_sequence_with_pg_sequence_last_value() {
         let sql = ReadSql::new(&SchemaName::default());
         assert!(sql.plans.plain_sample.contains("coalesce(pg_sequence_last_value(tableoid), last_value - 1)"));
     }

@@ -77,7 +77,7 @@ mod tests {
     use super::Gap;
 
     #[test]
-    fn reason_stored_by_an_earlier_release_only_becomes_more_severe() {
+    fn gap_reason_stored_by_an_earlier_release_is_updated_only_by_a_more_severe_one() {
         let changed = "the publication or one of its tables changed (position 0/1)";
         assert_eq!(Gap::PublicationChanged.added_to(changed), changed);
         let lost = Gap::SlotInvalidated.added_to(changed);

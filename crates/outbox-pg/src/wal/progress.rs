@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lagging_position_neither_stalls_nor_completes_a_later_time() {
+    fn lagging_capture_is_not_stalled_while_it_advances_and_reports_the_time_it_has_reached() {
         let (mut progress, start) = (Progress::default(), Instant::now());
         for (second, position, flushed, stalled, complete) in [
             (0, 10, 20, 0, None),

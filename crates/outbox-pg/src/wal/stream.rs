@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn position_is_acknowledged_once_and_only_after_its_barrier() {
+    fn position_is_acknowledged_once_and_only_after_the_stream_passes_the_copied_events() {
         let mut feedback = Feedback(None);
         feedback.stored(Checkpoint { position: Position::at(Lsn(10)), barrier: Lsn(20) });
         feedback.stored(Checkpoint { position: Position::at(Lsn(15)), barrier: Lsn(30) });

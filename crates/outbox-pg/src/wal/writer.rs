@@ -230,7 +230,7 @@ mod tests {
     use super::all_finished;
 
     #[test]
-    fn visibility_survives_transaction_id_wraparound() {
+    fn check_for_finished_transactions_handles_transaction_id_wraparound() {
         let wrapped = "4294967290:4294967306:4294967290,4294967301";
         for (snapshot, xid, finished) in [
             ("10:10:", 9, true),

@@ -75,7 +75,7 @@ async fn deadpool_commits_and_rolls_back() {
 }
 
 #[tokio::test]
-async fn database_error_names_the_cause_without_the_row() {
+async fn database_error_names_the_constraint_without_leaking_row_data() {
     let Some(database) = services::postgres::test_database_or_skip("driver_error") else { return };
     let mut client = connect(&database.url).await;
     client.batch_execute(&outbox_pg::migrate::sql(&outbox_pg::SchemaName::default())).await.unwrap();

@@ -86,7 +86,7 @@ async fn blocked_and_retrying_events_are_listed_by_page_and_selector() {
 }
 
 #[tokio::test]
-async fn retry_resets_attempts_and_skip_dead_letters_with_audit_rows() {
+async fn retry_resets_attempts_while_skip_creates_dead_letters_and_both_are_audited() {
     let Some((database, ids)) = prepared("blocked_change").await else { return };
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let done = retry(&mut conn, &schema, &of_type("odd"), &operator(), 0).await.unwrap();

@@ -108,7 +108,7 @@ async fn prepared_read_finds_commit_of_long_running_writer() {
 
 /// A cached plan that kept the old table's OID would look for writers' locks on the wrong table.
 #[tokio::test]
-async fn cached_plans_follow_replaced_events_table() {
+async fn cached_plans_use_the_new_events_table_after_it_is_replaced() {
     let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;

@@ -33,7 +33,7 @@ async fn host_list_follows_the_primary_through_a_failover() {
 }
 
 #[tokio::test]
-async fn url_is_resolved_on_every_connect_and_an_echoed_password_is_redacted() {
+async fn url_is_reloaded_on_every_connect_and_password_in_server_error_is_redacted() {
     let Some(server) = dedicated_server(Options::default()) else { return };
     migrated(&server).await;
     let url = Arc::new(Mutex::new(format!("postgres://postgres:s3cret@127.0.0.1:{}/s3cret", server.port())));
@@ -123,7 +123,7 @@ async fn unix_socket_ignores_sslmode() {
 }
 
 #[tokio::test]
-async fn only_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
+async fn only_sslmode_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
     let Some(mut server) = dedicated_server(Options::default()) else { return };
     Identity::version_1().install(&mut server);
     PgConfig::new(server.url()).connect().await.unwrap();

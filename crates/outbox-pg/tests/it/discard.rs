@@ -34,7 +34,7 @@ async fn operator_discards_matching_events_with_their_retry_rows() {
 }
 
 #[tokio::test]
-async fn discard_pages_are_bounded_by_matches_and_by_scanned_rows() {
+async fn each_discard_call_limits_both_matching_and_scanned_rows() {
     let Some(database) = Database::migrated("discard_pages").await else { return };
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let backlog = "

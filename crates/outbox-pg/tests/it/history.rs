@@ -78,7 +78,7 @@ async fn concurrent_settles_copy_each_event_to_history_once() {
 
 /// A unique key on a partitioned table applies only within a partition. Only the inbox guarantees unique event IDs.
 #[tokio::test]
-async fn event_id_reused_month_later_is_republished_and_deduplicated_by_inbox() {
+async fn event_id_reused_a_month_later_is_republished_and_deduplicated_by_the_inbox() {
     let Some(database) = Database::migrated("history_same_id").await else { return };
     let (mut conn, inbox) = (database.connect().await, Inbox::default());
     inbox.create(&mut conn).await.unwrap();
@@ -140,7 +140,7 @@ async fn history_partitions_cover_upcoming_days_without_gaps() {
 
 /// An operator searches the history while its rows are being moved from the default partition to a daily one.
 #[tokio::test(flavor = "multi_thread")]
-async fn history_search_finds_rows_during_partition_move() {
+async fn history_search_finds_rows_while_they_move_to_another_partition() {
     let Some(database) = Database::migrated("history_moved").await else { return };
     let (mut conn, mut searcher) = (database.connect().await, database.connect().await);
     run(&mut conn, EVENTS).await.unwrap();
@@ -163,7 +163,7 @@ async fn history_search_finds_rows_during_partition_move() {
 
 /// Simulates a partition's rows being rewritten between the search and the replay.
 #[tokio::test]
-async fn replay_enqueues_nothing_if_found_rows_have_moved() {
+async fn replay_enqueues_nothing_if_history_rows_were_rewritten_after_the_search() {
     let Some(database) = Database::migrated("history_elsewhere").await else { return };
     let (mut conn, schema, all, anonymous) =
         (database.connect().await, SchemaName::default(), Selector::default(), Operator::default());

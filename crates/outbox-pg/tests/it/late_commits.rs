@@ -148,7 +148,7 @@ async fn rolled_back_long_running_writer_yields_no_events() {
 }
 
 #[tokio::test]
-async fn late_commit_of_prepared_copy_is_read_in_order() {
+async fn rows_from_copy_in_a_prepared_transaction_are_read_in_order_after_late_commit() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let mut slow = begin(&server).await;
     let mut copy = slow

@@ -159,7 +159,7 @@ async fn statements_use_index_regardless_of_statistics() {
 }
 
 #[tokio::test]
-async fn read_limit_holds_with_planner_methods_disabled() {
+async fn read_respects_its_row_limit_when_planner_methods_are_disabled() {
     let Some(database) = Database::migrated("limits").await else { return };
     let mut conn = database.connect().await;
     fill(&mut conn, 2000).await;

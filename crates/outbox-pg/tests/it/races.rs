@@ -98,7 +98,7 @@ async fn takeover_waits_for_outcome_of_concurrent_renewal() {
 }
 
 #[tokio::test]
-async fn write_back_waiting_on_takeover_sees_new_fencing_token() {
+async fn write_back_that_waited_for_a_bucket_takeover_checks_the_new_fencing_token() {
     let Some(database) = Database::migrated("fence").await else { return };
     let (mut taking, mut watch) = (database.connect().await, database.connect().await);
     for aggregate in ["a", "b", "c"] {

@@ -154,7 +154,7 @@ async fn cursor_advances_past_dead_rows_of_other_routes() {
 /// Another route's backlog grows while a long transaction writes to this route. After the commit, its events must be
 /// read once and in order, although the look-back exceeds the ID range of a single read.
 #[tokio::test]
-async fn late_commit_is_found_across_backlog_of_other_route() {
+async fn late_commit_is_found_despite_a_large_backlog_of_another_route() {
     let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let store = store(&server.url());
@@ -240,7 +240,7 @@ async fn different_route_configurations_are_never_active_together() {
 }
 
 #[tokio::test]
-async fn unreadable_active_routes_keep_other_relays_on_standby() {
+async fn relay_stays_on_standby_if_it_cannot_parse_the_active_route_configuration() {
     let Some(database) = Database::migrated("unreadable").await else { return };
     let (first, second) = (store(database.url()), store(database.url()));
     let routes = routes();

@@ -188,7 +188,7 @@ async fn table_lock_does_not_reorder_promoted_events() {
 
 /// A rejected event must not make the store promote the remaining events one at a time.
 #[tokio::test]
-async fn events_after_rejected_event_are_promoted_in_large_batches() {
+async fn scheduled_events_after_a_rejected_one_are_still_promoted_in_large_batches() {
     let Some(database) = Database::migrated("scheduled_midnight").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
@@ -207,7 +207,7 @@ async fn events_after_rejected_event_are_promoted_in_large_batches() {
 
 /// One call tries at most 100 rejected events, and the next call resumes after them.
 #[tokio::test]
-async fn event_after_many_rejected_events_is_promoted() {
+async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
     let Some(database) = Database::migrated("scheduled_refusals").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
@@ -259,7 +259,7 @@ async fn promotion_batches_are_limited_by_bytes() {
 
 /// The check for due events must use the index regardless of the table statistics.
 #[tokio::test]
-async fn due_check_does_not_scan_future_events() {
+async fn query_for_due_events_does_not_scan_future_events() {
     let Some(database) = Database::migrated("scheduled_plan").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.scheduled SET (autovacuum_enabled = off)").await.unwrap();

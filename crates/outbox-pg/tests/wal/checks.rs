@@ -86,7 +86,7 @@ async fn check_reports_server_settings() {
 }
 
 #[tokio::test]
-async fn capture_refuses_another_slot_or_prefix_and_rechecks_settings() {
+async fn capture_halts_on_changed_slot_name_changed_message_prefix_or_unsafe_grant() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     pg.config.slot = "other".to_owned();
     pg.capture().halts_with("this outbox uses \"app\"").await;

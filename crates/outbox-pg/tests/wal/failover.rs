@@ -23,7 +23,7 @@ async fn failover_without_synchronized_slot_halts_capture() {
 
 #[tokio::test]
 #[ignore = "takes a base backup and needs PostgreSQL 18"]
-async fn failover_between_source_commit_and_copy_loses_nothing() {
+async fn failover_before_a_committed_row_is_captured_loses_no_events() {
     let options = logical().with_major(18).with_setting("hot_standby_feedback", "on");
     let Some(mut primary) = Fixture::with(options, TABLE).await else { return };
     primary.sql("SELECT pg_create_physical_replication_slot('standby', true)").await;

@@ -13,7 +13,7 @@ use sqlx::{AssertSqlSafe, Executor as _};
 use crate::fixture::{Fixture, NEVER, Running, eventually, insert};
 
 #[tokio::test]
-async fn commit_that_lands_after_a_reconnect_is_not_repeated() {
+async fn batch_whose_commit_completes_after_a_reconnect_is_not_captured_twice() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     pg.sql(
         "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
@@ -35,7 +35,7 @@ async fn commit_that_lands_after_a_reconnect_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn relay_that_lost_the_slot_cannot_copy() {
+async fn relay_that_lost_the_replication_slot_cannot_insert_captured_events() {
     let Some(pg) = Fixture::initialized().await else { return };
     let (proxy, url) = pg.proxy().await;
     let lock = pg.session("BEGIN; LOCK outbox.events IN SHARE MODE").await;
@@ -67,7 +67,7 @@ async fn replication_connection_to_wrong_server_does_not_record_gap() {
 }
 
 #[tokio::test]
-async fn commit_awaiting_a_synchronous_standby_is_not_copied() {
+async fn transaction_is_not_captured_while_it_waits_for_a_synchronous_standby() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     pg.set("synchronous_standby_names", "absent").await;
     // The checkpointer is the process that applies this setting.
@@ -115,7 +115,7 @@ async fn idle_capture_releases_wal_and_does_not_block_shutdown() {
 
 #[tokio::test]
 #[ignore = "streams 100 MB"]
-async fn blocked_writer_stops_reading_but_keeps_the_slot() {
+async fn capture_blocked_by_a_table_lock_stops_reading_but_keeps_its_replication_slot() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     (pg.config.max_batch_bytes, pg.config.lease) = (1_000_000, Duration::from_secs(3));
     pg.sql("INSERT INTO outboxevent (type, payload) SELECT n, to_jsonb(repeat('x', 100000)) FROM generate_series(1, 1000) n").await;

@@ -35,7 +35,7 @@ async fn halts_then_resumes(pg: &Fixture, reason: &str, expected: &str) {
 }
 
 #[tokio::test]
-async fn lost_slot_or_restored_position_halts_capture() {
+async fn lost_slot_or_stored_position_that_does_not_match_the_server_halts_capture() {
     let Some(pg) = Fixture::initialized().await else { return };
     for (change, reason, expected) in [
         ("UPDATE outbox.capture_position SET lsn = 'FF/0'", "beyond the end of the WAL", "before during"),
@@ -106,7 +106,7 @@ async fn running_capture_notices_a_dropped_publication_and_an_unlogged_partition
 }
 
 #[tokio::test]
-async fn accept_refuses_tables_that_would_not_be_captured() {
+async fn accepting_a_gap_fails_while_a_source_table_is_missing_from_the_publication() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     for (change, table) in [
         (&*format!("DROP TABLE outboxevent; {TABLE}"), "outboxevent"),
@@ -124,7 +124,7 @@ async fn accept_refuses_tables_that_would_not_be_captured() {
 }
 
 #[tokio::test]
-async fn slot_lost_during_lossless_gap_is_reported_and_requires_force() {
+async fn slot_lost_while_capture_is_halted_reports_data_loss_and_requires_force_to_resume() {
     let Some(pg) = Fixture::initialized().await else { return };
     let capture = pg.capture();
     pg.caught_up().await;

@@ -54,7 +54,7 @@ async fn absent_synchronized_standby_is_reported() {
 }
 
 #[tokio::test]
-async fn status_and_accept_name_a_missing_column() {
+async fn missing_source_column_is_named_by_the_status_and_accept_commands() {
     let Some(pg) = Fixture::initialized().await else { return };
     let capture = pg.capture();
     pg.sql(&format!("ALTER TABLE outboxevent DROP payload; {}", insert("a"))).await;

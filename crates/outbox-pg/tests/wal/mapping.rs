@@ -79,7 +79,7 @@ async fn column_mapping_ignores_session_defaults() {
 }
 
 #[tokio::test]
-async fn blank_payloads_and_boolean_headers_follow_debezium() {
+async fn blank_payloads_and_boolean_headers_are_converted_as_in_debezium() {
     let ddl = "CREATE TABLE t (id serial, aggregatetype text DEFAULT 'o', aggregateid text DEFAULT '1', type text,
                                payload text, urgent boolean)";
     let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
@@ -158,7 +158,7 @@ async fn invalid_rows_are_copied_in_order_as_defective_events() {
 }
 
 #[tokio::test]
-async fn renamed_column_halts_inside_a_transaction_and_resumes_without_loss() {
+async fn column_renamed_mid_transaction_halts_capture_which_resumes_without_loss() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     pg.sql(&format!("{} ALTER TABLE outboxevent RENAME payload TO body; {}", insert("before"), insert("after"))).await;
     pg.capture().halts_with("has no column \"payload\"").await;
@@ -170,7 +170,7 @@ async fn renamed_column_halts_inside_a_transaction_and_resumes_without_loss() {
 }
 
 #[tokio::test]
-async fn added_table_halts_until_it_is_mapped() {
+async fn table_added_to_the_publication_halts_capture_until_it_is_mapped() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     pg.sql("CREATE TABLE second (LIKE outboxevent INCLUDING ALL); ALTER PUBLICATION app ADD TABLE second").await;
     pg.sql(&format!("{} INSERT INTO second (type) VALUES ('b'); {}", insert("a"), insert("c"))).await;
@@ -186,7 +186,7 @@ async fn added_table_halts_until_it_is_mapped() {
 }
 
 #[tokio::test]
-async fn header_column_is_omitted_only_for_rows_older_than_it() {
+async fn missing_header_column_is_tolerated_only_in_rows_written_before_it_was_added() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     pg.sql(&insert("older")).await;
     pg.sql(&format!("ALTER TABLE outboxevent ADD tenant text DEFAULT 'a'; {}", insert("newer"))).await;
@@ -203,7 +203,7 @@ async fn header_column_is_omitted_only_for_rows_older_than_it() {
 }
 
 #[tokio::test]
-async fn backfill_and_stream_agree_on_domains_blank_headers_and_content_types() {
+async fn backfill_and_streaming_convert_domain_types_blank_headers_and_content_types_alike() {
     let ddl = "CREATE DOMAIN flag AS boolean; CREATE DOMAIN document AS json;
         CREATE TABLE t (id uuid DEFAULT gen_random_uuid(), n serial, aggregatetype text DEFAULT 'o',
                         aggregateid text DEFAULT '1', type text, payload document, mime text, h text, urgent flag)";

@@ -46,7 +46,7 @@ async fn interrupted_backfill_under_writes_copies_each_row_once() {
 }
 
 #[tokio::test]
-async fn interrupted_handover_starts_where_the_other_consumer_stopped() {
+async fn interrupted_slot_handover_resumes_where_the_previous_consumer_stopped() {
     let Some(pg) = Fixture::with(logical(), TABLE).await else { return };
     pg.publish().await;
     let (start, operator) = (Start::AfterSlot("previous".to_owned()), Operator::default());
@@ -80,7 +80,7 @@ async fn interrupted_handover_starts_where_the_other_consumer_stopped() {
 }
 
 #[tokio::test]
-async fn removal_stops_a_running_capture_and_init_restores_a_truncated_row() {
+async fn removing_capture_stops_it_and_init_works_after_the_position_table_is_truncated() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     let (admin, operator, capture) = (pg.admin(), Operator::default(), pg.capture());
     pg.sql(&format!("SET LOCAL synchronous_commit = off; {}", insert("a"))).await;

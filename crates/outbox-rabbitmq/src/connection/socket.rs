@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unresponsive_address_leaves_time_for_the_next() {
+    async fn unresponsive_address_does_not_use_up_the_whole_connect_timeout() {
         let addresses = addresses();
         let connect = |address: SocketAddr| async move {
             if address.ip().to_string().ends_with('3') { Ok(address) } else { std::future::pending().await }

@@ -135,7 +135,7 @@ fn system_headers_override_event_headers_case_insensitively() {
 }
 
 #[test]
-fn only_uppercase_routing_headers_are_reserved() {
+fn cc_and_bcc_headers_are_allowed_unless_uppercase() {
     for name in ["cc", "Cc", "bcc", "Bcc"] {
         let mut event = event();
         event.headers.insert(name.into(), "other".into());

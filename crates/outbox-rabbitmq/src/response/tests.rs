@@ -46,7 +46,7 @@ const UNROUTED: Result<(), ErrorKind> = Err(ErrorKind::Misconfigured);
 const UNKNOWN: Result<(), ErrorKind> = Err(ErrorKind::Unconfirmed);
 
 #[test]
-fn return_is_matched_by_message_id_not_by_confirm() {
+fn returned_message_is_matched_by_its_id_not_by_the_confirm_that_carries_it() {
     let check = |list: Vec<Response>, expected: &[Result<(), ErrorKind>]| {
         assert_eq!(kinds(&with_responses(list), WaitEnd::Complete), expected);
     };
@@ -61,7 +61,7 @@ fn return_is_matched_by_message_id_not_by_confirm() {
 }
 
 #[test]
-fn incomplete_group_succeeds_only_for_trusted_acks_without_returns() {
+fn after_a_confirm_timeout_only_acked_messages_that_cannot_have_been_returned_succeed() {
     let missing = || vec![Response::Ack(returned(3)), Response::Ack(None), Response::None, Response::None];
     let responses = with_responses(missing());
     assert!(!responses.complete());
@@ -74,7 +74,7 @@ fn incomplete_group_succeeds_only_for_trusted_acks_without_returns() {
 }
 
 #[test]
-fn ack_carrying_an_unknown_return_is_unconfirmed() {
+fn ack_with_an_unidentified_returned_message_is_reported_as_unconfirmed() {
     let responses = with_responses(vec![Response::Ack(returned(77)), Response::Ack(None)]);
     assert_eq!(kinds(&responses, WaitEnd::Complete), [UNKNOWN, Ok(())]);
 }

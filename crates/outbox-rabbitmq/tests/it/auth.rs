@@ -9,7 +9,7 @@ use outbox_testkit::services::require_or_skip;
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_login_is_unavailable_and_hides_the_password() {
+async fn rejected_login_is_reported_as_unavailable_without_the_password() {
     let Some(url) = url() else { return };
     let (scheme, rest) = url.split_once("://").unwrap();
     let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);

@@ -59,7 +59,7 @@ async fn full_queue_throttles_until_drained() {
 /// Suspending the queue process simulates a lost quorum: the node is healthy, but the queue sends no confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_unresponsive_queue_fails_only_its_topic() {
+async fn unresponsive_queue_fails_only_its_topic_on_private_broker() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
@@ -137,7 +137,7 @@ async fn blocked_connection_throttles_immediately_and_resumes_when_unblocked() {
 /// the connection, on which other groups may be waiting for confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_blocked_connection_survives_abandoned_messages() {
+async fn blocked_connection_stays_open_after_publishes_time_out_on_private_broker() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;

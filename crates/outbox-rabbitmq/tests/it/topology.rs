@@ -7,7 +7,7 @@ use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_exchange_is_misconfigured_until_declared() {
+async fn missing_exchange_is_reported_as_misconfigured_until_declared() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     let publisher = broker.publisher();

@@ -48,7 +48,7 @@ mod tests {
     use super::ALL;
 
     #[test]
-    fn key_lists_name_only_declared_keys() {
+    fn broker_definitions_refer_only_to_their_declared_config_keys() {
         for broker in ALL {
             let names = broker.destination_keys.iter().filter(|name| !name.is_empty());
             for name in names.chain(broker.url_keys).chain(broker.literal_keys) {

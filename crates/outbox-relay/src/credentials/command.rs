@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn arguments_are_literal_and_the_login_is_in_the_environment() {
+    async fn password_command_gets_unexpanded_arguments_and_user_host_and_port_variables() {
         assert_eq!(output(&["echo", "$PGUSER; *"]).await.unwrap(), "$PGUSER; *");
         assert_eq!(output(&["sh", "-c", "echo $PGUSER@$PGHOST:$PGPORT"]).await.unwrap(), "relay@db:1");
     }

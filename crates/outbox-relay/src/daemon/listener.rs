@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_connection_evicts_the_least_recently_served() {
+    async fn connection_limit_evicts_the_least_recently_served_connection() {
         let long = Duration::from_secs(600);
         let address = serve(Limits { connections: 3, request_timeout: long, lifetime: long }).await;
         let mut busy = TcpStream::connect(address).await.unwrap();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_connection_times_out_and_served_connection_lasts_its_lifetime() {
+    async fn idle_connection_times_out_and_used_connection_closes_at_its_maximum_lifetime() {
         let (soon, later) = (Duration::from_millis(300), Duration::from_millis(1500));
         let address = serve(Limits { connections: 9, request_timeout: soon, lifetime: later }).await;
         let mut active = TcpStream::connect(address).await.unwrap();

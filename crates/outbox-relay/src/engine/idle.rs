@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_ownership_is_reported_as_shared() {
+    fn idle_relay_that_owns_only_some_buckets_reports_that_the_route_is_shared() {
         let (mut parts, _watch) = trackers(2);
         let [orders, bills] = &mut parts[..] else { panic!("two parts") };
         assert!(!orders.report_idle(true) && !bills.report_idle(false));

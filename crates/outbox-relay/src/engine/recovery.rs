@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn isolation_applies_after_two_crashes_and_ends_after_one_window() {
+    fn events_are_sent_one_at_a_time_after_two_crashes_until_a_full_window_succeeds() {
         let mut twice = recovery([0, 1, 2, 5], 2);
         assert_eq!(twice.isolated(), buckets(&[2, 3]));
         assert!(!twice.survived());
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn crash_counts_reset_once_all_inherited_events_finish() {
+    fn crash_counts_reset_once_all_events_left_by_the_crashed_relay_are_processed() {
         let mut recovery = recovery([0, 1, 2, 0], 2);
         let events = [read(1), read(2), read(3)];
         recovery.inherit(events[..2].iter().map(|event| (event, 7)), false);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn spilled_events_count_as_finished_once_the_last_one_is() {
+    fn crash_recovery_waits_until_the_last_spilled_event_is_processed() {
         let mut recovery = recovery([1; 4], 2);
         let events = [read(1), read(2), read(3), read(4)];
         recovery.inherit(events.iter().map(|event| (event, 7)), true);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_gained_later_are_recovered_too() {
+    fn crash_recovery_also_covers_buckets_acquired_later() {
         let mut recovery = recovery([1; 4], 2);
         recovery.inherit(std::iter::empty(), true);
         let mut more = ownership([0; 4]);

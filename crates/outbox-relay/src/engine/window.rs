@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn locked_events_count_only_against_the_event_limit() {
+    fn events_with_locked_rows_count_toward_the_event_limit_but_not_the_byte_limit() {
         let mut window = Window::new(4, 100);
         let mut permits = [0, 0, 0, 1].map(|bucket| window.acquire(bucket, 60));
         for _ in 0..2 {

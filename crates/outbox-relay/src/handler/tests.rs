@@ -54,7 +54,7 @@ async fn each_event_gets_the_outcome_of_its_handler_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_handler_throttles_events_that_have_not_started() {
+async fn events_waiting_too_long_for_a_slow_handler_are_reported_as_throttled() {
     let slow = HandlerPublisher::new(async |_| {
         tokio::time::timeout(Duration::from_secs(4), std::future::pending::<()>()).await.unwrap_err();
         Ok(())

@@ -133,7 +133,7 @@ async fn supervised(job: impl Future<Output = Infallible> + Send + 'static, cons
 #[cfg(test)]
 mod tests {
     #[tokio::test]
-    async fn every_background_panic_is_logged() {
+    async fn panic_of_each_background_task_is_logged() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let _guard =
             tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish());

@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_known_table_is_accepted_in_the_file() {
+    fn every_known_section_is_accepted_in_the_config_file() {
         let registry = || Registry::new(crate::brokers::ALL, &[]);
         for path in known_keys(&registry()) {
             let (table, _) = path.split_once('.').unwrap();

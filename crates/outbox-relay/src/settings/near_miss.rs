@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn near_miss_names_the_intended_variable() {
+    fn misspelled_environment_variable_gets_a_hint_with_the_correct_name() {
         for (name, intended) in [
             ("OUTBOX_ADMIN_TOKEN", "OUTBOX__ADMIN__TOKEN"),
             ("OUTBOX_ADMIN__TOKEN_FILE", "OUTBOX__ADMIN__TOKEN_FILE"),
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn unrelated_and_forwarded_variables_get_no_hint() {
+    fn no_hint_is_given_for_unrelated_variables_or_if_the_correct_one_is_also_set() {
         let unrelated = ["PATH", "OUTBOX", "OUTBOX_TEST_PG_URL", "OUTBOX_RELAY_PORT", "OUTBOX_RELAY_SERVICE_HOST"];
         assert_eq!(hints(&unrelated), [""; 0]);
         assert_eq!(hints(&["OUTBOX_ADMIN_TOKEN", "OUTBOX__ADMIN__TOKEN"]), [""; 0]);

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_parse_display_and_map_to_variables() {
+    fn key_paths_are_parsed_displayed_and_mapped_to_environment_variables() {
         let check = |text: &str, shown: &str, variable: &str| {
             let path = Path::parse(text);
             assert_eq!((path.to_string().as_str(), path.variable().as_str()), (shown, variable));

@@ -43,7 +43,7 @@ pub(super) fn source(path: String, initial: String) -> SecretSource {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn follows_the_file_and_keeps_the_last_value_while_it_is_unusable() {
+    fn secret_is_reloaded_from_its_file_and_keeps_the_last_value_if_the_file_is_missing() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let source = super::source(file.path().display().to_string(), "old".to_owned());
         assert_eq!(source.current(), "old");

@@ -86,7 +86,7 @@ async fn events_are_encoded_as_json_lines() {
 }
 
 #[tokio::test]
-async fn outcomes_reflect_how_much_was_written() {
+async fn failed_write_confirms_only_the_events_whose_lines_were_fully_written() {
     let check = async |script: &[Result<usize, io::ErrorKind>], expected: [&str; 3], whole_lines: usize| {
         let out = Scripted::new(script);
         let publisher = StdoutPublisher::from_writer(out.clone());
@@ -176,7 +176,7 @@ impl Write for Blocking {
 
 /// Paused time does not auto-advance during a blocking write, so only the test advances the clock.
 #[tokio::test(start_paused = true)]
-async fn blocked_reader_times_out_without_blocking_the_runtime() {
+async fn write_to_a_blocked_stdout_times_out_without_blocking_the_runtime() {
     const LIMIT: Duration = Duration::from_millis(50);
     let out = Scripted::default();
     let (entered, mut has_entered) = unbounded_channel();
@@ -202,7 +202,7 @@ async fn blocked_reader_times_out_without_blocking_the_runtime() {
 }
 
 #[tokio::test]
-async fn combined_writes_confirm_only_complete_lines() {
+async fn partial_write_of_several_events_confirms_only_complete_lines() {
     let mut line = Vec::new();
     encode(&json("1"), &mut line).unwrap();
     for (written, expected, lines) in [

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_timer_measures_until_the_last_settle() {
+    fn batch_duration_is_measured_until_its_last_event_is_settled() {
         let (counters, now) = (Arc::<Counters>::default(), Instant::now());
         let timer = Some(BatchTimer::begin(&counters, now));
         BatchTimer::settled(timer.as_ref(), now + Duration::from_secs(2));

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_is_validated_and_gets_the_traces_path() {
+    fn endpoint_is_validated_and_v1_traces_is_appended_to_its_path() {
         let check = |endpoint: &str, address: &str| {
             let target = TracesConfig::new(endpoint).target().unwrap();
             assert_eq!(target.uri.to_string(), address, "{endpoint}");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn exact_endpoint_keeps_its_path() {
+    fn endpoint_path_is_unchanged_when_exact_endpoint_is_set() {
         let config = TracesConfig { exact_endpoint: true, ..TracesConfig::new("https://traces.example.com/spans") };
         assert_eq!(config.target().unwrap().uri.to_string(), config.endpoint);
     }

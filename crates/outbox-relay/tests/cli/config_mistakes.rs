@@ -18,7 +18,7 @@ fn number_of_reported_problems_is_capped() {
 }
 
 #[test]
-fn near_miss_variable_gets_a_hint_whether_or_not_the_configuration_is_valid() {
+fn misspelled_variable_gets_a_hint_whether_or_not_the_configuration_is_valid() {
     let directory = tempfile::tempdir().unwrap();
     let check = |variable: &str, code: i32| {
         let env = [
@@ -45,7 +45,7 @@ fn duplicate_key_error_names_the_key() {
 
 #[cfg(feature = "rabbitmq")]
 #[test]
-fn check_warns_of_overlaps_and_literal_exchanges_and_shows_a_topic() {
+fn check_warns_of_overlapping_routes_and_exchange_placeholders_and_shows_a_sample_topic() {
     let checked = check(
         "[[route]]\nname = 'a'\nmatch.aggregate_type = ['order']\n[route.stdout]\n\
          [[route]]\nname = 'b'\nmatch.aggregate_type = ['order', 'user']\n[route.rabbitmq]\nurl = 'amqp://localhost'\n\

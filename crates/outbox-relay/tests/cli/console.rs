@@ -16,7 +16,7 @@ const FAILING: &str = "00000000-0000-4000-8000-000000000001";
 const STUCK: &str = "00000000-0000-4000-8000-000000000002";
 
 #[test]
-fn operator_recovers_a_stuck_event_and_reader_changes_nothing() {
+fn operator_can_recover_a_stuck_event_and_read_only_user_cannot_make_changes() {
     let Some(db) = test_database_or_skip("cli_console") else { return };
     let Some(mut node) = require_or_skip("browser", browser::playwright(&|line| eprintln!("{line}"))) else { return };
 

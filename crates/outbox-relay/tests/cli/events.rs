@@ -122,7 +122,7 @@ fn events_show_explains_why_an_event_is_waiting() {
 }
 
 #[test]
-fn pause_holds_across_a_restart_and_uses_no_attempts() {
+fn route_stays_paused_across_a_restart_and_uses_no_attempts() {
     let Some(outbox) = Outbox::new("cli_pause") else { return };
     let (mut first, api) = outbox.start();
     let delivered = outbox.enqueue("order", 1);
@@ -156,7 +156,7 @@ fn pause_holds_across_a_restart_and_uses_no_attempts() {
 }
 
 #[test]
-fn retry_now_ends_the_backoff_but_not_with_the_read_only_token() {
+fn retry_now_skips_the_backoff_and_is_denied_to_the_read_only_token() {
     let Some(outbox) = Outbox::new("cli_retry_now") else { return };
     let id = outbox.enqueue("order", 1);
     outbox.sql(FAIL_FIRST);

@@ -120,7 +120,7 @@ fn relocate(text: &str, root: &Path) -> String {
 }
 
 #[test]
-fn relay_listens_where_probes_connect() {
+fn relay_listens_on_the_address_that_kubernetes_probes_use() {
     let directory = tempfile::tempdir().unwrap();
     assert_eq!(relay(directory.path(), &["init", "--broker", "stdout"], &[], "").code, Some(0));
     let config = fs::read_to_string(directory.path().join("outbox.toml")).unwrap();
@@ -139,7 +139,7 @@ fn relay_listens_where_probes_connect() {
 }
 
 #[test]
-fn job_migrates_the_schema_that_relays_use() {
+fn migration_job_uses_the_same_schema_as_the_relay_pods() {
     let Some(db) = test_database_or_skip("cli_helm_job") else { return };
     // The job fails if it uses the relays' URL.
     let closed = "postgres://127.0.0.1:1/app";

@@ -108,7 +108,7 @@ fn console_shows_what_the_relay_reports_and_never_publishes() {
 }
 
 #[test]
-fn routes_sum_rates_and_tell_rebalancing_lateness_and_standby_apart() {
+fn route_status_sums_relay_rates_and_distinguishes_rebalancing_late_and_standby_relays() {
     let Some(outbox) = Outbox::new("cli_route_states") else { return };
     outbox.activate_routes();
     let join = |name: &str, fingerprint: &str| {

@@ -70,7 +70,7 @@ fn upgrade_script_applies_only_later_migrations() {
 }
 
 #[test]
-fn schema_only_dumps_of_old_and_current_versions_are_adopted() {
+fn migrate_up_accepts_a_database_restored_from_an_old_or_current_schema_only_dump() {
     let Some(setup) = Setup::released() else { return };
     for _ in 0..2 {
         let dump = Command::new(setup.server.binaries().dir.join("pg_dump")).args(["-s", &setup.url]).output().unwrap();
@@ -83,7 +83,7 @@ fn schema_only_dumps_of_old_and_current_versions_are_adopted() {
 }
 
 #[test]
-fn truncated_bookkeeping_is_restored_unless_the_schema_was_altered() {
+fn migrate_up_restores_truncated_metadata_tables_unless_the_schema_was_altered() {
     let Some(setup) = Setup::released() else { return };
     for tables in ["outbox._sqlx_migrations, outbox.config_in_force", "outbox.config_in_force, outbox.buckets"] {
         setup.sql(&format!("TRUNCATE {tables}"));
@@ -97,7 +97,7 @@ fn truncated_bookkeeping_is_restored_unless_the_schema_was_altered() {
 }
 
 #[test]
-fn history_works_under_a_publication_for_all_tables() {
+fn history_works_when_a_logical_replication_publication_covers_all_tables() {
     let Some(setup) = Setup::released() else { return };
     setup.sql("SELECT outbox.extend_history(false); CREATE PUBLICATION everything FOR ALL TABLES");
     setup.ok("migrate up");

@@ -5,7 +5,7 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 use crate::binary::relay;
 
 #[test]
-fn no_transaction_omits_begin_and_commit() {
+fn no_transaction_flag_omits_begin_and_commit() {
     let directory = tempfile::tempdir().unwrap();
     let boundaries = |args: &[&str]| {
         let done = relay(directory.path(), &[&["migrate", "sql"], args].concat(), &[], "");
@@ -19,7 +19,7 @@ fn no_transaction_omits_begin_and_commit() {
 }
 
 #[test]
-fn no_transaction_script_installs_into_the_configured_schema() {
+fn script_from_no_transaction_flag_installs_into_the_configured_schema() {
     let Some(db) = test_database_or_skip("cli_no_transaction") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__DATABASE__SCHEMA", "billing")];

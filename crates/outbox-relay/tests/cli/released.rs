@@ -11,7 +11,7 @@ use crate::binary::relay;
 use crate::running::{Running, TIMEOUT};
 
 #[test]
-fn released_flags_keys_routes_and_metrics_still_exist() {
+fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let running = Running::start(directory.path(), &env);
@@ -38,7 +38,7 @@ fn released_flags_keys_routes_and_metrics_still_exist() {
 }
 
 #[test]
-fn released_database_migrates_and_delivers_events_in_every_state() {
+fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() {
     let Some(db) = test_database_or_skip("released_data") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -68,7 +68,7 @@ fn released_database_migrates_and_delivers_events_in_every_state() {
 
 #[test]
 #[ignore = "needs the released binary; run `cargo xtask compat`"]
-fn released_relay_shares_a_route_with_this_one_on_the_new_schema() {
+fn released_relay_shares_a_route_with_the_current_version_on_the_new_schema() {
     let Some(db) = test_database_or_skip("released_relay") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [

@@ -113,7 +113,7 @@ fn capture_is_set_up_halted_resumed_and_dropped() {
 }
 
 #[test]
-fn every_report_gives_the_cause_when_capture_cannot_connect() {
+fn readiness_status_check_and_console_show_why_capture_cannot_connect() {
     let Some((server, directory)) = prepared("") else { return };
     call(&directory, "wal init", 0);
     assert!(call(&directory, "wal skip --reason none", 1).stderr.contains("nothing was skipped"));
@@ -136,7 +136,7 @@ fn every_report_gives_the_cause_when_capture_cannot_connect() {
 }
 
 #[test]
-fn blocked_events_do_not_hold_the_slot_back_and_any_relay_monitors_it() {
+fn blocked_events_do_not_retain_wal_and_relay_without_capture_monitors_the_slot() {
     let Some((server, directory)) = prepared("[relay]\non_dead = 'block'") else { return };
     call(&directory, "wal init", 0);
     insert(&server, "(7, NULL), (7, 'waiting'), (8, 'other')");
@@ -163,7 +163,7 @@ fn blocked_events_do_not_hold_the_slot_back_and_any_relay_monitors_it() {
 
 #[cfg(feature = "webhook")]
 #[test]
-fn broker_outage_does_not_hold_the_slot_back() {
+fn replication_slot_advances_during_a_broker_outage() {
     let Some((server, directory)) = prepared("") else { return };
     let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let webhook = format!("[route.webhook]\nsigning = 'none'\nurl = 'http://{}'", unresponsive.local_addr().unwrap());
@@ -181,7 +181,7 @@ fn broker_outage_does_not_hold_the_slot_back() {
 }
 
 #[test]
-fn invalid_capture_settings_are_named() {
+fn invalid_capture_settings_are_named_in_the_error() {
     let directory = tempfile::tempdir().unwrap();
     for (settings, expected) in [
         ("", "needs [capture]"),
@@ -205,7 +205,7 @@ fn invalid_capture_settings_are_named() {
 
 #[test]
 #[ignore = "needs the released binary; run `cargo xtask compat`"]
-fn released_relay_hands_its_slot_over_without_a_gap() {
+fn released_relay_hands_its_replication_slot_to_the_current_version_without_loss() {
     let run_released = |directory: &TempDir, args: &str| {
         let output = released(directory.path(), args, &[]).output().unwrap();
         assert!(output.status.success(), "{args}: {output:?}");

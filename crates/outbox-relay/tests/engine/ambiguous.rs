@@ -60,7 +60,7 @@ async fn failing_aggregates_do_not_slow_healthy_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lone_failing_event_uses_attempts_only_after_blame_after() {
+async fn ambiguous_failures_of_the_only_pending_event_use_attempts_only_after_a_timeout() {
     let (store, publisher) = (MemoryStore::new(), endpoint(|_| ambiguous(ErrorKind::Failed)));
     insert(&store, ["a"]);
     let running = run(config().with_blame_after(600 * SECOND).with_max_attempts(3), &store, &publisher);
@@ -76,7 +76,7 @@ async fn lone_failing_event_uses_attempts_only_after_blame_after() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failing_topic_pauses_alone_and_uses_no_attempts() {
+async fn only_the_failing_topic_is_paused_and_its_events_use_no_attempts() {
     let store = MemoryStore::new();
     let publisher =
         endpoint(|event| if event.aggregate_type == "bad" { ambiguous(ErrorKind::Failed) } else { Scripted::Confirm });

@@ -154,7 +154,7 @@ async fn backlog_of_fifty_aggregates_is_read_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn prefetch_of_slow_aggregates_does_not_starve_a_later_one() {
+async fn queued_backlog_of_slow_aggregates_does_not_starve_a_newer_aggregate() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(SECOND)));
     insert(&store, (0..9_000).map(|n| n % 25));
     let last = store.insert(&event("last"));
@@ -195,7 +195,7 @@ async fn stuck_aggregate_does_not_make_the_others_spill() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ready_aggregates_are_split_only_for_a_pipelining_publisher() {
+async fn events_are_split_into_concurrent_batches_only_if_the_publisher_supports_pipelining() {
     for (capabilities, calls) in [(Capabilities::CAUTIOUS, 1), (Capabilities::CAUTIOUS.pipelining_batches(), 2)] {
         let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_capabilities(capabilities)));
         insert(&store, 0..50);
@@ -208,7 +208,7 @@ async fn ready_aggregates_are_split_only_for_a_pipelining_publisher() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ordered_batch_is_shared_between_aggregates() {
+async fn ordered_batch_takes_an_equal_share_of_events_from_each_aggregate() {
     let capabilities = Capabilities::CAUTIOUS.keeping_order_in_batch();
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_capabilities(capabilities)));
     insert(&store, (0..10_000).map(|n| n % 50));

@@ -39,7 +39,7 @@ async fn full_topic_backs_off_without_delaying_other_topics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_event_is_probed_before_previously_refused_ones() {
+async fn paused_topic_is_probed_with_a_new_event_before_previously_refused_ones() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_topic(|_| "url".to_owned()).with_script(|event, _| {
         match &*event.aggregate_id {

@@ -171,7 +171,7 @@ async fn many_blocked_aggregates_stay_within_the_queue_limit_and_resume_in_order
 
 // After a switch to `on_dead = "continue"`, new failures are dead-lettered but existing blocks remain.
 #[tokio::test(start_paused = true)]
-async fn switching_to_continue_keeps_existing_blocks() {
+async fn blocked_events_stay_blocked_after_on_dead_is_changed_to_continue() {
     let store = MemoryStore::new();
     let publisher = failing(&["bad"], ErrorKind::Rejected);
     insert(&store, ["bad"]);

@@ -145,7 +145,7 @@ async fn paused_topic_resumes_when_its_events_are_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn topic_probe_respects_the_window() {
+async fn probe_of_a_paused_topic_waits_while_the_window_is_full() {
     let store = MemoryStore::new();
     let recovered = Arc::new(AtomicBool::new(false));
     let is_recovered = Arc::clone(&recovered);
@@ -198,7 +198,7 @@ async fn misconfigured_destination_pauses_the_whole_route() {
 
 // If an error names a topic other than the event's, the engine must not retry in a tight loop.
 #[tokio::test(start_paused = true)]
-async fn error_naming_another_topic_pauses_the_destination() {
+async fn error_for_a_topic_other_than_that_of_the_event_pauses_the_whole_destination() {
     let store = MemoryStore::new();
     let recovered = Arc::new(AtomicBool::new(false));
     let is_recovered = Arc::clone(&recovered);

@@ -42,7 +42,7 @@ async fn crash_is_recorded_for_the_in_flight_event_and_cleared_on_acknowledgemen
 
 // If the relay crashes before an acknowledged event is deleted, two events must not both have a crash recorded.
 #[tokio::test(start_paused = true)]
-async fn crash_recovery_settles_each_event_before_marking_the_next() {
+async fn crash_recovery_settles_each_event_before_recording_the_next_as_in_flight() {
     let store = MemoryStore::new();
     insert(&store, 0..3);
     let config = short_lease();
@@ -98,7 +98,7 @@ async fn single_crash_does_not_trigger_isolation() {
 
 // A crash mark must be cleared as soon as the publish fails for a reason that is not the event's fault.
 #[tokio::test(start_paused = true)]
-async fn broker_outage_during_crash_recovery_leaves_no_crash_marks() {
+async fn broker_outage_during_crash_recovery_counts_no_crash_against_events() {
     for kind in [ErrorKind::Unavailable, ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured] {
         let store = MemoryStore::new();
         insert(&store, ["a", "a", "b"]);
@@ -124,7 +124,7 @@ async fn broker_outage_during_crash_recovery_leaves_no_crash_marks() {
 
 // The process crashes two seconds after each start, regardless of the events that it sends.
 #[tokio::test(start_paused = true)]
-async fn unrelated_crash_loop_dead_letters_no_event() {
+async fn crash_loop_not_caused_by_an_event_creates_no_dead_letters() {
     let store = MemoryStore::new();
     let publisher =
         Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::hold(&Hold::new(), Scripted::Confirm)));

@@ -173,7 +173,7 @@ pub(crate) fn crash_twice(config: &RouteConfig, store: &MemoryStore) -> impl Fut
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_attempt_replaces_the_crash_mark() {
+async fn failed_publish_during_crash_recovery_counts_as_an_attempt_and_not_as_a_crash() {
     let store = MemoryStore::new();
     insert(&store, ["a"]);
     let config = short_lease();
@@ -191,7 +191,7 @@ async fn failed_attempt_replaces_the_crash_mark() {
 
 // The relay is shut down during crash recovery, and the broker does not respond within the grace period.
 #[tokio::test(start_paused = true)]
-async fn shutdown_clears_the_crash_mark_of_an_unacknowledged_event() {
+async fn shutdown_during_crash_recovery_counts_no_crash_against_the_unacknowledged_event() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b"]);
     let mut config = short_lease();
@@ -210,7 +210,7 @@ async fn shutdown_clears_the_crash_mark_of_an_unacknowledged_event() {
 
 // Writing the crash mark can be fenced, lose its response or be rejected by the database.
 #[tokio::test(start_paused = true)]
-async fn event_is_not_sent_until_its_crash_mark_is_written() {
+async fn crash_recovery_records_an_event_as_in_flight_before_sending_it() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b", "c"]);
     let config = short_lease();
@@ -262,7 +262,7 @@ async fn database_restart_ends_crash_recovery_without_penalizing_events() {
 
 // An event that keeps losing its acknowledgement still uses attempts during crash recovery.
 #[tokio::test(start_paused = true)]
-async fn unconfirmed_event_is_dead_lettered_during_crash_recovery() {
+async fn repeatedly_unconfirmed_event_is_dead_lettered_during_crash_recovery() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b"]);
     let mut config = short_lease();

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn database_outage_stops_publishing_at_the_window_without_duplicates() {
+async fn database_outage_stops_publishing_once_the_window_is_full_and_causes_no_duplicates() {
     // One outage is shorter than the lease, and one is longer.
     for outage in [5 * SECOND, 120 * SECOND] {
         let store = MemoryStore::new();

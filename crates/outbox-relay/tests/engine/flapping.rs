@@ -29,7 +29,7 @@ fn record(health: &RouteHealth) -> Arc<Mutex<Vec<Option<String>>>> {
 // Probes succeed while publishes fail, as with a full queue, lost responses, a closed pipe or an error for another
 // topic.
 #[tokio::test(start_paused = true)]
-async fn failing_publishes_with_passing_probes_count_as_one_outage() {
+async fn publish_failures_count_as_one_outage_even_if_health_checks_pass_in_between() {
     let kinds = [ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured, ErrorKind::Unavailable];
     for (kind, most) in kinds.map(|kind| (kind, if kind == ErrorKind::Unavailable { 2 } else { 1 })) {
         let store = MemoryStore::new();

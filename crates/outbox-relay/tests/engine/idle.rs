@@ -68,7 +68,7 @@ async fn failed_promotion_does_not_block_run_until_idle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_until_idle_leaves_retries_and_future_events() {
+async fn run_until_idle_does_not_wait_for_retries_or_future_scheduled_events() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
         "fails" => Scripted::fail(ErrorKind::Failed),

@@ -99,7 +99,7 @@ impl Publisher for NoTopic {
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_in_topic_lookup_uses_the_events_attempts() {
+async fn panic_in_topic_lookup_counts_as_a_failed_attempt_of_the_event() {
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_script(|event, nth| match (event.aggregate_id.as_str(), nth) {
         // Keep another topic paused throughout, so that the engine has to look up each event's topic.
@@ -131,7 +131,7 @@ async fn panic_in_topic_lookup_uses_the_events_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_between_pipeline_runs_releases_the_route() {
+async fn shutdown_while_recovering_from_a_database_error_releases_the_route() {
     // Stop the route while opening a lane fails, and while it is recovering from a database restart.
     for restarted in [false, true] {
         let store = MemoryStore::new();

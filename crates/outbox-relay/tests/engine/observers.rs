@@ -85,7 +85,7 @@ async fn each_outcome_is_observed_once_and_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unread_observer_does_not_block_and_still_receives_a_dead_letter() {
+async fn full_observer_queue_does_not_block_the_relay_and_still_receives_a_dead_letter() {
     const EVENTS: usize = 20_000;
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {

@@ -28,7 +28,7 @@ async fn hot_aggregate_fills_batches_without_starving_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deferred_events_cost_no_attempt_or_delay() {
+async fn events_left_unsent_by_an_ordered_batch_are_sent_next_without_backoff() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(batching(3)));
     insert(&store, std::iter::repeat_n("a", 300));
     let (running, started) = (run(config(), &store, &publisher), tokio::time::Instant::now());

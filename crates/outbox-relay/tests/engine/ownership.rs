@@ -204,7 +204,7 @@ impl Publisher for SlowProbe {
 
 // A probe that is in flight when the route is lost must be repeated after the route is reacquired.
 #[tokio::test(start_paused = true)]
-async fn route_lost_during_a_probe_resumes_publishing() {
+async fn publishing_resumes_after_the_route_is_lost_during_a_health_check_and_reacquired() {
     let store = MemoryStore::new();
     let (inner, reached) = (MemoryPublisher::new(), Notify::new());
     let publisher = Arc::new(SlowProbe { inner, hanging: AtomicBool::new(false), reached });

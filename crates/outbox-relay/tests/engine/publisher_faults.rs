@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::fixture::{SECOND, assert_no_retries_or_dead_letters, config, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn publisher_panic_uses_attempts_of_only_the_causing_event() {
+async fn publisher_panic_uses_attempts_only_of_the_event_that_caused_it() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
         "7" => Scripted::Panic,
@@ -56,7 +56,7 @@ async fn missing_outcome_counts_as_unconfirmed() {
 
 // Successors of a failed event are skipped, and their outcomes must not count against the destination.
 #[tokio::test(start_paused = true)]
-async fn skipped_successors_do_not_open_the_circuit_breaker() {
+async fn events_skipped_after_an_earlier_failure_do_not_open_the_circuit_breaker() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         let store = MemoryStore::new();
         let in_order = Capabilities::CAUTIOUS.keeping_order_in_batch();

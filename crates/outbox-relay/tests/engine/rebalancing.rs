@@ -185,7 +185,7 @@ async fn lost_rebalance_responses_orphan_no_bucket() {
 
 /// If buckets move to another relay and back during a read, the rows that it returns for them are stale.
 #[tokio::test(start_paused = true)]
-async fn rows_read_under_an_earlier_ownership_are_discarded() {
+async fn rows_are_discarded_if_their_bucket_changed_owner_during_the_read() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Destination(MemoryPublisher::new()));
     let (a, b) = (store.clone(), store.another_relay());

@@ -194,7 +194,7 @@ async fn undeletable_row_does_not_delay_other_events() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_error_text_is_replaced_with_a_plain_one() {
+async fn error_text_that_the_database_rejects_is_replaced_with_a_short_ascii_message() {
     let store = MemoryStore::new();
     let rejecting = Arc::new(RejectingStore::new(&store, |change| !change.error.contains("as the test says")));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (event.id, nth) {
@@ -237,7 +237,7 @@ async fn shutdown_does_not_wait_for_a_rejected_write_back() {
 
 // A truncated result must not drop events from memory, because they would never be sent again.
 #[tokio::test(start_paused = true)]
-async fn truncated_store_results_lose_no_events() {
+async fn no_event_is_lost_when_the_store_returns_too_few_write_back_results() {
     let store = MemoryStore::new();
     let mut rejecting = RejectingStore::new(&store, |_| true);
     rejecting.max_results = 1;

@@ -183,7 +183,7 @@ async fn unrouted_event_is_kept_and_reported() {
 
 /// The scan continues after an outage and starts over after a database restart.
 #[tokio::test(start_paused = true)]
-async fn unrouted_scan_survives_database_outage_and_restart() {
+async fn scan_for_unrouted_events_survives_database_outage_and_restart() {
     let store = MemoryStore::new();
     let orders = Arc::new(MemoryPublisher::new());
     let running = run(&store, vec![(config("orders", &["order"]), orders)]);

@@ -68,7 +68,7 @@ async fn settle_beside_other_events(store: &MemoryStore) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_acknowledgements_use_no_attempt_while_nothing_else_is_accepted() {
+async fn lost_acknowledgements_use_no_attempts_while_the_broker_accepts_no_other_event() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Unconfirmed)));
     insert(&store, ["a", "b"]);

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn version_matches_at_most_one_release_series() {
+    fn server_version_is_classified_as_old_new_or_unsupported() {
         let check = |printed: &str, series: Option<Version>| {
             let binary = Binary { path: "x".into(), version: version(printed).unwrap_or_default().to_owned() };
             for each in [Version::New, Version::Old] {

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn released_guard_keeps_the_directory() {
+    fn released_guard_does_not_delete_the_server_directory() {
         let dir = private_dir("outbox-guard-test").unwrap();
         Guard::new(&dir).unwrap().release().unwrap();
         assert!(dir.exists());

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn drop_kills_the_sidecar_and_a_server_that_never_became_ready() {
+    fn drop_kills_a_server_that_never_became_ready_and_its_sidecar_process() {
         const IMMEDIATE_TIMEOUT: Spec = Spec { start_timeout: Duration::ZERO, ..SPEC };
         let mut server = Server::new(&IMMEDIATE_TIMEOUT).unwrap();
         let (mut command, dir) = (script(&server, "exec tail -f /dev/null"), server.dir().to_owned());

@@ -6,7 +6,7 @@ use outbox_sqs::{SqsConfig, SqsPublisher};
 use crate::fixture::{KEY, SECRET, error, events, publish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn provider_without_credentials_is_unavailable() {
+async fn missing_credentials_are_reported_as_unavailable() {
     #[derive(Debug)]
     struct NoCredentials;
     impl aws_sdk_sqs::config::ProvideCredentials for NoCredentials {

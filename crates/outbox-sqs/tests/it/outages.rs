@@ -11,7 +11,7 @@ use crate::fixture::{Kind, Queue, error, events, ids, publish, until};
 /// Uses Ministack, the emulator that keeps its queues across a graceful stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_repeated_restarts_lose_no_confirmed_events() {
+async fn repeated_restarts_lose_no_confirmed_events_on_private_broker() {
     let server = tokio::task::block_in_place(|| require_or_skip("sqs", Sqs::start(Emulator::Ministack)));
     let Some(mut server) = server else { return };
     for kind in Kind::ALL {
@@ -36,7 +36,7 @@ async fn own_broker_repeated_restarts_lose_no_confirmed_events() {
 
 /// A paused server sends no response, so no publish may be reported as successful.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn own_broker_hang_is_unconfirmed_and_publishing_resumes() {
+async fn hang_is_reported_as_unconfirmed_and_publishing_resumes_on_private_broker() {
     let server = tokio::task::block_in_place(|| require_or_skip("sqs", Sqs::start(Emulator::Fauxqs)));
     let Some(server) = server else { return };
     let queue = Queue::create(&server.url(), Kind::Fifo).await;

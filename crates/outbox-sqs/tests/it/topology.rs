@@ -5,7 +5,7 @@ use outbox_core::{ErrorKind, Publisher};
 use crate::fixture::{Kind, Queue, error, events, ids, publish, unique_name, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_queue_is_misconfigured_until_created() {
+async fn missing_queue_is_reported_as_misconfigured_until_created() {
     let Some(endpoint) = url() else { return };
     for kind in Kind::ALL {
         let name = unique_name(kind);

@@ -30,7 +30,7 @@ async fn acquire(store: &MemoryStore) -> (Ownership, Box<dyn Lane>) {
 }
 
 #[tokio::test]
-async fn refused_call_has_no_effect_but_lost_response_commits() {
+async fn refused_call_has_no_effect_but_call_with_lost_response_takes_effect() {
     let store = MemoryStore::new();
     let events = [insert(&store, "a"), insert(&store, "b")];
     let confirmed =
@@ -46,7 +46,7 @@ async fn refused_call_has_no_effect_but_lost_response_commits() {
 }
 
 #[tokio::test]
-async fn failed_or_cancelled_read_returns_its_events_again() {
+async fn events_of_a_failed_or_cancelled_read_are_returned_by_the_next_read() {
     let store = MemoryStore::new();
     let first = insert(&store, "a");
     let (_, mut lane) = acquire(&store).await;
@@ -66,7 +66,7 @@ async fn failed_or_cancelled_read_returns_its_events_again() {
 }
 
 #[tokio::test]
-async fn outage_affects_only_one_relay() {
+async fn simulated_database_outage_affects_only_one_relay() {
     let store = MemoryStore::new();
     let other = store.another_relay();
     store.set_down(StoreErrorKind::Unavailable);
@@ -81,7 +81,7 @@ async fn outage_affects_only_one_relay() {
 }
 
 #[tokio::test]
-async fn lane_reports_restart_until_reopened() {
+async fn lane_fails_after_an_id_reset_until_it_is_reopened() {
     let store = MemoryStore::new();
     insert(&store, "a");
     let (ownership, mut lane) = acquire(&store).await;

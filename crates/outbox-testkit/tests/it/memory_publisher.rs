@@ -56,7 +56,7 @@ async fn script_controls_outcome_and_delivery_of_each_event() {
 }
 
 #[tokio::test]
-async fn declared_batch_order_survives_failures() {
+async fn failed_event_skips_its_successors_only_if_the_publisher_declares_batch_ordering() {
     let script = |event: &Envelope, nth_time| match (event.id, nth_time) {
         (1, 1) => Scripted::fail(ErrorKind::Failed),
         _ => Scripted::Confirm,
@@ -112,7 +112,7 @@ async fn unavailable_or_closed_publisher_delivers_nothing() {
 }
 
 #[tokio::test]
-async fn held_event_does_not_block_other_calls() {
+async fn suspended_publish_does_not_block_other_calls() {
     let hold = Hold::new();
     let held = hold.clone();
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| match event.id {
@@ -133,7 +133,7 @@ async fn held_event_does_not_block_other_calls() {
 }
 
 #[tokio::test]
-async fn timeout_is_unconfirmed_and_panic_clears_in_flight_count() {
+async fn timeout_is_reported_as_unconfirmed_and_panic_clears_in_flight_count() {
     let hold = Hold::new();
     let publisher = MemoryPublisher::new().with_answer_timeout(Duration::from_millis(5)).with_script({
         let hold = hold.clone();

@@ -78,7 +78,7 @@ fn invalid_urls_are_rejected_without_quoting_them() {
 }
 
 #[test]
-fn topic_masks_literal_segments_and_keeps_event_fields() {
+fn topic_name_masks_literal_url_segments_and_keeps_event_fields() {
     let check = |url: &str, topic: &str, shown: &str| {
         let endpoint = Endpoint::parse(url).unwrap();
         assert_eq!((endpoint.topic(&event("7/8")).as_str(), endpoint.redacted().as_str()), (topic, shown));

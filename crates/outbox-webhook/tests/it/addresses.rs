@@ -43,7 +43,7 @@ async fn alternative_ip_notations_do_not_bypass_the_address_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unresolvable_hostname_is_unavailable_with_cause() {
+async fn unresolvable_hostname_is_reported_as_unavailable_with_the_cause() {
     let publisher = WebhookPublisher::connect(config("https://no-such-host.invalid/")).unwrap();
     let error = publish_one(&publisher, &event(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);

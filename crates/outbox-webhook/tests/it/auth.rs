@@ -75,7 +75,7 @@ async fn rejected_token_is_redacted_and_replaced() {
 }
 
 #[tokio::test]
-async fn token_endpoint_failure_is_unavailable_with_cause() {
+async fn token_endpoint_failure_is_reported_as_unavailable_with_the_cause() {
     let (receiver, issuer, config) = start(3600).await;
     let publisher = WebhookPublisher::connect(config).unwrap();
     let invalid_client = format!(r#"{{"error":"invalid_client","error_description":"{CLIENT_SECRET}"}}"#);

@@ -82,7 +82,7 @@ async fn serve_once_per_connection(listener: TcpListener, served: Arc<AtomicUsiz
 
 /// An event that the relay sends in isolation must not fail because the endpoint closed a previously used connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn isolated_event_is_resent_when_reused_connection_closes() {
+async fn single_event_is_resent_when_the_endpoint_closes_a_reused_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let publisher = publisher(format!("http://{}/", listener.local_addr().unwrap()));
     let served = Arc::new(AtomicUsize::new(0));

@@ -107,7 +107,7 @@ async fn token_requests_use_the_proxy() {
 }
 
 #[tokio::test]
-async fn refused_tunnel_is_unavailable_with_a_hint() {
+async fn refused_proxy_tunnel_is_reported_as_unavailable_with_a_hint() {
     let receiver = Receiver::start().await;
     for (response, cause) in [
         ("HTTP/1.1 407 p@ssw0rd\r\n\r\n", "407 Proxy Authentication Required; check the user and password"),

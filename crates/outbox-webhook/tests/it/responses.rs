@@ -127,7 +127,7 @@ async fn status_413_rejects_the_event_and_reports_its_size() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn url_template_limits_404_to_the_failing_url() {
+async fn status_404_with_a_url_template_affects_only_the_failing_url() {
     let receiver = Receiver::start().await;
     receiver.respond_with(|received| Reply::status(if received.path == "/order/2" { 404 } else { 204 }));
     let publisher = publisher(receiver.url("/{aggregate_type}/{aggregate_id}"));
@@ -158,7 +158,7 @@ async fn raw_endpoint(response: &'static [u8]) -> (WebhookPublisher, tokio::task
 
 /// Simulates a wrong port: the server sends another protocol's greeting, or closes the connection on unknown input.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn examine_detects_non_http_server() {
+async fn thorough_connection_check_detects_a_non_http_server() {
     for greeting in [b"".as_slice(), b"INFO {\"server_id\":\"N\"}\r\n", b"SSH-2.0-OpenSSH_9.2\r\n"] {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let url = format!("http://{}/hooks/secret-path-7788", listener.local_addr().unwrap());
@@ -200,7 +200,7 @@ async fn status_determines_outcome_despite_incomplete_body() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn malformed_or_truncated_response_is_unconfirmed() {
+async fn malformed_or_truncated_response_is_reported_as_unconfirmed() {
     for malformed in [
         b"SSH-2.0-OpenSSH_9.2\r\n".as_slice(),
         b"HTTP/1.1 2",

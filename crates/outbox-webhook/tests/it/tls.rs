@@ -120,7 +120,7 @@ async fn tls_file_errors_name_the_file() {
 
 /// Covers a peer that does not speak TLS and one that never responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stalled_or_failed_handshake_is_unavailable() {
+async fn stalled_or_failed_handshake_is_reported_as_unavailable() {
     let plain = Receiver::start().await;
     let port = plain.addr.port();
     assert_refused(config(format!("https://localhost:{port}/")), &plain, "the TLS handshake with localhost failed")

@@ -336,7 +336,7 @@ async fn reused_ids(bug: Bug) -> Option<Verdict> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn checker_detects_settle_by_row_id_only() {
+async fn checker_detects_settle_that_matches_row_id_but_not_event_id() {
     within(seconds(90), async {
         let Some(control) = reused_ids(Bug::None).await else { return };
         assert!(control.holds() && control.committed == 2, "{control}");
@@ -363,7 +363,7 @@ async fn failed_head(keeps_order_in_batch: bool) -> Option<Verdict> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn checker_detects_overtaken_retry() {
+async fn checker_detects_later_event_overtaking_a_retry() {
     within(seconds(90), async {
         let Some(control) = failed_head(false).await else { return };
         assert!(control.holds() && control.committed == 2, "{control}");

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn bar_colour_depends_on_direction_of_measure() {
+    fn bar_colour_depends_on_whether_higher_or_lower_is_better() {
         for (ratio, better, fill) in [
             (2.0, Better::Higher, BETTER_FILL),
             (0.5, Better::Higher, WORSE_FILL),

@@ -312,7 +312,7 @@ fn search(producers: usize, relays: usize, fallbacks: u8, defect: Defect) -> Res
 #[test]
 fn no_interleaving_loses_a_wakeup() {
     let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
-    // Two producers and two relays expose every `Defect`; see `search_detects_each_defect`.
+    // Two producers and two relays expose every `Defect`; see `interleaving_search_detects_each_injected_defect`.
     let larger: &[(usize, usize)] = if is_full { &[(3, 2), (2, 3)] } else { &[] };
     for &(producers, relays) in [(1, 1), (2, 1), (3, 1), (2, 2)].iter().chain(larger) {
         for fallbacks in 0..=1 {
@@ -323,7 +323,7 @@ fn no_interleaving_loses_a_wakeup() {
 }
 
 #[test]
-fn search_detects_each_defect() {
+fn interleaving_search_detects_each_injected_defect() {
     let broken = [
         (Defect::NoVerifying, 1),
         (Defect::NoReleaseNotification, 2),

@@ -420,7 +420,7 @@ fn random_schedules_deliver_each_event_once_and_in_order() {
 }
 
 #[test]
-fn random_schedules_detect_each_broken_variant() {
+fn random_schedules_detect_each_injected_reader_defect() {
     let start = Instant::now();
     let runs = |variant: Variant| (0..2_000).map(move |seed| Schedule::new(seed, variant, start).run());
     assert!(runs(Variant::NoLookBack).any(|violations| violations.lost > 0));

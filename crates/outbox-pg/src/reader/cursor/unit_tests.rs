@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn exclusion_limit_restricts_reads_to_look_back_until_watermark_advances() {
+fn cursor_with_too_many_returned_ids_reads_only_late_commits_until_watermark_advances() {
     let mut cursor = Cursor::default();
     let snapshot = Snapshot::parse("10:10:").unwrap();
     let holder = || vec![LockHolder { vxid: "3/1".into(), xid: None }];
@@ -74,7 +74,7 @@ fn read_is_skipped_only_when_no_new_event_can_exist() {
 }
 
 #[test]
-fn filtered_lane_advances_while_watermark_is_held_back() {
+fn cursor_of_filtered_route_advances_while_an_open_transaction_holds_back_the_watermark() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     for read in 1..=10 {
         cursor.add_sample(1_000_000, holder_without_xid(), Instant::now());
@@ -88,7 +88,7 @@ fn filtered_lane_advances_while_watermark_is_held_back() {
 }
 
 #[test]
-fn filtered_lane_at_exclusion_limit_skips_no_ids() {
+fn cursor_of_filtered_route_skips_no_ids_after_pausing_for_too_many_returned_ids() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     let ids: Vec<i64> = (1..=i64::try_from(MAX_EXCLUDED).unwrap() + 1).collect();
     cursor.add_sample(0, holder_without_xid(), Instant::now());

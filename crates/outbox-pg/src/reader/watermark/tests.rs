@@ -23,7 +23,7 @@ fn parse_accepts_valid_snapshots_and_rejects_malformed_ones() {
 }
 
 #[test]
-fn has_ended_handles_transaction_id_wraparound() {
+fn check_for_ended_transactions_handles_transaction_id_wraparound() {
     const EPOCH: u64 = 1 << 32;
     let check = |text: &str, xid: u64, ended: bool| {
         let short = u32::try_from(xid % EPOCH).unwrap();
@@ -89,7 +89,7 @@ fn long_writer_with_transaction_id_does_not_hold_back_watermark() {
 }
 
 #[test]
-fn pending_samples_are_bounded() {
+fn watermark_keeps_a_bounded_number_of_samples_while_a_transaction_stays_open() {
     let mut watermark = Watermark::default();
     let snapshot = Snapshot::parse("1:1:").unwrap();
     let now = Instant::now();

@@ -50,17 +50,17 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_excludes_query_time() {
+    fn grace_period_before_evicting_a_relay_excludes_query_time() {
         check(false, &[(0, "a", ""), (1_599, "ab", ""), (1_600, "ab", "a")]);
     }
 
     #[test]
-    fn regaining_the_lock_restarts_the_grace_period() {
+    fn eviction_grace_period_restarts_when_a_relay_regains_its_liveness_lock() {
         check(false, &[(0, "a", ""), (1_000, "", ""), (2_000, "a", ""), (4_000, "a", "a")]);
     }
 
     #[test]
-    fn reconnected_relay_waits_before_suspecting_others() {
+    fn reconnected_relay_waits_before_treating_other_relays_as_crashed() {
         check(true, &[(0, "a", ""), (14_000, "a", ""), (16_000, "a", ""), (18_000, "a", "a")]);
     }
 }

@@ -148,7 +148,7 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
 
 /// A lock on `history` prevents the copy, but the event can still be settled without it.
 #[tokio::test]
-async fn locked_history_table_fails_only_settles_that_copy() {
+async fn locked_history_table_fails_a_settle_only_if_it_writes_history() {
     let Some((database, mut conn)) = migrated("locked_history").await else { return };
     let sessions = sessions(&database, 2);
     let mut sql = SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default()) };
@@ -166,7 +166,7 @@ async fn locked_history_table_fails_only_settles_that_copy() {
 }
 
 #[test]
-fn dense_ids_are_settled_as_a_range() {
+fn nearly_consecutive_ids_are_deleted_as_a_range() {
     let confirmed = |id| Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
     let check = |ids: &[i64], expected| {
         let events: Vec<_> = ids.iter().copied().map(confirmed).collect();

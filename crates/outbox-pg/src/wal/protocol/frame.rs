@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_message_is_discarded_as_it_arrives() {
+    fn logical_message_with_another_prefix_is_discarded_without_buffering() {
         let start = [&b"w"[..], &[0; 24], b"M\x01", &[0; 8], b"other\0"].concat();
         let length = u32::try_from(4 + start.len() + 100 * 1000).unwrap();
         let mut framer = Framer::default();

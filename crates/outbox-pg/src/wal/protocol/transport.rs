@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_sslmode_verifies_what_it_promises() {
+    fn sslmode_determines_whether_ca_and_host_name_are_verified() {
         let (trusted, unknown) = (Authority::new(), Authority::new());
         let certificates = [(&trusted, "db"), (&trusted, "other"), (&unknown, "db")].map(|(authority, host)| {
             CertificateDer::from_pem_slice(authority.issue(host, Validity::Valid).cert_pem.as_bytes()).unwrap()

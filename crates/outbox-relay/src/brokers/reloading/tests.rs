@@ -126,7 +126,7 @@ async fn changed_secret_is_used_without_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn secret_written_before_the_broker_accepts_it_causes_no_failure() {
+async fn old_secret_stays_in_use_until_the_broker_accepts_the_new_one() {
     for anonymous_checks in [false, true] {
         let fixture = Fixture::new(&["old"], anonymous_checks);
         for _ in 0..2 {
@@ -169,7 +169,7 @@ async fn unconfirmed_event_is_not_resent_with_the_previous_secret() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn revoked_secret_does_not_hide_a_failing_event() {
+async fn event_failure_is_reported_as_such_after_the_old_secret_is_revoked() {
     let fixture = Fixture::new(&["new"], false);
     assert_eq!(fixture.publisher.check().await.unwrap_err().report(), "password *** refused");
     next_reload().await;

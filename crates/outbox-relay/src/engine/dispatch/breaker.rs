@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_probe_is_repeated() {
+    fn probe_that_ends_without_a_result_is_repeated() {
         let now = Instant::now();
         let mut breaker = Breaker::new(MAX);
         breaker.probe_lost(now);

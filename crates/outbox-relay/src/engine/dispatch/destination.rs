@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn successful_probe_ends_only_an_unavailable_outage() {
+    fn successful_health_check_ends_an_outage_only_if_the_broker_was_unavailable() {
         for kind in [ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured] {
             let (mut destination, now) = destination();
             fails(&mut destination, kind, now);

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_failures_around_a_success_use_attempts() {
+    fn ambiguous_failure_uses_an_attempt_only_if_another_event_succeeded_since_the_last_one() {
         assert_eq!(judge("ABababAB"), "....pp..", "an outage");
         assert_eq!(judge("Baaaa"), "..ppp", "an outage with one pending event");
         assert_eq!(judge("aBaCaa"), "..!.!p", "each attempt needs a new success");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn success_sent_before_the_failure_is_not_evidence() {
+    fn success_of_an_event_sent_before_a_failure_does_not_rule_out_an_outage() {
         let (now, topic) = (Instant::now(), Arc::from("topic"));
         let mut evidence = Evidence::new(&RouteConfig::new("r"), now);
         let (failing, other) = (evidence.begin_call(), evidence.begin_call());
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn events_that_stop_failing_are_forgotten() {
+    fn failure_record_expires_once_the_event_stops_failing() {
         let (now, topic, config) = (Instant::now(), Arc::from("topic"), RouteConfig::new("r"));
         let mut evidence = Evidence::new(&config, now);
         let call = evidence.begin_call();

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn isolated_and_ordinary_events_alternate() {
+    fn events_sent_in_isolation_alternate_with_normal_batches() {
         let now = Instant::now();
         let mut isolation = Isolation::new(100);
         assert!(!isolation.is_due(false, true, now));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_events_get_as_much_time_as_the_isolated_event_took() {
+    fn next_isolated_publish_is_delayed_by_the_duration_of_the_previous_one() {
         let now = Instant::now();
         let mut isolation = Isolation::new(100);
         assert!(isolation.is_due(true, false, now));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn suspect_is_sent_immediately_when_nothing_else_is_waiting() {
+    fn isolated_event_is_sent_immediately_when_no_other_event_is_waiting() {
         assert!(Isolation::new(100).is_due(true, false, Instant::now()));
     }
 }

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_raise_the_limit_and_a_timeout_resets_it() {
+    fn concurrency_limit_of_a_topic_grows_with_responses_and_resets_on_timeout() {
         let (mut slots, now, topic) = (Slots::new(6), Instant::now(), Arc::from("a"));
         for expected in [2, 4, 6, 6] {
             assert_eq!(fill(&mut slots, now), expected);

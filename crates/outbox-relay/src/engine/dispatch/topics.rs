@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_of_unresponsive_topics_are_limited_and_yield_to_isolation() {
+    fn probes_of_unresponsive_topics_are_limited_and_wait_for_isolated_events() {
         let now = Instant::now();
         let mut topics = Topics::new(MAX);
         assert_eq!(topics.due(now), None);

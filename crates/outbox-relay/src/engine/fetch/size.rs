@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_do_not_outgrow_the_queue() {
+    fn read_size_is_capped_by_the_queue_capacity() {
         let mut size = FetchSize::new(10, 30);
         size.record(10, false);
         assert_eq!(size.events(), 15);

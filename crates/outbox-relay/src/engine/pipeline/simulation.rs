@@ -437,7 +437,7 @@ async fn run_third(first: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fault_schedules_keep_order_lose_nothing_and_leak_no_permit() {
+async fn fault_schedules_keep_order_lose_no_events_and_leak_no_permits() {
     run_third(1).await;
 }
 

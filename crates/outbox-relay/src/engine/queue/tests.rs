@@ -61,7 +61,7 @@ proptest! {
 }
 
 #[test]
-fn delayed_key_does_not_delay_other_keys() {
+fn delayed_aggregate_does_not_delay_other_aggregates() {
     let mut model = Model::new(Ordering::Aggregate, false, 10, 100);
     model.step(&Step::Insert { key: 1, count: 100, delay: None });
     model.step(&Step::Read { refill: false, most: 1 });
@@ -81,7 +81,7 @@ fn delayed_key_does_not_delay_other_keys() {
 /// Two aggregates have spilled events. An open transaction writes two more for the first, with other IDs in between. A
 /// refill stops between those two IDs, and then the transaction commits.
 #[test]
-fn refill_that_stops_between_uncommitted_events_preserves_their_order() {
+fn order_is_kept_when_events_commit_late_while_their_spilled_aggregate_is_reloaded() {
     let mut model = Model::new(Ordering::Aggregate, false, 1_000, 1);
     for key in [1, 2] {
         model.step(&Step::Insert { key, count: 70, delay: None });
@@ -135,7 +135,7 @@ fn unordered_queue_finds_a_due_event_behind_many_delayed_ones() {
 
 /// An aggregate with a deep backlog of large events sends them one at a time.
 #[test]
-fn key_with_large_events_leaves_room_for_other_keys() {
+fn aggregate_with_large_events_leaves_queue_space_for_other_aggregates() {
     let mut model = Model::new(Ordering::Aggregate, false, 1_000, 1_000);
     model.step(&Step::Insert { key: 1, count: 3_000, delay: None });
     model.step(&Step::Read { refill: false, most: 3_000 });

@@ -53,7 +53,7 @@ fn body_errors_name_the_field() {
 }
 
 #[test]
-fn changes_require_an_explicit_selection() {
+fn modifying_requests_require_a_filter_or_an_explicit_all_flag() {
     check(RetryBlocked, r#"{"all":true}"#, "");
     check(Redrive, r#"{"kind":"failed","new_id":true}"#, "");
     check(Discard, r#"{"all":true,"dry_run":true}"#, "");

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_variables_rank_below_the_endpoint_key() {
+    fn configured_traces_endpoint_overrides_otel_environment_variables() {
         let check = |env: &[(&str, &str)], expected: Option<(&str, bool)>| {
             let config = settings(env).traces;
             let found = config.as_ref().map(|config| (config.endpoint.as_str(), config.exact_endpoint));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn relay_name_is_the_service_name_unless_it_is_the_instance_id() {
+    fn relay_name_overrides_the_otel_service_name_unless_it_equals_the_instance_id() {
         let service = |env: &[(&str, &str)]| settings(&[env, &[COLLECTOR]].concat()).traces.unwrap().service_name;
         let variable = ("OTEL_SERVICE_NAME", "variable");
         let attributes = ("OTEL_RESOURCE_ATTRIBUTES", "service.name=a, service.name=b%2Cc, service.instance.id=pod-1");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_variables_warn_without_their_values() {
+    fn invalid_otel_variables_cause_warnings_that_omit_their_values() {
         for (name, value, problem) in [
             (super::TRACES_ENDPOINT, "https://user:s3cret@collector", "must not contain credentials"),
             ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", "use `http/protobuf`"),

@@ -61,7 +61,7 @@ fn custom_headers_move_to_json_object_unless_all_fit() {
 }
 
 #[test]
-fn trace_context_remains_an_attribute_when_there_is_room() {
+fn trace_headers_stay_separate_message_attributes_while_the_attribute_limit_allows() {
     let own = [("a", ""), ("traceparent", "00-1"), ("tracestate", "x=1")];
     let check = |system: usize, expected: &[(&str, &str)]| {
         assert_eq!(own_of(&attributes(&message(system, &own), false).unwrap()), expected);

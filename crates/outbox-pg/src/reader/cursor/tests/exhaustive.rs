@@ -208,7 +208,7 @@ fn all_interleavings_deliver_each_event_once_and_in_order() {
 
 /// Checks step 6 of the [watermark argument](crate::reader).
 #[test]
-fn only_sequence_then_lock_holders_then_rows_is_safe() {
+fn reading_sequence_lock_holders_and_rows_in_any_other_order_is_unsafe() {
     let transactions = [writes(&[0], true, true), writes(&[1], true, true)];
     for order in [
         [Holders, Sequence, Rows],

@@ -68,7 +68,7 @@ fn rejected_history_rows_do_not_affect_other_events() {
 }
 
 #[test]
-fn failing_history_is_retried_once_per_second() {
+fn failed_history_insert_is_retried_once_per_second() {
     let (mut queue, mut table, begun) = (SettleQueue::new(), Table::default(), Instant::now());
     for tenth in 0..290 {
         (0..10).for_each(|id| queue.push(unsettled(10 * i64::from(tenth) + id)));
@@ -86,7 +86,7 @@ fn failing_history_is_retried_once_per_second() {
 }
 
 #[test]
-fn urgent_settle_skips_a_failing_history() {
+fn urgent_settle_deletes_events_without_history_if_history_inserts_fail() {
     let (mut queue, mut table, now) = (SettleQueue::new(), Table::default(), Instant::now());
     (0..20_000).for_each(|id| queue.push(unsettled(id)));
     table.settle(&mut queue, now, true, |_| true);
@@ -102,7 +102,7 @@ fn urgent_settle_skips_a_failing_history() {
 
 /// Other events keep being acknowledged and settled meanwhile.
 #[test]
-fn undeletable_event_is_isolated_under_steady_traffic() {
+fn event_whose_delete_fails_is_identified_while_other_events_keep_settling() {
     let (mut queue, now, mut refused) = (SettleQueue::new(), Instant::now(), 0);
     (0..1_000).for_each(|id| queue.push(unsettled(id)));
     for id in 1_000.. {
@@ -127,7 +127,7 @@ fn undeletable_event_is_isolated_under_steady_traffic() {
 
 /// A database outage is no evidence that the history is failing.
 #[test]
-fn settle_that_failed_in_an_outage_is_retried_with_history() {
+fn settle_retried_after_a_database_outage_still_writes_history() {
     let (mut queue, now) = (SettleQueue::new(), Instant::now());
     queue.push(unsettled(1));
     let (events, _) = queue.begin(now, |_, _| false).unwrap();
@@ -178,7 +178,7 @@ fn locked_events_are_retried_separately_once_per_second() {
 }
 
 #[test]
-fn released_buckets_abandon_events_with_stale_locks() {
+fn releasing_a_bucket_stops_retrying_deletes_of_its_long_locked_rows() {
     let (mut queue, begun) = (SettleQueue::new(), Instant::now());
     (0..4).for_each(|id| queue.push(unsettled(id)));
     settle_past(&mut queue, begun, |_| true);

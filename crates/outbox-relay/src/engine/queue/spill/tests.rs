@@ -5,7 +5,7 @@ fn reading(spill: &mut Spill) -> Refill {
 }
 
 #[test]
-fn spilled_key_is_removed_once_its_whole_range_is_reread() {
+fn aggregate_is_no_longer_spilled_once_all_its_events_are_reloaded() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     spill.drop_event(1, 10);
     spill.drop_event(1, 30);
@@ -28,7 +28,7 @@ fn spilled_key_is_removed_once_its_whole_range_is_reread() {
 }
 
 #[test]
-fn abandoned_refill_leaves_the_range_spilled() {
+fn events_stay_spilled_if_their_reload_is_abandoned() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     spill.drop_event(1, 10);
     spill.request(1);
@@ -38,7 +38,7 @@ fn abandoned_refill_leaves_the_range_spilled() {
 }
 
 #[test]
-fn event_spilled_during_a_refill_stays_spilled_and_gated() {
+fn delayed_event_spilled_during_a_reload_stays_spilled_until_it_is_due() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -58,7 +58,7 @@ fn event_spilled_during_a_refill_stays_spilled_and_gated() {
 }
 
 #[test]
-fn earlier_gate_wins_and_gates_can_be_opened_early() {
+fn earliest_reload_deadline_applies_and_can_be_brought_forward() {
     let now = Instant::now();
     let later = |seconds| now + std::time::Duration::from_secs(seconds);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -75,7 +75,7 @@ fn earlier_gate_wins_and_gates_can_be_opened_early() {
 }
 
 #[test]
-fn requested_key_is_not_refilled_while_its_first_event_is_delayed() {
+fn spilled_aggregate_is_not_reloaded_while_its_first_event_is_delayed() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -95,7 +95,7 @@ fn requested_key_is_not_refilled_while_its_first_event_is_delayed() {
 }
 
 #[test]
-fn requested_keys_share_one_read() {
+fn several_spilled_aggregates_are_reloaded_in_one_read() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     for key in 0..5 {
         spill.drop_event(key, 100 + i64::try_from(key).unwrap());
@@ -108,7 +108,7 @@ fn requested_keys_share_one_read() {
 }
 
 #[test]
-fn refill_size_of_a_single_deep_key_grows_to_a_batch() {
+fn reload_size_for_one_aggregate_with_a_large_backlog_grows_to_the_batch_size() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     (1..=1_000).for_each(|id| spill.drop_event(1, id));
     assert_eq!(spill.unwanted(), Unwanted { keys: vec![1], above: 1 });
@@ -133,7 +133,7 @@ fn refill_size_of_a_single_deep_key_grows_to_a_batch() {
 }
 
 #[test]
-fn gate_blocks_refill_until_its_deadline() {
+fn delayed_aggregate_is_not_reloaded_before_its_deadline() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -148,7 +148,7 @@ fn gate_blocks_refill_until_its_deadline() {
 }
 
 #[test]
-fn key_with_runs_queues_five_runs_within_the_budget() {
+fn aggregate_published_in_ordered_batches_may_queue_five_batches_up_to_a_limit() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000).with_run_budget(4_000);
     spill.drop_event(1, 1);
     spill.drop_event(1, 1_000_000);
