@@ -268,7 +268,7 @@ impl Output {
             }
             if let Err((written, error)) = self.write_chunk(&text[start..offsets[end]]) {
                 let begun = offsets.partition_point(|offset| *offset < start + written);
-                // If all bytes were written, the flush failed.
+                // If all bytes were written, it was the flush that failed, so no line of this chunk counts as flushed.
                 let flushed = if start + written == offsets[end] { first } else { lines_ending_by(start + written) };
                 with(&|progress| (progress.begun, progress.flushed) = (begun, flushed));
                 let detail = "the output can't be written";

@@ -6,10 +6,10 @@ use outbox_core::SecretSource;
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 
-/// Rejects guessable tokens.
+/// The minimum token length, which rejects tokens that are easy to guess.
 const MIN_BYTES: usize = 16;
 
-/// Servers and proxies limit the length of headers.
+/// The maximum token length, because servers and proxies limit the length of headers.
 const MAX_BYTES: usize = 512;
 
 /// A secret with a redacting `Debug`.
@@ -31,7 +31,8 @@ impl Token {
         Ok(Self { text, source: None })
     }
 
-    /// Follows a rotated token. While the source supplies an invalid one, no token is accepted.
+    /// Reads the token from `source` on each use, so that it can be rotated. While the source supplies an invalid
+    /// token, none is accepted.
     pub(crate) fn with_source(self, source: Option<SecretSource>) -> Self {
         Self { source, ..self }
     }

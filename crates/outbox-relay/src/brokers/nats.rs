@@ -36,8 +36,8 @@ const KEYS: &[Key] = &[
     key(
         NATS,
         "url",
-        // Hidden entirely, unlike `SecretUrl`: a user name without a password is a token, and the value may list
-        // several servers.
+        // The whole value is redacted, not only its password: a user name without a password is a token, and the value
+        // may list several servers.
         Kind::Secret,
         Default::Required("nats://localhost:4222"),
         "Server URL: `nats://user:password@host:4222` or `tls://…`. Separate several servers of one cluster with commas.",

@@ -17,18 +17,18 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::failure::Failure;
 use crate::settings::{RouteSettings, Table};
 
-/// How often the files are read and a refused candidate is checked again. Equal to the default `probe_max`, so a route
-/// whose credentials were revoked recovers as quickly as from any other outage.
+/// How often the credential files are read, and new credentials that the broker refused are checked again. Equal to the
+/// default `probe_max`, so a route whose credentials were revoked recovers as quickly as from any other outage.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 type Connect = fn(&Table, &RouteSettings) -> Result<Arc<dyn Publisher>, Failure>;
 
-/// Must be called within a Tokio runtime.
+/// Builds a publisher that is rebuilt when its credential files change. Must be called within a Tokio runtime.
 pub(super) fn connect(route: &RouteSettings, connect: Connect) -> Result<Arc<dyn Publisher>, Failure> {
     let build = move |route: &RouteSettings| {
         connect(&route.broker, route).map(|publisher| Client { publisher, redactor: route.broker.redactor() })
     };
-    // The digest is taken first, so a file that changes during construction causes another reload.
+    // Hash the files before building the publisher, so that a file that changes meanwhile causes another reload.
     let mut seen = route.broker.files_digest();
     let (first, name, route) = (build(route)?, route.config.name.clone(), route.clone());
     let reload = move || {
@@ -48,7 +48,7 @@ pub(super) fn connect(route: &RouteSettings, connect: Connect) -> Result<Arc<dyn
     Ok(Arc::new(Reloading::start(name, first, reload)))
 }
 
-/// A publisher built from one version of the files.
+/// A publisher built from one version of the credential files.
 #[derive(Debug)]
 struct Client {
     publisher: Arc<dyn Publisher>,
@@ -78,7 +78,7 @@ impl Drop for Client {
     }
 }
 
-/// The clients of one route, shared by its calls and the watcher.
+/// The current client of one route and its possible replacement, shared by publish calls and the reload task.
 #[derive(Debug)]
 struct Rotation {
     route: String,
@@ -94,14 +94,15 @@ struct State {
 #[derive(Debug)]
 struct Candidate {
     client: Arc<Client>,
-    /// The candidate has passed a health check and has not failed since.
+    /// Whether this client with new credentials has passed a health check and has not failed since.
     ready: bool,
     /// The kind of the last failure that was logged.
     logged: Option<ErrorKind>,
 }
 
 impl State {
-    /// Returns `None` if the client was promoted or superseded while it was in use.
+    /// Returns the candidate (the client with new credentials) if it is still `client`. It may have become the current
+    /// client or been replaced during a call.
     fn candidate_of(&mut self, client: &Arc<Client>) -> Option<&mut Candidate> {
         self.candidate.as_mut().filter(|candidate| Arc::ptr_eq(&candidate.client, client))
     }
@@ -156,7 +157,7 @@ impl Rotation {
     }
 }
 
-/// `reload` returns a new client if the files have changed.
+/// Periodically reloads the credentials and checks the new client. `reload` returns one if the files have changed.
 async fn watch(rotation: Arc<Rotation>, mut reload: impl FnMut() -> Option<Client>) {
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -210,8 +211,8 @@ impl Reloading {
             .collect()
     }
 
-    /// Publishes with the candidate. Falls back to the current client only if the whole batch was refused, so the
-    /// fallback can neither duplicate nor reorder events.
+    /// Publishes with the client that has the new credentials. Falls back to the current client only if the whole batch
+    /// was refused, so the fallback can neither duplicate nor reorder events.
     async fn try_candidate(&self, candidate: &Arc<Client>, events: &[Envelope], in_order: bool) -> Vec<Outcome> {
         use ErrorKind::{Failed, Misconfigured, Rejected, Unavailable};
         let fallback = self.rotation.current();
@@ -226,7 +227,7 @@ impl Reloading {
             return tried;
         }
         let resent = self.send(&fallback, events, in_order).await;
-        // The previous credentials may have been revoked, so their errors must not hide the candidate's.
+        // The previous credentials may have been revoked. If they fail too, report the errors of the new credentials.
         if all_failed_with(&resent, &[Unavailable, Misconfigured]) {
             return tried;
         }

@@ -52,7 +52,7 @@ impl From<RepublishArgs> for Change {
     }
 }
 
-/// If the change has a batch size, applies at most that many events per second.
+/// Runs a bulk change and prints the result. `change.batch_size`, if set, is also the limit on events per second.
 pub(super) async fn apply(admin: AdminService, action: Action, change: Change, output: Output) -> Result<(), Failure> {
     let Change { dry_run, new_id, batch_size, .. } = change;
     let mut job = admin.start(action, Change { actor: os_user(), ..change }).await?;

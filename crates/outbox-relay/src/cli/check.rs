@@ -43,7 +43,7 @@ pub(crate) async fn run(
     );
     if connect {
         report.findings.extend(admin.check(settings).await);
-        // Otherwise the database is unreachable, and another attempt would only repeat the error.
+        // Check capture only if the database check passed. Otherwise it would only repeat the connection error.
         if report.findings.iter().any(|finding| (finding.about, finding.severity) == ("database", "ok")) {
             report.findings.extend(CaptureService::new(settings)?.check().await);
         }
@@ -63,7 +63,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Renders a topic from values with dots, which makes escaping visible before the first event is sent.
+/// Renders a sample topic from values that contain dots, to show how they are escaped before any event is sent.
 fn sample_topic(route: &RouteSettings, publisher: &dyn Publisher) -> Option<Finding> {
     let template = route.broker.text("topic")?;
     let headers = template.split("{header:").skip(1).filter_map(|rest| rest.split('}').next());
@@ -79,7 +79,8 @@ fn sample_topic(route: &RouteSettings, publisher: &dyn Publisher) -> Option<Find
 }
 
 impl Report {
-    /// Events of one aggregate that go to different routes are not ordered against each other.
+    /// Warns about routes that may split an aggregate's events between them, because order is not preserved across
+    /// routes.
     fn splits(&mut self, settings: &Settings) {
         let names = settings.routes.iter().map(|route| (&route.config.name, route.config.filter.clone()));
         let Ok(routes) = Routes::new(names) else { return }; // configuration loading reports this error

@@ -112,7 +112,7 @@ pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Out
     let ids = admin.enqueue(&events, due).await?;
     let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
     let items = ids.into_iter().map(|event_id| Written { event_id }).collect();
-    // Report that the events were written; otherwise the caller might retry and write them twice.
+    // If printing fails, say that the events were written; otherwise the caller might retry and write them twice.
     let printed = print(output, &text, &Items { items });
     printed.map_err(|failure| failure.context("the events are committed, do not write them again"))
 }
@@ -174,7 +174,8 @@ pub(super) fn from_lines(input: &[u8]) -> Result<Vec<NewEvent>, Failure> {
 fn from_line(json: &[u8]) -> Result<NewEvent, String> {
     let line: Line<'_> = serde_json::from_slice(json).map_err(|error| {
         match serde_json::from_slice::<BTreeMap<String, &RawValue>>(json) {
-            // An unknown or duplicate field. Other messages would quote a value.
+            // The line is a JSON object, so the error names an unknown or duplicate field and is safe to show. Other
+            // parser messages could quote a value.
             Ok(_) => {
                 format!("is not an event: {}", one_line(&error.to_string()).replace(" at line 1 ", " at "))
             }

@@ -7,7 +7,7 @@ use super::output::{Output, render_failure};
 use crate::http::api;
 use crate::settings::{self, Inputs, Needs};
 
-/// Everything an operator could see of a configuration: its problems or its effective values.
+/// Loads a configuration and returns all text that an operator could see: its errors or its effective values.
 ///
 /// # Panics
 /// If the temporary file cannot be written.
@@ -15,7 +15,7 @@ use crate::settings::{self, Inputs, Needs};
 pub fn config(file: &str, variables: &[(&str, &str)]) -> Vec<String> {
     let path =
         std::env::temp_dir().join(format!("outbox-fuzz-{}-{:?}.toml", std::process::id(), std::thread::current().id()));
-    // The target cannot run without the file.
+    // Panicking is acceptable here, because the fuzz target cannot run without the file.
     std::fs::write(&path, file).expect("the config file can be written");
     let env = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))).collect();
     let inputs = Inputs { file: Some(path), env, flags: Vec::new() };

@@ -30,7 +30,8 @@ struct Migration {
     state: &'static str,
 }
 
-/// `None` leaves the doorbell unchanged, so running this at every start keeps an earlier choice.
+/// Applies pending migrations. If `doorbell` is `None`, the doorbell trigger is left as it is, so running this at every
+/// start keeps an earlier choice.
 pub(crate) async fn up(
     mut admin: AdminService,
     settings: &Settings,

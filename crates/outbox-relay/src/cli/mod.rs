@@ -69,8 +69,9 @@ fn wants_json(arguments: impl Iterator<Item = OsString>) -> bool {
     apart || arguments.iter().any(|argument| argument == "--output=json")
 }
 
-/// One worker thread per two CPUs, unless `TOKIO_WORKER_THREADS` is set. A single event costs a third less CPU on one
-/// thread than on two that wake each other, and one thread handles about 50,000 events per second.
+/// Returns the number of worker threads: one per two CPUs, unless `TOKIO_WORKER_THREADS` is set. Publishing an event
+/// costs a third less CPU on one thread than on two that wake each other, and one thread handles about 50,000 events
+/// per second.
 fn workers() -> usize {
     let wanted = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse::<NonZeroUsize>().ok());
     let half = |processors: NonZeroUsize| processors.get().div_ceil(2);

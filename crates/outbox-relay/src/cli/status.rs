@@ -113,7 +113,7 @@ fn details(owner: &Owner) -> Vec<(&'static str, String)> {
     details
 }
 
-/// Abbreviates a fingerprint.
+/// Abbreviates the hash of a route configuration for display.
 fn short(config: &str) -> &str {
     config.get(..8).unwrap_or(config)
 }

@@ -11,7 +11,8 @@ use tokio::process::Command;
 /// The longest authentication token that PostgreSQL accepts (`PG_MAX_AUTH_TOKEN_LENGTH`).
 const MAX_OUTPUT_BYTES: u64 = 65_535;
 
-/// The source caches the password and applies the timeout.
+/// Returns a password source that runs the command. `PasswordSource` itself caches the password and applies the
+/// timeout.
 pub(crate) fn password_command(words: Vec<String>) -> PasswordSource {
     PasswordSource::new(move |login: Login| {
         let words = words.clone();

@@ -17,7 +17,7 @@ use crate::failure::with_causes;
 /// The longest token lifetime that RDS accepts.
 const LIFETIME: Duration = Duration::from_secs(900);
 
-/// Signs with the AWS default credential chain. `Err` is a problem with the region.
+/// Returns a password source that signs tokens with the AWS default credential chain. Fails if the region is invalid.
 pub(crate) fn rds_iam(region: &str) -> Result<PasswordSource, &'static str> {
     if region.is_empty() || !region.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
         return Err("must be an AWS Region, such as `eu-west-1`");
@@ -34,7 +34,7 @@ async fn fetch(chain: Arc<AwsCredentials>, region: String, login: Login) -> Resu
         .map_err(|error| format!("cannot sign a token for this host: {error}"))
 }
 
-/// A token is a presigned URL without its scheme.
+/// Signs an RDS authentication token, which is a presigned URL without its scheme.
 fn token(
     address: &str,
     user: &str,

@@ -5,10 +5,10 @@ use std::time::Duration;
 use outbox_core::Backoff;
 use tokio::time::Instant;
 
-/// The maximum is also how long a recovered database may wait for the first call.
+/// The backoff between failed store calls. Its maximum bounds how late the relay notices that the database is back.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(2));
 
-/// Failures this far apart are unrelated.
+/// The backoff starts over if this long has passed since the previous failure.
 const RESET_AFTER: Duration = Duration::from_secs(30);
 
 /// Counts consecutive failures. Delays are jittered, so that relays do not reconnect at the same moment.

@@ -1,4 +1,5 @@
-//! The messages that pass between the stages and the executor. Each response returns the state its command carried.
+//! Commands from the pipeline's stages to the executor, and their responses. A response hands back the events or the
+//! lane that its command carried.
 
 use std::sync::Arc;
 
@@ -15,7 +16,8 @@ use crate::telemetry::BatchTimer;
 
 pub(super) type StoreResult<T> = Result<T, StoreError>;
 
-/// The error kind stored with a crash marker, and with the dead letter that follows too many.
+/// The error kind stored for an event that is suspected of crashing the relay, and for its dead letter if it keeps
+/// doing so.
 pub(super) const KIND_CRASH: &str = "crash";
 
 #[derive(Debug)]
@@ -27,10 +29,10 @@ pub(super) enum Command {
     Read(Box<dyn Lane>, ReadRequest, Option<Refill>),
     Sweep(Box<dyn Lane>, i64),
     Refresh(Vec<Waiting>),
-    /// The batch must not reach the publisher at or after the instant, when the lease may have expired.
+    /// Publishes a batch, unless the given instant has passed. From that instant on, the lease may have expired.
     Publish(Vec<InFlight>, Purpose, Instant),
     Probe,
-    /// Takes the process-wide crash isolation lock.
+    /// Takes the process-wide lock that lets only one route at a time test whether an event crashes the relay.
     Lock,
     Settle(Vec<Acked>, History),
     WriteBack(Arc<Ownership>, Vec<Write>),
@@ -48,7 +50,8 @@ pub(super) enum Response {
     Published(Vec<InFlight>, Purpose, Published),
     Probed(Result<(), PublishError>),
     Locked(OwnedMutexGuard<()>),
-    // The IDs are those of locked rows, which were not deleted.
+    // The result of a deletion. It lists the IDs that were not deleted because another transaction has locked their
+    // rows.
     Settled(Vec<Acked>, History, StoreResult<Vec<i64>>),
     WroteBack(Vec<Write>, StoreResult<Vec<WriteBackStatus>>),
 }
@@ -57,7 +60,7 @@ pub(super) enum Response {
 pub(super) enum Published {
     Outcomes(Vec<Outcome>),
     Panicked(String),
-    /// Nothing was sent.
+    /// The batch was not sent, because the lease may have expired.
     LeaseExpired,
 }
 
@@ -74,8 +77,8 @@ pub(super) enum Purpose {
 /// Why a topic is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pause {
-    /// The destination refuses the topic's events. It is probed alone, because a broker that closes a channel over one
-    /// event leaves the outcome of the others unknown.
+    /// The destination refuses the topic's events. Each such topic is probed in its own publish call, because a broker
+    /// that closes a channel over one event leaves the outcome of the others unknown.
     Refused,
     /// The topic is unresponsive although the destination responds.
     Silent,
@@ -87,7 +90,8 @@ pub(super) enum Record {
     Ack,
     FailedAttempt(PublishError),
     GiveUp(&'static str, String),
-    /// Counts a crash in advance. The event returns to dispatch once the marker has committed.
+    /// Increments the event's stored crash count before it is published, so that the count survives a crash. The event
+    /// returns to dispatch once this write has committed.
     CrashMarker(Purpose),
     ClearCrashMarker,
     /// An operator deleted the event, possibly leaving its retry row behind.
@@ -100,7 +104,7 @@ pub(super) struct Acked {
     pub(super) event: Confirmed,
     pub(super) permit: Permit,
     pub(super) timer: Option<Arc<BatchTimer>>,
-    /// The history table rejected this event in a statement of its own.
+    /// The history table rejected this event when it was the only one in the statement, so the event is at fault.
     pub(super) refused: bool,
     pub(super) locked_since: Option<Instant>,
 }
@@ -117,9 +121,10 @@ pub(super) enum History {
 pub(super) struct Write {
     pub(super) row: WriteBack,
     pub(super) flight: InFlight,
-    /// Set for a crash marker.
+    /// Set if the write is a crash marker (a crash counted in advance). The event is published for this purpose
+    /// afterwards.
     pub(super) then_publish: Option<Purpose>,
-    /// How often the database rejected this write in a statement of its own.
+    /// How often the database has rejected this write when it was the only one in the statement.
     pub(super) refusals: u32,
     pub(super) locked_since: Option<Instant>,
 }
@@ -144,7 +149,7 @@ pub(super) struct Grant {
     pub(super) buckets: Buckets,
     /// Changes whenever a bucket is gained or released.
     pub(super) epoch: u64,
-    /// Some owned buckets are waiting to be released.
+    /// Some owned buckets are being handed over, and are released once their in-flight events finish.
     pub(super) draining: bool,
     /// False while the route is paused or stopping, or the lease may have expired.
     pub(super) may_publish: bool,

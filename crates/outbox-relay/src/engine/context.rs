@@ -41,7 +41,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Until this instant, the only store call allowed is a lease renewal.
+    /// When the backoff after a failed store call ends. Until then, only lease renewals are sent to the store.
     pub(super) fn store_ready_at(&self) -> Instant {
         self.store_ready_at
     }

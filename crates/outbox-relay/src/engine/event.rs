@@ -12,7 +12,7 @@ use crate::telemetry::BatchTimer;
 /// An event that was the only one in flight during this many consecutive crashes is not sent again.
 pub(super) const MAX_CRASHES: u32 = 3;
 
-/// Boxed, because events move between several lists.
+/// An event that is not settled yet. It is boxed because it moves between several lists.
 pub(super) type Pending = Box<Event>;
 
 #[derive(Debug)]
@@ -25,33 +25,36 @@ pub(super) struct Event {
     pub(super) bucket: u16,
     pub(super) attempts: u32,
     pub(super) crashes: u32,
-    /// `crashes` includes a crash marker for the current publish, to be removed when the publish returns.
+    /// Whether `crashes` includes a crash counted in advance for the current publish, to be undone when the publish
+    /// returns.
     pub(super) marked: bool,
-    /// Waits for an operator.
+    /// The event has failed permanently and holds back its aggregate until an operator acts.
     pub(super) blocked: bool,
-    /// A retry row may exist.
+    /// The event may have a row in `retries`, which must be deleted with it.
     pub(super) retried: bool,
     pub(super) not_before: Option<Instant>,
-    /// A delay after a failure that used no attempt. Unlike `not_before`, it is not stored.
+    /// When to retry after a failure that used no attempt. Unlike `not_before`, this is not stored in the database.
     pub(super) backoff_until: Option<Instant>,
-    /// The sequence number of its latest publish call.
+    /// The sequence number of the event's latest publish call.
     pub(super) call: u64,
-    /// An ambiguous failure of that call uses an attempt.
+    /// Whether an ambiguous failure of the event's latest publish call uses an attempt.
     pub(super) may_blame: bool,
-    /// The topic whose request slot that call occupies.
+    /// The topic in whose concurrency limit the event's current request is counted.
     pub(super) slot: Option<Arc<str>>,
     /// Consecutive lost acknowledgements.
     lost_acks: u8,
-    /// Already a suspect, it also lost the acknowledgement of a topic probe. It is isolated despite its paused topic.
+    /// The event was already suspected of breaking the connection, and then lost its acknowledgement while probing a
+    /// paused topic. It is now published alone even though its topic is paused.
     pub(super) failed_probe: bool,
-    /// Needs its own batch, because the publisher panicked on a batch that contained it.
+    /// The event needs its own batch, because the publisher panicked on a batch that contained it.
     pub(super) panicked: bool,
-    /// It failed in a way that can pause its topic, so other events are preferred as probes.
+    /// The event has failed in a way that can pause its topic, so other events are preferred for probing that topic.
     pub(super) paused_topic: bool,
     /// Why the row cannot be published.
     pub(super) defect: Option<String>,
     pub(super) bytes: usize,
-    /// Times the read that returned this event. Cleared by a failed attempt.
+    /// Measures the batch duration metric for the read that returned this event. A failed attempt clears it, so that
+    /// retry delays are not included.
     pub(super) timer: Option<Arc<BatchTimer>>,
 }
 
@@ -60,12 +63,13 @@ pub(super) fn due_at(due_in: Duration, now: Instant) -> Instant {
     now + due_in.min(RouteConfig::MAX_DURATION)
 }
 
-/// Returns when an event with this retry row is due. A blocked event waits until a refresh finds it unblocked.
+/// Returns when an event with this retry row is due. For a blocked event this is far in the future, and is reset once
+/// the relay sees that an operator has unblocked it.
 pub(super) fn not_before(retrying: &Retrying, now: Instant) -> Option<Instant> {
     if retrying.blocked {
         return Some(due_at(Duration::MAX, now));
     }
-    // An event at the crash limit will not be sent, so it has nothing to wait for.
+    // An event that has crashed too many relays fails permanently without being sent, so its retry delay is skipped.
     let waits = !retrying.due_in.is_zero() && retrying.crashes < MAX_CRASHES;
     waits.then(|| due_at(retrying.due_in, now))
 }

@@ -26,7 +26,7 @@ pub(super) struct Executor {
     pub(super) store: Arc<dyn Store>,
     pub(super) publisher: Arc<dyn Publisher>,
     pub(super) counters: Arc<Counters>,
-    /// Shared by all routes of a relay.
+    /// Shared by all routes of a relay, so that only one at a time tests whether an event crashes the process.
     pub(super) isolation_lock: Arc<Mutex<()>>,
 }
 
@@ -56,7 +56,7 @@ impl Executor {
                 let ids: Vec<_> = waiting.iter().map(|event| (event.id, event.event_id)).collect();
                 Response::Refreshed(waiting, expect_len(store.retry_states(route, &ids).await, ids.len()))
             }
-            // The process may have been suspended since the pipeline issued the command.
+            // Check the lease again, because the process may have been suspended since the pipeline issued the command.
             Command::Publish(batch, purpose, expires) if started >= expires => {
                 Response::Published(batch, purpose, Published::LeaseExpired)
             }
@@ -84,13 +84,13 @@ impl Executor {
     }
 
     async fn publish(&self, batch: &mut [InFlight]) -> Published {
-        // The publisher needs a slice. Swapping in empty envelopes avoids cloning names and headers.
+        // The publisher needs a slice of envelopes. Moving them out and leaving empty placeholders avoids cloning them.
         let take = |InFlight { event, .. }: &mut InFlight| {
             let empty = NewEvent::new("", "", "", Payload::raw_json(Bytes::new()));
             let empty = Envelope::new(0, event.envelope.event_id, empty);
             std::mem::replace(&mut event.envelope, empty)
         };
-        // The events of one key are adjacent.
+        // Events with the same ordering key are adjacent in a batch, so comparing neighbours finds any repeated key.
         let has_run = batch.windows(2).any(|pair| pair[0].event.key == pair[1].event.key);
         let envelopes: Vec<Envelope> = batch.iter_mut().map(take).collect();
         let limit = self.config.publish_timeout;

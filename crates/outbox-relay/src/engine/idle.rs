@@ -18,7 +18,7 @@ use super::pipeline::Pipeline;
 pub enum Rest {
     /// All events committed before the call were published, except those waiting for a due time or an operator.
     Idle,
-    /// As `Idle`, but only for this relay's buckets. Other relays own the rest.
+    /// Like `Idle`, but only for this relay's buckets. Other relays own the rest.
     Shared,
     /// Shutdown was requested first.
     Stopped,
@@ -32,14 +32,15 @@ struct IdleRoute {
 
 #[derive(Debug)]
 struct Shared {
-    /// Publish calls that have returned, on all routes.
+    /// The number of publish calls that have returned, on all routes.
     publishes: u64,
     routes: Vec<Option<IdleRoute>>,
     result: Option<Rest>,
 }
 
 impl Shared {
-    /// Returns whether the route's state changed.
+    /// Records a route's state, and the overall result once all routes are idle. Returns whether the route's state
+    /// changed.
     fn set(&mut self, route: usize, state: Option<IdleRoute>) -> bool {
         let changed = std::mem::replace(&mut self.routes[route], state) != state;
         if self.routes.iter().all(|route| route.is_some_and(|route| route.read_after == self.publishes)) {
@@ -50,7 +51,7 @@ impl Shared {
     }
 }
 
-/// Reports one route's state.
+/// Tells the other routes whether this route is idle.
 #[derive(Debug)]
 pub(super) struct IdleTracker {
     route: usize,
@@ -95,7 +96,7 @@ impl IdleTracker {
         self.shared.send_if_modified(|shared| shared.set(self.route, None));
     }
 
-    /// Waits for a change on another route.
+    /// Waits until another route publishes, becomes idle or becomes busy.
     pub(super) async fn changed(&mut self) -> Option<()> {
         self.changes.changed().await.ok()
     }
@@ -107,7 +108,8 @@ impl IdleTracker {
             return None;
         }
         let buckets = pipeline.buckets();
-        // By then, the buckets of a crashed relay would have been taken over.
+        // Wait one and a half leases before concluding that other relays own the remaining buckets. A crashed relay's
+        // buckets would have been taken over by then.
         let others_alive = *self.idle_since.get_or_insert(now) + lease + lease / 2;
         if buckets != Buckets::ALL && now < others_alive {
             return Some(others_alive);
@@ -121,7 +123,8 @@ impl IdleTracker {
         None
     }
 
-    /// Returns whether the route must read again.
+    /// Reports the route as idle. Returns whether it must read again because a publish returned after its last read
+    /// began.
     fn report_idle(&mut self, owns_all: bool) -> bool {
         let state = Some(IdleRoute { read_after: self.read_after, owns_all });
         self.shared.send_if_modified(|shared| shared.set(self.route, state));

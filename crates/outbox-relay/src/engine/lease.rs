@@ -20,30 +20,32 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Lease {
     ownership: Arc<Ownership>,
-    /// `ownership.buckets()`, cached because every turn needs it.
+    /// `ownership.buckets()`, cached because every loop iteration needs it.
     owned: Buckets,
     epoch: u64,
-    /// A moment before the last successful renewal was sent.
+    /// When the last successful renewal was sent. The lease in the database cannot have started earlier.
     renewed: Instant,
     paused: bool,
     next_renewal: Instant,
     renewing: bool,
     backoff: StoreBackoff,
     relays: usize,
-    /// The target from the last renewal, until it is acted on.
+    /// The fair share and the number of free buckets from the last renewal, until a rebalance has acted on them.
     standing: Option<Standing>,
     draining: Buckets,
-    /// Drained buckets whose release the store has not confirmed. Nothing is acquired meanwhile.
+    /// Buckets that this relay no longer uses, but whose release the store has not confirmed. No bucket is acquired
+    /// meanwhile.
     releasing: Option<Arc<Ownership>>,
     rebalancing: bool,
-    /// A failed call may have acquired buckets. Only this relay can recover them, even if its share has shrunk since.
+    /// A call to acquire buckets failed but may have committed. The call is repeated even if this relay has its share,
+    /// because no other relay can take those buckets.
     may_own_more: bool,
     resetting_crashes: bool,
     next_prune: Instant,
 }
 
 impl Lease {
-    /// `acquired` is a moment before the ownership began.
+    /// Creates the stage. `acquired` is when the request for the ownership was sent, from which the lease is measured.
     pub(super) fn new(cx: &mut Context<'_>, ownership: Ownership, acquired: Instant, paused: bool) -> Self {
         let lease = Self {
             owned: ownership.buckets(),
@@ -73,7 +75,8 @@ impl Lease {
     }
 
     pub(super) fn grant(&self, cx: &Context<'_>, stopping: bool) -> Grant {
-        // A tenth of the lease allows for clock drift and for events on their way to the broker.
+        // Stop publishing a tenth of the lease early, to allow for clock drift and for events on their way to the
+        // broker.
         let expires = self.renewed + (cx.config.lease - cx.config.lease / 10);
         Grant {
             buckets: self.owned.difference(self.draining),
@@ -136,14 +139,14 @@ impl Lease {
                 let interval = renewal_interval(self.relays, cx.config.lease, cx.rng.f64());
                 self.next_renewal = self.next_renewal.min(cx.now + interval);
                 if !self.rebalancing && self.releasing.is_none() {
-                    // A failed rebalance has left nothing to retry.
+                    // No rebalance is pending, so clear the error of any that failed earlier.
                     cx.reporter.store_succeeded(StoreCall::Rebalance);
                 }
             }
             Ok(Renewal::Lost) => return Err(Stop::LeaseLost),
             Err(error) => {
                 cx.reporter.store_failed(StoreCall::Renew, &error);
-                // The cap leaves several attempts before the lease expires.
+                // Limit the backoff to a tenth of the lease, so that several retries fit before it expires.
                 self.next_renewal = cx.now + self.backoff.failed(cx.now, cx.config.lease / 10, cx.rng.f64());
             }
         }
@@ -157,7 +160,8 @@ impl Lease {
         }
         let Standing { share, free, .. } = self.standing.take()?;
         if self.owned.len() > share {
-            // The least busy buckets go first, so a hanging publish does not delay the rebalance.
+            // Release the buckets with the fewest in-flight events, so that a hanging publish does not delay the
+            // rebalance.
             let mut buckets: Vec<u16> = self.owned.iter().collect();
             buckets.sort_by_key(|bucket| (cx.window.in_bucket(*bucket), Reverse(*bucket)));
             self.draining = buckets.into_iter().take(self.owned.len() - share).collect();
@@ -168,7 +172,7 @@ impl Lease {
         self.rebalancing.then(|| Command::TakeMore(Arc::clone(&self.ownership)))
     }
 
-    /// Releases the buckets that have drained.
+    /// Releases the excess buckets that no longer have events in flight.
     pub(super) fn poll_release(&mut self, cx: &mut Context<'_>) -> Option<Command> {
         if self.rebalancing || self.is_stable() {
             return None;
@@ -197,7 +201,7 @@ impl Lease {
         }
     }
 
-    /// Returns the buckets gained.
+    /// Handles the response to a request for more buckets, and returns the buckets gained.
     pub(super) fn on_took_more(
         &mut self,
         cx: &mut Context<'_>,
@@ -216,7 +220,7 @@ impl Lease {
             }
             Ok(Acquisition::Lost) => Err(Stop::LeaseLost),
             Ok(Acquisition::OtherRoutes { .. }) => Err(Stop::OtherRoutes),
-            // The next renewal shows whether any bucket is still free.
+            // The call may have committed. It is repeated if the next renewal shows that buckets are still available.
             Err(error) => {
                 cx.store_failed(StoreCall::Rebalance, &error);
                 self.may_own_more = true;
@@ -225,7 +229,8 @@ impl Lease {
         }
     }
 
-    /// Resets the stored crash counts once this relay has survived the events it inherited.
+    /// Resets the stored crash counts of buckets taken over from a crashed relay, once this relay has processed their
+    /// backlog without crashing.
     pub(super) fn poll_recovery(&mut self, cx: &mut Context<'_>) -> Option<Command> {
         if self.resetting_crashes || !cx.recovery.is_active() {
             return None;

@@ -83,7 +83,8 @@ impl<'a> Pipeline<'a> {
         Some(stop)
     }
 
-    /// Returns when to poll if no response arrives first. Work that is already overdue is waiting for a response.
+    /// Returns when to poll again if no response arrives first. Past deadlines are ignored: their work is blocked until
+    /// a response arrives, so waking for them would cause a busy loop.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let cx = &self.cx;
         let deadlines: [&[Option<Instant>]; 5] = [
@@ -150,7 +151,8 @@ impl<'a> Pipeline<'a> {
         self.grace_ends.get_or_insert(now + self.cx.config.shutdown_grace);
     }
 
-    /// Returns the write that removes the crash marker of an unfinished crash test.
+    /// If an event is being tested for crashing the relay, returns the write-back that undoes the crash counted in
+    /// advance.
     pub(super) fn crash_marker_undo(&self) -> Option<(&Arc<Ownership>, &WriteBack)> {
         Some((self.lease.ownership(), self.dispatch.crash_marker_undo()?))
     }

@@ -15,7 +15,8 @@ pub(super) struct Recovery {
     /// Buckets with a crash count that has not been reset.
     crashed: Buckets,
     crash_looping: Buckets,
-    /// Events still to isolate. At most one window was in flight during the crash.
+    /// How many more events to publish one at a time. It starts at the window size, the most that can have been in
+    /// flight during the crash.
     remaining: usize,
     /// The queue key, by ID, of each unfinished event that may have been in flight during the crash.
     inherited: HashMap<i64, u64>,
@@ -47,19 +48,19 @@ impl Recovery {
         !self.crashed.is_empty()
     }
 
-    /// The buckets whose events need crash isolation now.
+    /// The buckets whose events must now be published one at a time, to find the event that crashes the relay.
     pub(super) fn isolated(&self) -> Buckets {
         if self.remaining == 0 { Buckets::NONE } else { self.crash_looping }
     }
 
-    /// Records that the process survived an isolated event. Returns whether that ends the isolation.
+    /// Records that an event was published alone without a crash. Returns whether normal publishing can now resume.
     pub(super) fn survived(&mut self) -> bool {
         let was_isolating = !self.isolated().is_empty();
         self.remaining = self.remaining.saturating_sub(1);
         was_isolating && self.remaining == 0
     }
 
-    /// Records the events of a forward read, with their queue keys.
+    /// Records newly read events that may have been in flight during the crash, with their queue keys.
     pub(super) fn inherit<'a>(&mut self, read: impl Iterator<Item = (&'a Claimed, u64)>, complete: bool) {
         if self.is_active() && !self.caught_up {
             let read = read.filter(|(claimed, _)| self.crashed.contains(claimed.bucket));
@@ -74,7 +75,7 @@ impl Recovery {
         }
     }
 
-    /// Keeps only the last spilled event of each key. When that one finishes, so have its predecessors.
+    /// Stops tracking spilled events, except the last of each key: once that one finishes, so have its predecessors.
     pub(super) fn spilled(&mut self, ids: &[i64]) {
         let mut last: HashMap<u64, i64> = HashMap::new();
         for id in ids {
@@ -85,7 +86,8 @@ impl Recovery {
         self.inherited.extend(last.into_iter().map(|(key, id)| (id, key)));
     }
 
-    /// Drops keys that wait for a retry or an operator. They were not in flight during the crash, or have been tried since.
+    /// Stops tracking events whose key waits for a retry or an operator. They were not in flight during the crash, or
+    /// have been published since without causing one.
     pub(super) fn prune(&mut self, is_progressing: impl Fn(u64) -> bool) {
         self.inherited.retain(|_, key| is_progressing(*key));
     }

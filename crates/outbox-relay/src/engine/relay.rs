@@ -60,7 +60,7 @@ use crate::{ConfigError, RouteConfig, RouteHealth};
 pub struct Relay {
     routes: Vec<Route>,
     health: RelayHealth,
-    /// `None` where no event is left over.
+    /// Reports unrouted events. `None` if the routes match every event.
     watcher: Option<Watcher>,
     promoter: Promoter,
 }
@@ -71,7 +71,7 @@ pub struct Relay {
 pub struct RouteError {
     /// The zero-based route index, or `None` if the error concerns the whole list.
     pub route: Option<usize>,
-    /// What is wrong.
+    /// The invalid setting and the reason.
     pub error: ConfigError,
 }
 
@@ -156,7 +156,7 @@ impl RelayBuilder {
     }
 }
 
-/// The routes of these configs in their order, and everything that is wrong with them.
+/// Validates the configurations and returns their routes in order, or all errors.
 pub(crate) fn check(configs: &[&RouteConfig]) -> Result<Routes, Vec<RouteError>> {
     let mut errors = Vec::new();
     for (place, config) in configs.iter().enumerate() {
@@ -181,7 +181,7 @@ impl Relay {
         RelayBuilder { store, routes: Vec::new(), promoted_every: promoter::INTERVAL }
     }
 
-    /// A handle on the status of all routes.
+    /// Returns a handle to the status of all routes.
     #[must_use]
     pub fn health(&self) -> RelayHealth {
         self.health.clone()
@@ -252,7 +252,8 @@ impl Relay {
         Ok(rest)
     }
 
-    /// Cancels `stop` when a route has died, and, for what runs beside the routes, when all have ended.
+    /// Runs the routes and the background jobs until `stop` is cancelled. Cancels `stop` itself if a task fails, and
+    /// once all routes have ended so that the background jobs end too.
     async fn run_until(self, stop: CancellationToken) -> Result<(), RunError> {
         let (mut running, mut names) = (JoinSet::new(), HashMap::<Id, String>::new());
         for route in self.routes {
@@ -301,7 +302,7 @@ pub struct RelayHealth {
 }
 
 impl RelayHealth {
-    /// The routes, in their order.
+    /// Returns the status handle of each route, in configuration order.
     #[must_use]
     pub fn routes(&self) -> &[RouteHealth] {
         &self.routes

@@ -1,4 +1,4 @@
-//! Completes the report that a route stores with each lease renewal.
+//! Adds the destination, ordering and publish rate to the report that a route stores with each lease renewal.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;

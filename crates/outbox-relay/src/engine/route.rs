@@ -24,13 +24,13 @@ use super::task::{RunError, pause, until};
 use crate::telemetry::{LogLimit, Reporter, RouteHealth, StoreCall};
 use crate::{PollWakeup, RouteConfig};
 
-/// The limit for releasing the lease, and for closing the publisher.
+/// The timeout for releasing the lease, and for closing the publisher.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const UNDO_MARKER_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_ACQUIRE_INTERVAL: Duration = Duration::from_secs(1);
 const STORE_RETRY: Duration = Duration::from_millis(250);
 
-/// The loop turns at least this often, so that liveness can distinguish idle from stuck.
+/// The route's loop runs at least this often, so that the liveness check can tell an idle route from a stuck one.
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// One outbox reader and one publisher.
@@ -120,7 +120,7 @@ impl Route {
     }
 
     async fn run_leases(&mut self, shutdown: &CancellationToken) -> Result<(), RunError> {
-        // The circuit breaker outlives each lease.
+        // The circuit breaker is created outside the loop, so that it keeps its state when a lease is lost.
         let mut destination = Destination::new(&self.executor.config, &self.reporter.counters, Instant::now());
         while let Some((ownership, acquired)) = self.acquire(shutdown).await {
             let stop = match self.open_lane(&ownership, shutdown).await {
@@ -195,7 +195,8 @@ impl Route {
                 () = tokio::time::sleep_until(deadline) => {}
                 () = shutdown.cancelled(), if !is_stopping => {}
             }
-            // Handling all available responses together lets one statement settle them.
+            // Handle all available responses before polling again, so that one DELETE covers all their acknowledged
+            // events.
             while let Some(joined) = first.take().or_else(|| tasks.try_join_next()) {
                 let response = joined.map_err(|error| RunError::new(config.name.clone(), "a store task", error))?;
                 match &response {
@@ -208,8 +209,8 @@ impl Route {
                 pipeline.handle(response, Instant::now());
             }
         };
-        // A slow broker must not leave a crash counted against an event. The publish is aborted first, so that it
-        // cannot crash the process once the marker is gone.
+        // If an isolated publish is still running, undo the crash that was counted against its event in advance. Abort
+        // the publish first, so that it cannot crash the process after the count has been reset.
         tasks.abort_all();
         if let Some((ownership, undo)) = pipeline.crash_marker_undo() {
             let undo = store.write_back(ownership, std::slice::from_ref(undo));
@@ -220,7 +221,8 @@ impl Route {
         Ok(stop)
     }
 
-    /// Joins the route, retrying until shutdown. Also returns a moment before the lease began.
+    /// Registers this relay for the route and acquires buckets, retrying until shutdown. Also returns when the
+    /// successful request was sent, from which the lease is measured.
     async fn acquire(&mut self, shutdown: &CancellationToken) -> Option<(Ownership, Instant)> {
         let Executor { config, store, .. } = &*self.executor;
         let mut standby_log = LogLimit::once_per(Duration::from_secs(60));
@@ -230,7 +232,8 @@ impl Route {
             let mut acquiring = store.acquire(&self.selection, config.lease);
             let acquired = tokio::select! {
                 acquired = &mut acquiring => acquired,
-                // If dropped, the call could still take buckets that nobody would release.
+                // Wait for the call even on shutdown. If it were dropped, it could still acquire buckets that are never
+                // released.
                 () = shutdown.cancelled() => timeout(CLOSE_TIMEOUT, acquiring).await.ok()?,
             };
             if acquired.is_ok() {
@@ -281,7 +284,8 @@ impl Route {
         None
     }
 
-    /// A restarted database may have lost recent ownership changes. Releasing first gives the next lease newer tokens.
+    /// Releases the lease after a database restart, which may have lost recent ownership changes. Releasing before
+    /// acquiring again gives the next lease newer fencing tokens.
     async fn release_after_restart(&mut self, ownership: &Ownership, shutdown: &CancellationToken) {
         while !shutdown.is_cancelled() {
             self.reporter.turn(Instant::now());

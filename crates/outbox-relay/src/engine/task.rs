@@ -43,7 +43,7 @@ pub(super) async fn until<Work: Future>(
     let stop = CancellationToken::new();
     let mut working = Box::pin(work(stop.clone()));
     tokio::select! {
-        // No work may start if shutdown was already requested.
+        // Poll `shutdown` first, so that no work starts if it has already completed.
         biased;
         () = shutdown => {}
         done = &mut working => return done,

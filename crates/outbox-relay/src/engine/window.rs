@@ -37,11 +37,13 @@ pub(super) struct InFlight {
 pub(super) struct Window {
     max_events: usize,
     max_bytes: usize,
-    /// The congestion limit: halved when the destination throttles, raised by one for each acknowledgement.
+    /// The current limit on in-flight events: halved when the destination throttles, and raised by one for each
+    /// acknowledgement.
     allowed: usize,
     events: usize,
     bytes: usize,
-    /// Acknowledged events whose rows are locked. They count only against `max_events`.
+    /// The number of acknowledged events whose rows another transaction has locked. They count against `max_events`,
+    /// but not against `allowed` or the byte limit.
     locked: usize,
     by_bucket: [usize; Buckets::COUNT],
 }

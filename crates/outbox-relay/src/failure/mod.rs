@@ -55,7 +55,8 @@ pub(crate) fn with_causes(error: &(dyn Error + 'static)) -> String {
     text
 }
 
-/// Stops at a server error, whose source only repeats it with a PostgreSQL source line number.
+/// Returns the error's source, except for a PostgreSQL server error, whose source only repeats the message with a line
+/// number in the server's code.
 fn cause_of<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e (dyn Error + 'static)> {
     match error.downcast_ref::<sqlx::Error>() {
         Some(sqlx::Error::Database(_)) => None,

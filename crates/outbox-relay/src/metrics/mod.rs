@@ -56,9 +56,9 @@ pub struct Outside {
 #[non_exhaustive]
 #[doc(alias = "capture_stats")]
 pub struct CaptureFigures {
-    /// Copied events, including defects.
+    /// The number of events copied from the WAL, including malformed ones.
     pub events: u64,
-    /// Malformed rows and messages.
+    /// The number of captured rows and messages that were malformed.
     pub defects: u64,
     /// Whether capture is halted, disconnected or stalled.
     pub halted: bool,
@@ -78,7 +78,7 @@ impl From<&outbox_pg::wal::CaptureHealth> for CaptureFigures {
 pub struct SlotFigures {
     /// Whether a process reads the slot.
     pub active: bool,
-    /// WAL beyond the stored position.
+    /// Bytes of WAL written since the position that capture last stored.
     pub lag_bytes: Option<u64>,
     /// WAL that the slot retains.
     pub retained_bytes: Option<u64>,
@@ -91,11 +91,11 @@ pub struct SlotFigures {
 #[non_exhaustive]
 #[doc(alias = "retention_stats")]
 pub struct RetentionFigures {
-    /// Time since the last complete run, or since the process started.
+    /// Time since retention last ran to completion, or since the process started.
     pub age: Duration,
-    /// Published events.
+    /// Published events deleted from the history.
     pub published: u64,
-    /// Dead letters.
+    /// Dead letters deleted.
     pub dead_letters: u64,
 }
 

@@ -15,7 +15,7 @@ use super::PgRelay;
 use super::health::PgRelayHealth;
 use crate::{Relay, RouteConfig, RouteError};
 
-/// The default polling interval while the doorbell is listening.
+/// The default polling interval while the doorbell is listening. Polling is then a fallback for missed notifications.
 pub(crate) const DOORBELL_FALLBACK: Duration = Duration::from_secs(2);
 
 /// Valid retention periods. Retention runs hourly, and its cutoff must be a valid PostgreSQL timestamp.

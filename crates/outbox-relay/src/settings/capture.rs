@@ -1,4 +1,4 @@
-//! Reads `[[capture.table]]`, which the layers pass on as a JSON array.
+//! Parses the `[[capture.table]]` entries, which arrive as a JSON array whether a file or a variable set them.
 
 use outbox_pg::wal::TableMapping;
 

@@ -57,7 +57,7 @@ pub(crate) enum Kind {
     Command,
 }
 
-/// The field of [`RouteConfig`] that a key sets, so that the default is defined only there.
+/// The field of [`RouteConfig`] that a key sets. The key's default is read from that field instead of being repeated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Field {
     Attempts(fn(&mut RouteConfig) -> &mut u32),
@@ -142,7 +142,8 @@ impl Key {
             Kind::Switch => {
                 text.parse().map(Value::Switch).map_err(|_| format!("`{text}` is neither `true` nor `false`"))
             }
-            // A second line might be another secret.
+            // Reject multi-line values, because a second line might be another secret that would be displayed with the
+            // URL.
             Kind::SecretUrl if text.contains(char::is_control) => Err("must be one line".to_owned()),
             Kind::SecretUrl if text.contains("://") || text.contains('=') => Ok(Value::Text(text.to_owned())),
             Kind::SecretUrl => Err("is not a URL".to_owned()),
@@ -161,7 +162,7 @@ impl Key {
             Kind::Address => parse_address(text).map(Value::Address),
             Kind::SecretTable => parse_table(text).map(|_| Value::Text(text.to_owned())).map_err(str::to_owned),
             Kind::List => parse_list(text).map(Value::List),
-            // Text that starts with `[` may also be an IPv6 address.
+            // Text that is not a valid JSON array is used as it is, because an IPv6 address also starts with `[`.
             Kind::CommaSeparated => Ok(Value::Text(
                 serde_json::from_str::<Vec<String>>(text).map_or_else(|_| text.to_owned(), |items| items.join(",")),
             )),

@@ -15,7 +15,8 @@ use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
 /// The prefix of the relay's environment variables.
 pub(crate) const ENV_PREFIX: &str = "OUTBOX__";
 
-/// Higher than the route limit, so that excess routes are reported as too many routes instead of as unknown keys.
+/// The limit on route indexes in the input. It exceeds the route limit, so that excess routes are reported as too many
+/// routes instead of as unknown keys.
 const MAX_PARSED_ROUTES: usize = 1000;
 
 /// A value before it is checked against its key.
@@ -142,7 +143,7 @@ impl Layers {
             };
             let mut path = Path::parse(path);
             if path.route.is_none() && path.key.starts_with("route.") {
-                // The index is optional with a single route.
+                // `route.KEY` without an index is accepted only if there is at most one route.
                 if self.routes.len() > 1 {
                     let problem = Problem::new(path.to_string(), "needs a route index").at(&Origin::Flag);
                     let below = path.key.trim_start_matches("route");
@@ -177,13 +178,15 @@ impl Layers {
         }
     }
 
-    /// Applies a layer. A secret and its `_file` form override each other across layers and conflict within one.
+    /// Merges the values of one source: the file, the environment or `--set`. A secret and its `_file` form override
+    /// each other across sources, but setting both in one source is an error.
     fn add_layer(&mut self, layer: Vec<(Path, Found)>) {
         let paths: Vec<Path> = layer.iter().map(|(path, _)| path.clone()).collect();
         for (path, found) in layer {
             self.routes.extend(path.route);
             if let (Some(route), Some(broker)) = (path.route, broker_of(&self.registry, &path.key, &found.raw)) {
-                // Prefer the origin of the table to that of one of its keys.
+                // For error messages, record where the broker's table was declared, or else where its first key was
+                // set.
                 let broker = (route, broker.to_owned());
                 match found.raw {
                     Raw::Table => drop(self.brokers.insert(broker, found.origin.clone())),
@@ -255,7 +258,8 @@ impl Layers {
     }
 }
 
-/// Converts nested tables. They hold only strings and booleans, so other scalars become a number, which is then rejected.
+/// Converts nested TOML tables to JSON. Only strings and booleans are valid in them, so any other scalar becomes a
+/// number, which validation then rejects.
 fn json(value: &DeValue<'_>) -> serde_json::Value {
     match value {
         DeValue::String(text) => text.as_ref().into(),

@@ -81,7 +81,7 @@ pub(crate) struct Settings {
     pub(crate) history: Option<History>,
     /// Retention of dead letters; `None` keeps them indefinitely.
     pub(crate) dead_letters: Option<Duration>,
-    /// `None` without `[capture]`.
+    /// Change data capture settings; `None` if there is no `[capture]` section.
     pub(crate) capture: Option<CaptureConfig>,
     /// `wal.url`, which `wal drop` needs even without `[capture]`.
     pub(crate) wal_url: Option<SecretSource>,
@@ -122,7 +122,7 @@ pub(crate) struct Admin {
 pub(crate) enum Wakeup {
     /// A commit sends a notification.
     Doorbell {
-        /// Polling interval without notifications.
+        /// The polling interval that finds events whose notification was missed.
         fallback: Duration,
     },
     /// The relay polls at each route's `poll_interval`.

@@ -162,7 +162,8 @@ impl Reader<'_> {
                 parse_tables(&json).map_err(|error| problems.push(self.problem(&path("table"), error))).ok()?;
         }
         problems.extend(config.validate().err().map(|error| self.problem(&path(&error.field), error.problem)));
-        // Validated with the routes, which allow longer leases than the server's timeouts do.
+        // Capture uses `relay.lease`, which is validated with the routes. Cap it, because routes allow longer leases
+        // than the server's timeout settings do.
         if let Some(Value::Duration(lease)) = self.value(&relay("lease")) {
             config.lease = lease.min(Duration::from_hours(24));
         }
@@ -197,7 +198,8 @@ impl Reader<'_> {
             Some(Value::Number(number)) => Some(u32::try_from(number).unwrap_or(u32::MAX)),
             _ => None,
         };
-        // Validated even if the URL is missing or invalid.
+        // Validate the connection limit with a placeholder URL, so that it is checked even if the real URL is missing
+        // or invalid.
         let mut counted = PgConfig::new("postgres://localhost");
         counted.max_connections = connections;
         let counts = counted.connect_options().err();
@@ -240,7 +242,8 @@ impl Reader<'_> {
             self.config(None, problems);
             if needed {
                 let problem = self.missing(&Path::new(None, "route"), "a `[[route]]` with a table `[route.stdout]`");
-                // Any route publishes and deletes events, which someone who only wants the console must not trigger.
+                // Suggest `console` first: a user who only wants the console must not add a route, which would publish
+                // and delete events.
                 let remedy = problem.remedy.clone().unwrap_or_default();
                 problems.push(problem.remedy(format!("to inspect an outbox without publishing, run `outbox-relay console`; to publish, add a route: {remedy}")));
             }
@@ -286,7 +289,7 @@ impl Reader<'_> {
 
     /// Validates the route filters as a set. Returns `None` if any route is invalid.
     fn all_routes(&self, routes: &[RouteSettings], problems: &mut Vec<Problem>) -> Option<Routes> {
-        // An invalid filter or route would cause misleading follow-up errors.
+        // Skip the check if a filter or route is invalid, because it would report misleading follow-up errors.
         let unread = |path: &Path| path.key.starts_with("route.match.") && !self.values.contains_key(path);
         if self.layers.routes.is_empty()
             || routes.len() < self.layers.routes.len().min(outbox_core::MAX_ROUTES + 1)
@@ -448,7 +451,7 @@ impl Reader<'_> {
         let table = path.key.rsplit_once('.').map(|(table, _)| path.sibling(table));
         let file = path.sibling(format!("{}_file", path.key));
         let set = [&path, &file].into_iter().find_map(|path| self.layers.values.get(path)).map(|found| &found.origin);
-        // A missing key is reported at its table.
+        // A missing key has no origin, so report where its broker's table was declared.
         let broker = table.and_then(|table| Some((table.route?, table.key.strip_prefix("route.")?.to_owned())));
         let set = set.or_else(|| self.layers.brokers.get(&broker?));
         set.map_or(problem.clone(), |origin| problem.at(origin))

@@ -17,7 +17,7 @@ impl SecretUrl {
 impl fmt::Display for SecretUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((scheme, rest)) = self.0.split_once("://") else { return f.write_str("***") };
-        // A `password=` parameter may itself contain `://` or `@`.
+        // Hide everything if the text may be a connection string whose `password=` value contains `://` or `@`.
         if scheme.contains('=') || rest.split_once("password=").is_some_and(|(_, value)| value.contains('@')) {
             return f.write_str("***");
         }

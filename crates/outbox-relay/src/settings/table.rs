@@ -25,7 +25,8 @@ pub(crate) struct Broker {
     pub(crate) about: &'static str,
     pub(crate) keys: &'static [Key],
     /// The keys whose values identify the destination. Relays of different releases compare a hash of the values, so a
-    /// released list must not change. An empty name adds an empty field, which preserves the hash of earlier releases.
+    /// released list must not change. An empty name stands for an empty value, which keeps the hash equal to that of
+    /// earlier releases.
     pub(crate) destination_keys: &'static [&'static str],
     /// The keys that hold URLs, whose embedded credentials are redacted from errors.
     pub(crate) url_keys: &'static [&'static str],
@@ -136,7 +137,8 @@ impl Table {
             if self.broker.url_keys.contains(&key.name) {
                 redactor.add_urls(&text);
             } else if key.name.strip_suffix("_file").is_some_and(is_secret) && is_file(&text) {
-                // The adapter declares this key and reads the secret itself, so `text` is only a path.
+                // The publisher reads this secret file itself, so `text` is only its path. Read the secret to redact
+                // it.
                 redactor.add(&secret_file::read(&text).unwrap_or_default());
             } else if key.is_secret() {
                 redactor.add(&text);
@@ -176,7 +178,7 @@ impl Table {
     }
 }
 
-/// Excludes pipes: reading one here would block, or consume data meant for the publisher.
+/// Whether the path is a regular file. Reading a pipe here would block, or consume data meant for the publisher.
 fn is_file(path: &str) -> bool {
     std::path::Path::new(path).is_file()
 }

@@ -340,7 +340,7 @@ fn secrets_load_from_files_and_are_redacted() {
     check(Some("\n"), "is empty");
     check(Some("postgres://u@h/app\ngeheim\n"), "must be one line");
     check(None, "can't be read");
-    // The user supplies the secret itself instead of a file path.
+    // A secret that is mistakenly given in place of a file path must not appear in the error.
     for misplaced in ["postgres://u:geheim@h/d", "geheim", "/postgres://u:geheim@h/d"] {
         let found = problems(VALID, &[("OUTBOX__DATABASE__URL_FILE", misplaced)], &[]);
         assert!(found.len() == 1 && found[0].contains("can't be read") && !found[0].contains("geheim"), "{found:?}");

@@ -24,10 +24,10 @@ pub(crate) fn all(settings: &Settings) -> Vec<String> {
     warnings
 }
 
-/// One warning for all connection strings that verify less than they would with libpq.
+/// Returns one warning that lists all connection strings whose TLS verification is weaker than it would be with libpq.
 fn of_database_tls(settings: &Settings) -> Option<String> {
     let database = settings.database.pg.as_ref()?;
-    // These variables replace the system trust store.
+    // No warning is needed if `SSL_CERT_FILE` replaces the system trust store with the configured CA file.
     let trusts_only = |file: &std::path::Path| {
         std::env::var_os("SSL_CERT_FILE").is_some_and(|store| store == file.as_os_str())
             && std::env::var_os("SSL_CERT_DIR").is_none()
@@ -55,7 +55,7 @@ fn of_routes(routes: &[RouteSettings]) -> Vec<String> {
     let mut warnings = Vec::new();
     for (index, route) in routes.iter().enumerate() {
         let (name, filter) = (&route.config.name, &route.config.filter);
-        // A catch-all route is meant to receive only the remaining events.
+        // Do not warn about a catch-all route, which is meant to receive only the events that earlier routes leave.
         if !filter.matches_all()
             && let Some(earlier) = routes[..index].iter().find(|earlier| earlier.config.filter.overlaps(filter))
         {

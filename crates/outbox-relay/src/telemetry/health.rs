@@ -33,7 +33,7 @@ pub struct RouteStatus {
     pub owner: bool,
     /// How many of the route's 64 buckets this relay owns.
     pub buckets: usize,
-    /// Whether this relay owns the first bucket, whose owner runs singleton tasks.
+    /// Whether this relay owns the route's first bucket. That relay runs the tasks that must run on only one relay.
     #[doc(alias = "is_leader")]
     pub leads: bool,
     /// How this relay's routes differ from the active ones. A standby relay is still ready, so a rolling update can
@@ -66,7 +66,8 @@ impl RouteStatus {
             return None; // another relay owns the route, and this one is ready to take over
         }
         match &self.destination {
-            // Only a publish can clear a destination error.
+            // Ignore the destination while an operator has paused the route, because its error may not clear until
+            // publishing resumes.
             _ if self.paused => None,
             DestinationState::Up => None,
             DestinationState::Unknown => Some("destination: not checked yet".to_owned()),

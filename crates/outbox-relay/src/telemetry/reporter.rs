@@ -28,7 +28,7 @@ pub(crate) enum StoreCall {
     Renew,
     /// Acquiring and releasing buckets.
     Rebalance,
-    /// Deleting or updating locked events that fill the window.
+    /// Deletions and write-backs that wait for row locks, once their events fill the window.
     Locked,
     /// A read that has neither finished nor timed out yet.
     Overdue,
@@ -86,7 +86,7 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     pub(crate) fn new(route: &str) -> Self {
-        // Not ready until the database has responded once.
+        // Start with an error, so that the route is not ready until the database has responded once.
         let unreached = "not connected yet".to_owned();
         let connecting = RouteStatus { store_error: Some(unreached.clone()), ..RouteStatus::default() };
         Self {

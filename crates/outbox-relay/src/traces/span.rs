@@ -59,11 +59,12 @@ impl Sent {
             trace_id: self.context.trace.to_vec(),
             span_id: fastrand::u64(1..).to_be_bytes().to_vec(),
             parent_span_id: self.context.parent.to_vec(),
-            // Sampled, and the parent is known to be in another process.
+            // The flags say that the span is sampled and that its parent is in another process.
             flags: 1 | SpanFlags::ContextHasIsRemoteMask as u32 | SpanFlags::ContextIsRemoteMask as u32,
             // The name omits the destination, which may differ for every event.
             name: "publish".to_owned(),
-            // Not `Producer`, because the message keeps the trace context of the span that wrote the event.
+            // The kind is not `Producer`, because the message carries the trace context of the span that wrote the
+            // event, not of this span.
             kind: SpanKind::Client.into(),
             start_time_unix_nano: nanoseconds(self.begun),
             end_time_unix_nano: nanoseconds(self.begun + self.took),

@@ -113,7 +113,7 @@ fn malformed_requests_get_descriptive_client_errors() {
         assert_eq!(request("GET", &format!("/dead-letters/{id}"), "", b""), 400, "{id:.20}");
     }
     assert_eq!(request("GET", "/status", &format!("X-Long: {}\r\n", "x".repeat(20_000)), b""), 431);
-    // A cursor beyond the end of every table.
+    // A purge whose cursor is beyond every row succeeds and deletes nothing.
     let nothing =
         api.post("/history/purge", &json!({ "before": "1d", "after": i64::MAX, "reason": "test" }).to_string());
     assert_eq!(nothing, json!({ "affected": 0 }));

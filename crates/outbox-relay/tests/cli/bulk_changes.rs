@@ -4,7 +4,8 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 
 use crate::binary::relay;
 
-/// Inserts one row more than a transaction handles, and adds triggers that insert another row after each batch.
+/// Inserts one row more than a bulk command handles per transaction, and adds triggers that insert another row after
+/// each of its batches.
 const GROWING: &str = "
   INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
   SELECT 'order', i, 'placed', '1' FROM generate_series(1, 10001) AS i;

@@ -78,7 +78,7 @@ fn events_show_explains_why_an_event_is_waiting() {
     assert_eq!(cause(&other), "no_relay");
 
     outbox.sql(FAIL_FIRST);
-    // Simulate a live relay of the previous release.
+    // Simulate a running relay of the previous release that owns all buckets.
     outbox.sql(
         r#"UPDATE outbox.config_in_force SET routes = '[{"name":"orders","match":{"aggregate_type":["order"]}}]';
            UPDATE outbox.events SET created_at = now() - interval '1 hour';

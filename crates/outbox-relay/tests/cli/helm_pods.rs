@@ -29,7 +29,7 @@ impl Release {
     fn render(values: &Value, secrets: Value) -> Option<Self> {
         let progress = |line: &str| println!("{line}");
         let [helm, _] = require_or_skip("helm", install::kubernetes_tools(&progress))?;
-        // This installation includes PyYAML.
+        // Install the schema validator only for the PyYAML package that comes with it.
         let packages = require_or_skip("kubernetes-validate", install::kubernetes_schemas(&progress))?;
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("file.yaml");
@@ -67,7 +67,7 @@ impl Release {
         Pod { root, env, container }
     }
 
-    /// The files of each source of a volume, in order.
+    /// Returns the data of each `ConfigMap` or `Secret` that a volume mounts, in order.
     fn sources(&self, volume: &Value, workload: &Value) -> Vec<&Value> {
         if let Some(name) = volume["configMap"]["name"].as_str() {
             let is_mounted =
@@ -107,7 +107,8 @@ fn string(value: &Value) -> &str {
     value.as_str().unwrap()
 }
 
-/// The position among the hooks, or `None` for a resource that Helm creates after all of them.
+/// The manifest's Helm hook weight, which orders the hooks. `None` for an ordinary resource, which Helm creates after
+/// them.
 fn hook_weight(manifest: &Value) -> Option<i64> {
     let annotations = &manifest["metadata"]["annotations"];
     let weight = annotations["helm.sh/hook-weight"].as_str().unwrap_or("0");
@@ -141,7 +142,8 @@ fn relay_listens_where_probes_connect() {
 #[test]
 fn job_migrates_the_schema_that_relays_use() {
     let Some(db) = test_database_or_skip("cli_helm_job") else { return };
-    // The job fails if it uses the relays' URL.
+    // The relays' database URL points to a closed port, so the migration job fails if it uses that URL instead of its
+    // own.
     let closed = "postgres://127.0.0.1:1/app";
     let secrets = json!({
         "outbox-relay": { "database_url": closed, "token": "0123456789abcdef".repeat(4) },

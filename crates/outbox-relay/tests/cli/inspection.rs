@@ -16,7 +16,8 @@ const ROUTES: &str = "
       { name = 'rest', match.aggregate_type = ['order', 'user_*'], stdout = {} },
     ]";
 
-/// Only relays get the directory with the routes. Every other command knows only the database.
+/// A test database and two working directories. Relays run in the one that configures routes; other commands run in the
+/// empty one and know only the database URL.
 struct Outbox {
     db: TestDb,
     with_routes: TempDir,
@@ -52,7 +53,7 @@ impl Outbox {
         self.json(&["routes", "list"])
     }
 
-    /// Runs a relay until it has reported on both routes.
+    /// Starts a relay and waits until it has stored a status report for both routes.
     fn start(&self) -> Running {
         let running = Running::start(self.with_routes.path(), &self.env());
         let reported = "SELECT count(*) FROM outbox.relays WHERE condition->'report' IS NOT NULL";
@@ -60,7 +61,7 @@ impl Outbox {
         running
     }
 
-    /// Leaves the routes active, with no relay.
+    /// Starts and stops a relay, so that the database records its routes as active although no relay is running.
     fn activate_routes(&self) {
         let mut running = self.start();
         running.signal("-TERM");
@@ -151,7 +152,8 @@ fn delivered_event_with_a_locked_row_is_reported_as_locked() {
 fn backlog_is_estimated_from_the_whole_table_and_filtered_by_route() {
     let Some(outbox) = Outbox::new("cli_route_backlog") else { return };
     outbox.activate_routes();
-    // Only the middle of the table has events for `rest`, and the table is larger than the sample.
+    // The table is too large to count exactly, and only its middle has events for the route `rest`, so the estimates
+    // must sample the whole table.
     for (aggregate_type, events) in [("order", 20_000), ("user_a", 6_000), ("userb", 500), ("order", 10_000)] {
         outbox.fill(aggregate_type, events);
     }

@@ -17,7 +17,7 @@ fn released_flags_keys_routes_and_metrics_still_exist() {
     let running = Running::start(directory.path(), &env);
     let api: Value =
         Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
-    // Another test compares this file with the metrics that the relay serves.
+    // The documentation can stand in for the served metrics, because another test checks that the two match.
     let metrics = include_str!("../../../../docs/metrics.md");
     let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {
@@ -51,7 +51,7 @@ fn released_database_migrates_and_delivers_events_in_every_state() {
     let before = rows();
     run("migrate up");
     assert_eq!(rows(), before);
-    // Makes the test independent of today's date.
+    // Reset the stored timestamps, so that the test does not depend on today's date.
     db.psql("UPDATE outbox.retries SET next_attempt_at = now(), updated_at = now(); UPDATE outbox.scheduled SET due_at = now();
              UPDATE outbox.dead_letters SET died_at = now(); UPDATE outbox.history SET published_at = now()").unwrap();
     for command in ["blocked retry", "dead-letters redrive", "replay"] {

@@ -116,7 +116,8 @@ fn idle_connections_do_not_block_probes() {
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let mut silent: Vec<TcpStream> = Vec::new();
-    // Probes must be answered before the newest silent connections time out. A stalled attempt is repeated.
+    // Health checks must be answered while silent connections are still open, without waiting for them to time out.
+    // Repeat the attempt if a slow machine lets them time out first.
     let overtaken = wait_until(TIMEOUT, || {
         silent = (0..200).map(|_| TcpStream::connect(&address).unwrap()).collect();
         for stream in silent.iter_mut().step_by(2) {

@@ -29,7 +29,7 @@ fn prepared(settings: &str) -> Option<(Postgres, TempDir)> {
     prepared_by(settings, |directory, args| call(directory, args, 0).stdout)
 }
 
-/// `run` executes a command and returns its output.
+/// Starts a server and prepares it for capture. `run` executes a CLI command and returns its output.
 fn prepared_by(settings: &str, run: impl Fn(&TempDir, &str) -> String) -> Option<(Postgres, TempDir)> {
     let server = require_or_skip("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")))?;
     let directory = tempfile::tempdir().unwrap();
@@ -117,7 +117,7 @@ fn every_report_gives_the_cause_when_capture_cannot_connect() {
     let Some((server, directory)) = prepared("") else { return };
     call(&directory, "wal init", 0);
     assert!(call(&directory, "wal skip --reason none", 1).stderr.contains("nothing was skipped"));
-    // The listener closes each connection at once.
+    // Point `wal.url` at a listener that closes each connection at once, so that capture cannot connect.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let wal = format!("[wal]\nurl = 'postgres://postgres@{}/postgres'", listener.local_addr().unwrap());
     std::thread::spawn(move || listener.incoming().for_each(drop));
@@ -171,7 +171,7 @@ fn broker_outage_does_not_hold_the_slot_back() {
     std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace("[route.stdout]", &webhook)).unwrap();
     call(&directory, "wal init", 0);
     let _running = start(&directory);
-    // One transaction that spans several batches.
+    // Insert more rows in one transaction than capture copies in one batch.
     server
         .psql("INSERT INTO outboxevent (aggregateid, type) SELECT n, 'e' FROM generate_series(1, 2500) AS n")
         .unwrap();

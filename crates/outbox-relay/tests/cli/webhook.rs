@@ -27,7 +27,7 @@ fn static_headers_are_sent_and_w3c_headers_are_unchanged() {
     let head = |socket| {
         BufReader::new(socket).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect::<Vec<_>>()
     };
-    // Probes connect without sending a request.
+    // Skip the connections of health checks, which send no request.
     let head = endpoint.incoming().flatten().map(head).find(|head| !head.is_empty()).unwrap();
     for expected in ["x-api-key: s3cret", "baggage: user=J%20D", "tracestate: a=1, b=2"] {
         assert!(head.iter().any(|line| line == expected), "{head:?}");
@@ -42,7 +42,7 @@ fn serve(status: &'static str) -> (SocketAddr, Receiver<String>) {
         for socket in listener.incoming().flatten() {
             let (mut reader, mut head) = (BufReader::new(socket), String::new());
             while reader.read_line(&mut head).is_ok_and(|bytes| bytes > 2) {}
-            // Probes connect without sending a request.
+            // Skip the connections of health checks, which send no request.
             if head.is_empty() {
                 continue;
             }

@@ -46,7 +46,7 @@ async fn failing_aggregates_do_not_slow_healthy_ones() {
         // Requests without a response do not raise the concurrency limit, so the first 50 are sent two at a time.
         let slow_start = if kind == ErrorKind::Unconfirmed { 25 * LATENCY } else { Duration::ZERO };
         assert!(started.elapsed() < slow_start + 2 * 20 * LATENCY, "{kind}: {:?}", started.elapsed());
-        // An occasional success is enough to exhaust the failing events' attempts.
+        // An occasional success shows that the topic works, so the failing events use up their attempts.
         while store.view(|view| view.dead_letters().len()) < 150 {
             elapse(10 * SECOND).await;
             let (delivered, inserted) = (publisher.delivered_ids().len(), Instant::now());

@@ -127,7 +127,7 @@ async fn other_events_are_delivered_before_the_crashing_event_is_dead_lettered()
         others.iter().for_each(|event| *times.entry(view.times(event.event_id)).or_insert(0) += 1);
     });
     assert!(times.keys().all(|times| (1..=4).contains(times)), "{times:?}");
-    // Its successor also crashes the relay, and each is dead-lettered separately.
+    // The aggregate's second event also crashes the relay, and the two are dead-lettered separately.
     let over = |view: &StoreView<'_>| view.pending() == 0;
     let (publisher, mut deaths) = crashing_publisher("killer");
     supervise(&config, &store, &publisher, &mut deaths, over).await;
@@ -224,7 +224,7 @@ async fn event_is_not_sent_until_its_crash_mark_is_written() {
     let running = run(config.clone(), &store, &publisher);
     hold.reached().await;
     assert_eq!(publisher.view(|view| view.publishes()), 0);
-    // Another relay takes over meanwhile.
+    // Another relay takes over while the first relay's write-back is held.
     let second = store.another_relay();
     store.end_leases(ROUTE);
     let taking_over = run(config, &second, &publisher);

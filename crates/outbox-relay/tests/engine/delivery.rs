@@ -42,11 +42,11 @@ async fn delivery_uses_the_expected_number_of_store_calls() {
     settled(&store).await;
     let calls = |call| store.calls(call);
     assert_eq!([calls(Call::Acquire), calls(Call::OpenLane), calls(Call::Renew)], [1, 1, 1]);
-    // Each batch takes one read, and the second read reaches the end of the backlog.
+    // The backlog takes two reads of at most one batch each. The second reaches its end, so no third read is needed.
     assert_eq!(calls(Call::Read), 2);
     assert_eq!(calls(Call::Settle), 2);
     assert_eq!([calls(Call::WriteBack), calls(Call::RetryStates), calls(Call::Sweep), calls(Call::Release)], [0; 4]);
-    // The first read returns 1,000 events, which are published in one call.
+    // The events of each read are published in one call.
     assert_eq!(publisher.view(|view| view.publishes()), 2);
     assert_eq!(publisher.checks(), 1);
     running.stop().await;

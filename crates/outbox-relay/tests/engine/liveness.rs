@@ -261,7 +261,7 @@ async fn panic_in_capabilities_check_or_close_does_not_hang_the_relay() {
         }
         store.view(|view| {
             assert_eq!((view.retries(), view.dead_letters().len()), (vec![], 0), "{method:?}");
-            // Events are settled and the route is released before `close` is called.
+            // A panic in `close` does no harm, because the events are already settled and the lease is released.
             if method == Method::Close {
                 assert_eq!((view.pending(), view.owner(crate::fixture::ROUTE)), (0, None));
             }

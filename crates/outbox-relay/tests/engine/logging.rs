@@ -134,7 +134,7 @@ async fn paused_topic_log_messages_are_rate_limited() {
         Scripted::Fail(missing.with_topic(event.aggregate_id.clone()))
     });
     let running = run(config(), &store, &Arc::new(publisher));
-    // Both sizes exceed the line limits below.
+    // Either number of topics would exceed the limits asserted below if each topic were logged.
     let topics = if is_full() { 2_000 } else { 200 };
     insert(&store, 0..topics);
     elapse(60 * SECOND).await;

@@ -97,7 +97,7 @@ async fn metrics_match_the_event_outcomes() {
         assert_eq!(running.of_route(gauge), Some(expected), "{gauge}");
     }
     assert_eq!(running.of_route("outbox_delivery_latency_seconds_count"), Some(102.0));
-    // Retries take seconds and are excluded from the duration of their original batch.
+    // Only one batch is timed, and its duration excludes the retries, which take seconds.
     assert_eq!(running.of_route("outbox_batch_duration_seconds_count"), Some(1.0));
     assert!(running.of_route("outbox_batch_duration_seconds_sum").is_some_and(|sum| sum < 0.5));
     assert!(running.of_route("outbox_publish_duration_seconds_count") >= Some(3.0));

@@ -285,7 +285,7 @@ async fn scheduled_event_behind_thousands_of_rejected_ones_is_promoted_in_second
     shutdown.cancel();
     task.await.unwrap().unwrap();
 
-    // `run_until_idle` skips the rejected events without waiting between calls.
+    // `run_until_idle` gets past rejected scheduled events without the usual delay between `promote` calls.
     rejecting.rejected_promotions.store(20, Relaxed);
     store.schedule(&event("b"), MILLI);
     elapse(MILLI).await;

@@ -56,7 +56,7 @@ async fn retry_is_never_sent_before_its_stored_due_time() {
     (config.retry_initial, config.retry_max) = (5 * SECOND, 5 * SECOND);
     let running = run(config, &store, &publisher);
     hold.reached().await;
-    // Delay the write-back.
+    // Hold the write-back for 3 s. The retry delay must be counted from when it commits.
     elapse(3 * SECOND).await;
     let written = Instant::now();
     hold.release();

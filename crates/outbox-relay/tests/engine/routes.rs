@@ -107,7 +107,8 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
     healthy.wait_for(1_000).await;
     assert!(begun.elapsed() < SECOND, "the healthy route took {:?}", begun.elapsed());
     for part in 1..=6 {
-        // The short form lasts three minutes; the backoff reaches its 2 s maximum in the first part.
+        // Even the short form of this test lasts three minutes, so the backoff reaches its 2 s maximum in the first
+        // iteration.
         elapse(SECOND * if is_full() { 600 } else { 30 }).await;
         let (inserted, before) = (Instant::now(), 1_000 + (part - 1) * 100);
         for number in 0..400 {
@@ -298,7 +299,7 @@ async fn slow_promotion_does_not_delay_the_next_one() {
 async fn panicked_route_stops_the_relay_with_an_error() {
     let store = MemoryStore::new();
     let (first, second) = (Arc::new(MemoryPublisher::new()), Arc::new(MemoryPublisher::new()));
-    // The first route makes the first `Acquire` call.
+    // The first route makes the first `Acquire` call, so it is the one that panics.
     store.script(Call::Acquire, Fault::Panic);
     let running = run(&store, vec![(config("first", &["a"]), first), (config("second", &[]), to(&second))]);
     let ended = running.task.await.expect("the panic is caught");

@@ -209,7 +209,7 @@ async fn two_thousand_unconfirmed_events_drain_quickly_alongside_new_ones() {
     assert!(back.elapsed() < 20 * SECOND, "took {:?}", back.elapsed());
     let arrived = usize::try_from(2_000 + new).unwrap();
     publisher.view(|view| assert_eq!((view.delivered().len(), view.copies()), (arrived, 0)));
-    // Only the first isolated event may use an attempt, if its acknowledgement was lost just before the broker
+    // At most one attempt is used: by an event that was sent alone and lost its acknowledgement just before the broker
     // recovered.
     assert!(running.health.counters().failed.load(Relaxed) <= 1);
     running.stop().await;

@@ -12,11 +12,11 @@ struct Broker {
     passwords: Mutex<Vec<&'static str>>,
     /// If set, health checks do not verify the password, as with webhooks.
     anonymous_checks: bool,
-    /// Fails every publish with a valid password.
+    /// If set, every publish fails with this error even though its password is valid.
     failure: Mutex<Option<ErrorKind>>,
     /// Publishes with the password `old` wait while this is write-locked.
     gate: RwLock<()>,
-    /// The password of each stored event.
+    /// For each event that the broker accepted, the password that it was published with.
     stored: Mutex<Vec<&'static str>>,
     closed: Mutex<Vec<&'static str>>,
 }

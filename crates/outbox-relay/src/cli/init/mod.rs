@@ -37,7 +37,7 @@ fn create(path: &Path, text: &str) -> io::Result<()> {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let written = options.write(true).create_new(true).open(path)?.write_all(text.as_bytes());
-    // A partial file would block the next attempt.
+    // Remove a partly written file, because `init` refuses to overwrite one and could not be run again.
     written.inspect_err(|_| drop(fs::remove_file(path)))
 }
 

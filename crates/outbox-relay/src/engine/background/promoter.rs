@@ -19,14 +19,15 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum delay after an error, to avoid hammering a server that is starting or denies access.
 const AFTER_ERROR: Duration = Duration::from_secs(5);
 
-/// The delay when events were rejected and more are due, because each rejection logs a server error.
+/// The delay before the next poll when the database rejected some scheduled events and more are due. It limits the
+/// errors that the rejections write to the server's log.
 const AFTER_REFUSALS: Duration = Duration::from_secs(1);
 
-/// After a slow, empty poll, waits this multiple of its duration, up to [`AFTER_ERROR`] as for a timeout. Each poll
-/// rescans promoted rows that an old snapshot keeps from being vacuumed.
+/// After a slow poll that found nothing, the promoter waits this multiple of the poll's duration, up to
+/// [`AFTER_ERROR`]. Polls become slow when an old snapshot prevents vacuum from removing promoted rows.
 const REST: u32 = 20;
 
-/// After this many consecutive errors, the routes would have reported a real outage.
+/// After this many consecutive errors, the promoter logs them unless a route is reporting a database outage.
 const NO_OUTAGE: u32 = 3;
 
 /// Polls the store for due events.
@@ -34,7 +35,7 @@ const NO_OUTAGE: u32 = 3;
 pub(crate) struct Promoter {
     store: Arc<dyn Store>,
     interval: Duration,
-    /// The route whose database connections are used.
+    /// The route whose database connections the promoter uses.
     route: String,
     routes: Vec<watch::Receiver<RouteStatus>>,
     log: OutageLog,
@@ -53,8 +54,8 @@ impl Promoter {
         Self { store, interval, route: route.to_owned(), routes, log, errors: 0 }
     }
 
-    /// Promotes all due events except rejected ones, stopping early on shutdown. Waits through database outages. Other
-    /// errors are logged and do not block pending events.
+    /// Promotes all due events except those that the database rejects, stopping early on shutdown. Waits through
+    /// database outages. Any other error is logged and ends the call, so that pending events are still published.
     pub(crate) async fn promote_due(&mut self, shutdown: &CancellationToken) {
         while !shutdown.is_cancelled() {
             let promoted = tokio::select! {
@@ -102,7 +103,8 @@ impl Promoter {
         }
     }
 
-    /// Only the owner of the first route's first bucket polls. The role fails over with that bucket.
+    /// Whether this relay polls for scheduled events. Only the owner of the first route's first bucket does, so the
+    /// task fails over with that bucket.
     fn leads(&self) -> bool {
         self.routes.first().is_some_and(|route| route.borrow().leads)
     }

@@ -1,5 +1,5 @@
-//! Reports events that match no route and therefore stay in the outbox. A throttled reader finds the first one and
-//! holds no others.
+//! Reports events that match no route and therefore stay in the outbox. A slow scan finds the first such event and
+//! loads no others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +12,17 @@ use tokio_util::sync::CancellationToken;
 use crate::engine::task::pause;
 use crate::telemetry::{LogLimit, RouteStatus, Unrouted};
 
-/// The delay between reads before the end of the outbox, which keeps the scan's load low.
+/// The delay between reads until the scan reaches the end of the outbox. It keeps the database load low.
 const BEHIND: Duration = Duration::from_secs(1);
 
-/// The delay before rechecking the end of the outbox, or whether the found event still exists.
+/// The delay before checking again for new unrouted events, or whether the reported event still exists.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
-/// The interval between log messages about a remaining event.
+/// The interval between warnings about an unrouted event.
 const LINES: Duration = Duration::from_secs(60);
 
-/// Scans for unrouted events while this relay owns a route. Otherwise different routes may be active.
+/// Scans for unrouted events, but only while this relay owns buckets. Without any, its route configuration may not be
+/// the active one.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     store: Arc<dyn Store>,
@@ -58,7 +59,7 @@ impl Watcher {
                 if let Err(error) = ended {
                     tracing::debug!(%error, "restarting the scan for unrouted events");
                 }
-                // The result is stale if the database or the active routes have changed.
+                // Withdraw the reported event, because the database or the active routes may have changed.
                 self.found.send_replace(None);
             }
             pause(BEHIND, &shutdown).await;
@@ -73,7 +74,7 @@ impl Watcher {
         while self.owners.iter().any(|status| status.borrow().owner) {
             let behind = match self.look(&mut *lane, &mut found).await {
                 Ok(behind) => behind,
-                // The lane applied the request despite the error.
+                // A lane stays usable after a read fails in an outage, so the scan continues later.
                 Err(error) if error.kind() == StoreErrorKind::Unavailable => false,
                 Err(error) => return Err(error),
             };
@@ -86,13 +87,14 @@ impl Watcher {
     /// Reads the next event or rechecks the found one. Returns whether more remains to scan.
     async fn look(&self, lane: &mut dyn Lane, found: &mut Option<Found>) -> Result<bool, StoreError> {
         let (scope, dropped) = match found {
-            // Dropping the event and reading its key returns it again if it still exists.
+            // Read the reported event's row again. The lane returns it only if it is listed as dropped and still
+            // exists.
             Some(Found { id, key }) => {
                 (ReadScope::Keys { keys: vec![*key], after: id.saturating_sub(1), through: *id }, vec![*id])
             }
             None => (ReadScope::Forward, Vec::new()),
         };
-        // The first event is returned regardless of size. Reading further payloads would be wasted.
+        // A read returns its first event regardless of size, so the one-byte limit avoids loading further payloads.
         let (forget, unwanted) = (Vec::new(), Unwanted::default());
         let request = ReadRequest { scope, max_events: 1, max_bytes: 1, forget, dropped, unwanted };
         let gone = found.as_ref().map(|found| found.id);

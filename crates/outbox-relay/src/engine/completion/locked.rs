@@ -1,4 +1,5 @@
-//! Writes whose rows another transaction has locked. They are retried separately, so they delay no other write.
+//! Deletions and write-backs whose rows another transaction has locked. They are retried in separate statements, so
+//! they do not delay the others.
 
 use std::time::Duration;
 
@@ -6,7 +7,8 @@ use tokio::time::Instant;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A lock this old is reported, and no longer delays a shutdown or rebalance. The cost is a duplicate.
+/// A row lock held for this long is *stale*: it is reported, and a shutdown or rebalance stops waiting for it. The
+/// row's event is then published again by the next owner.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) fn is_stale(since: Option<Instant>, now: Instant) -> bool {
@@ -35,7 +37,7 @@ impl<T> LockedRows<T> {
         self.rows.extend(rows);
     }
 
-    /// Returns rows from [`Self::take_due`] after a failed statement.
+    /// Puts back rows that [`Self::take_due`] handed out, because their statement failed.
     pub(super) fn put_back(&mut self, rows: Vec<T>) {
         self.rows.extend(rows);
     }

@@ -49,12 +49,12 @@ impl Completion {
         Self { settles: SettleQueue::new(), writes: WriteQueue::new(), next_settle: now, history_error: String::new() }
     }
 
-    /// Whether every acknowledged event is deleted or locked.
+    /// Whether every acknowledged event has been deleted, except those whose rows another transaction has locked.
     pub(super) fn is_settled(&self) -> bool {
         self.settles.is_drained()
     }
 
-    /// Whether all remaining work needs an operator.
+    /// Whether the pipeline may stop: only rows that the database rejects or another transaction keeps locked remain.
     pub(super) fn may_end(&self, now: Instant) -> bool {
         self.writes.is_drained() && self.settles.may_end(now)
     }
@@ -81,13 +81,14 @@ impl Completion {
                 (event.crashes, event.marked) = (0, false);
                 event.write_back(KIND_CRASH, String::new(), Change::Acquit)
             }
-            // The store finds the event missing and removes its retry row.
+            // The change is a placeholder: the store finds that the event is gone and removes its leftover retry row.
             Record::Deleted => event.write_back("gone", String::new(), Change::Retry { delay: Duration::ZERO }),
         };
         self.writes.push(Write { row, flight, then_publish, refusals: 0, locked_since: None });
     }
 
-    /// The aggregate's next event may go at once. The permit is held until the deletion commits.
+    /// Queues an acknowledged event for deletion and lets the aggregate's next event be published. The event keeps its
+    /// place in the window until the deletion commits.
     fn acknowledge(&mut self, cx: &mut Context<'_>, InFlight { event, permit }: InFlight) {
         let Envelope { id, event_id, created_at, .. } = event.envelope;
         Counters::add(&cx.reporter.counters.published, 1);
@@ -99,7 +100,8 @@ impl Completion {
         self.settles.push(Acked { event: confirmed, permit, timer: event.timer, refused: false, locked_since: None });
     }
 
-    /// `is_urgent` means that a shutdown, rebalance or crash test is waiting for the deletions.
+    /// Returns the next deletion, if one is due. `is_urgent` skips the batching delay, because a shutdown, a rebalance
+    /// or crash isolation is waiting for the deletions.
     pub(super) fn poll_settle(&mut self, cx: &Context<'_>, expects_acks: bool, is_urgent: bool) -> Option<Command> {
         if cx.now < self.next_settle && expects_acks && !is_urgent && !cx.window.is_half_full() {
             return None;
@@ -182,7 +184,8 @@ impl Completion {
                 cx.store_failed(StoreCall::WriteBack, &error);
                 return written;
             }
-            // Retrying a rejected crash marker would stall the route, so its event is deferred instead.
+            // The database rejected the crash count that precedes an isolated publish. The whole route waits for that
+            // write, so postpone the event instead of retrying the write.
             (Err(error), [Write { flight, then_publish: Some(_), .. }]) => {
                 let error = format!("cannot record the attempt required for crash isolation: {error}");
                 cx.log_event(&flight.event, "refused", &error, "event deferred; will retry");
@@ -226,7 +229,8 @@ impl Completion {
         }
     }
 
-    /// Drops the stuck writes of draining buckets, so that they do not block the rebalance.
+    /// Gives up on the rejected or lock-blocked write-backs and deletions of buckets that are being released, so that
+    /// they do not block the rebalance.
     pub(super) fn abandon(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
         self.writes.abandon(buckets).into_iter().for_each(|write| cx.requeue(write.flight));
         for Acked { event, permit, .. } in self.settles.abandon(buckets, cx.now) {
@@ -257,14 +261,14 @@ impl Completion {
 
 fn count_attempt(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) -> WriteBack {
     Counters::add(&cx.reporter.counters.failed, 1);
-    // This write replaces any crash marker.
+    // The relay survived the publish, so this write also resets the event's crash count.
     (event.attempts, event.crashes, event.marked) = (event.attempts.saturating_add(1), 0, false);
     let (kind, report) = (error.kind().as_str(), error.report());
     let Some(delay) = retry::delay(cx.config, event.attempts, cx.rng.f64()) else {
         return give_up(cx, event, kind, report);
     };
     event.timer = None;
-    // An event that broke the connection stays isolated.
+    // After another lost acknowledgement, the event is still suspected of breaking the connection and is retried alone.
     if error.kind() != ErrorKind::Unconfirmed {
         event.clear_suspicion();
     }
@@ -285,7 +289,7 @@ fn give_up(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: Stri
 
 fn crash_marker(cx: &mut Context<'_>, event: &Event) -> WriteBack {
     let crashes = event.crashes + 1;
-    // The delay outlasts the lease, so the next owner publishes other events first.
+    // If the relay crashes, this retry delay outlasts its lease, so the next owner publishes other events first.
     let backoff = Backoff::new(cx.config.retry_initial, cx.config.retry_max).jittered(crashes, cx.rng.f64());
     let delay = (cx.config.lease + backoff).min(RouteConfig::MAX_DURATION);
     let error = format!("sent alone by a relay that has not recorded an outcome; crash {crashes} of {MAX_CRASHES}");
@@ -307,7 +311,7 @@ fn committed(cx: &mut Context<'_>, Write { row, mut flight, .. }: Write) {
             Counters::add(&counters.blocked, 1);
             (event.blocked, event.not_before) = (true, Some(due_at(Duration::MAX, cx.now)));
         }
-        // Counted from the commit, so the retry is never earlier than the stored due time.
+        // The delay starts after the commit, so the retry is never earlier than the due time in the database.
         Change::Retry { delay } => event.not_before = Some(due_at(delay, cx.now)),
         Change::Acquit => {}
     }

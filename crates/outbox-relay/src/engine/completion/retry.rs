@@ -9,7 +9,8 @@ use crate::RouteConfig;
 /// Returns the delay after `attempts` failed attempts, or `None` if no attempt is left.
 pub(super) fn delay(config: &RouteConfig, attempts: u32, random: f64) -> Option<Duration> {
     let (initial, max) = (config.retry_initial, config.retry_max);
-    // Starting one doubling lower jitters the first retry too. Equal bounds mean a fixed delay.
+    // The backoff starts at half of `initial`, so that the first retry is jittered too. If `initial` equals `max`, the
+    // delay is fixed.
     let backoff = Backoff::new(if initial == max { max } else { initial / 2 }, max);
     (attempts < config.max_attempts).then(|| backoff.jittered(attempts + 1, random))
 }

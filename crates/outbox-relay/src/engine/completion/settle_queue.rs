@@ -1,7 +1,8 @@
 //! Batches the deletion of acknowledged events.
 //!
-//! Two kinds of rejection are bisected. If the history table rejects an event, it is retried for a while and then
-//! deleted without a history row. If a trigger or foreign key rejects the deletion, the row is treated as locked.
+//! A rejected statement is bisected to find the offending event. If the history table rejects the event, it is retried
+//! for a while and then deleted without a history row. If a trigger or foreign key rejects the deletion, it is retried
+//! periodically, like a row that another transaction has locked.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,11 +16,12 @@ use crate::engine::command::{Acked, History};
 /// Events per DELETE. Larger statements are no faster and hold locks longer.
 const MAX_SETTLE: usize = 5_000;
 
-/// How long a deletion may wait for the history table. A crash meanwhile causes duplicates.
+/// How long events that the history table rejects are retried before they are deleted without a history row. A crash
+/// during that time publishes them again.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(30);
 const HISTORY_RETRY: Duration = Duration::from_secs(1);
 
-/// After this many consecutive single-event rejections, the history table itself is considered broken.
+/// Once the history table has rejected this many different events in a row, the table itself is considered broken.
 const HISTORY_BROKEN_AFTER: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,20 +32,21 @@ enum Statement {
 
 #[derive(Debug)]
 pub(super) struct SettleQueue {
-    /// Taken from the end. A batch that the history rejected goes to the front.
+    /// Events to delete. Statements take them from the end, and a batch that the history table rejected goes to the
+    /// front so that it does not delay the others.
     waiting: Vec<Acked>,
     batch: Bisect,
     in_flight: Option<Statement>,
-    /// Events that the history rejected individually.
+    /// Events that the history table rejected even as the only event of a statement.
     refused: VecDeque<Acked>,
     consecutive_refusals: usize,
     history_retry_at: Option<Instant>,
     refused_since: Option<Instant>,
     without_history: Vec<Acked>,
     locked: LockedRows<Acked>,
-    /// Events of a rejected DELETE, being bisected.
+    /// Events of a rejected DELETE, which are retried in smaller statements to find the offending row.
     in_doubt: VecDeque<(Acked, History)>,
-    /// The statement size for `in_doubt` and `locked`.
+    /// The number of rows per DELETE when retrying events from `in_doubt` or `locked`.
     doubt_batch: Bisect,
     in_doubt_last: bool,
 }
@@ -70,13 +73,13 @@ impl SettleQueue {
         self.waiting.push(event);
     }
 
-    /// Whether only locked rows remain.
+    /// Whether all events have been deleted, except those whose rows another transaction has locked.
     pub(super) fn is_drained(&self) -> bool {
         let is_empty = self.waiting.is_empty() && self.refused.is_empty() && self.without_history.is_empty();
         is_empty && self.in_doubt.is_empty() && self.in_flight != Some(Statement::Regular)
     }
 
-    /// Whether only rows with stale locks remain.
+    /// Whether the pipeline may stop: every remaining row has been locked by another transaction for too long to wait.
     pub(super) fn may_end(&self, now: Instant) -> bool {
         self.is_drained() && self.in_flight.is_none() && self.stale_locks(now) == self.locked.rows().len()
     }
@@ -85,7 +88,8 @@ impl SettleQueue {
         self.locked.rows().iter().filter(|event| is_stale(event.locked_since, now)).count()
     }
 
-    /// Removes the rows of these buckets that have stale locks. The next owner publishes them again.
+    /// Gives up deleting the events of these buckets whose rows have been locked for too long. The next owner publishes
+    /// them again.
     pub(super) fn abandon(&mut self, buckets: Buckets, now: Instant) -> Vec<Acked> {
         self.locked.remove(|event| buckets.contains(event.permit.bucket()) && is_stale(event.locked_since, now))
     }
@@ -95,8 +99,9 @@ impl SettleQueue {
         self.refused_since.map(retry).into_iter().chain(self.locked.next_due()).min()
     }
 
-    /// Returns the next statement; one runs at a time. `is_urgent` decides whether that many events and bytes must stop
-    /// waiting for the history table.
+    /// Returns the events of the next DELETE, unless one is already running. `is_urgent` receives the number and size
+    /// of the events that wait for a failing history table, and decides whether to delete them without history rows
+    /// now.
     pub(super) fn begin(
         &mut self,
         now: Instant,
@@ -141,7 +146,8 @@ impl SettleQueue {
         if !self.is_history_broken() || self.waiting.is_empty() {
             return self.refused.pop_front();
         }
-        // Samples a different position each time. If it succeeds, its neighbours go next.
+        // Test the history table with a different event each time, in case only some are rejected. If this one is
+        // accepted, the next statement takes its neighbours.
         let index = self.consecutive_refusals.wrapping_mul(7_919) % self.waiting.len();
         self.waiting.rotate_left(index + 1);
         self.waiting.pop()
@@ -159,7 +165,7 @@ impl SettleQueue {
         }
     }
 
-    /// The statement committed and deleted `events`.
+    /// Records that the running statement committed and deleted `events`.
     pub(super) fn settled(&mut self, events: &[Acked], history: History) {
         if self.in_flight.take() == Some(Statement::Locked) || self.in_doubt_last {
             self.doubt_batch.succeeded();
@@ -176,7 +182,7 @@ impl SettleQueue {
         self.locked.add(events.into_iter().map(lock), now);
     }
 
-    /// The statement failed for a reason unrelated to its rows.
+    /// Requeues the events of a statement that failed for a reason unrelated to its rows, such as an outage.
     pub(super) fn failed(&mut self, mut events: Vec<Acked>) {
         events.iter_mut().for_each(|event| event.refused = false);
         match self.in_flight.take() {
@@ -185,7 +191,7 @@ impl SettleQueue {
         }
     }
 
-    /// The database rejected the deletion. Returns the offending event once it is identified.
+    /// Handles a DELETE that the database rejected. Returns the offending event once bisection has identified it.
     pub(super) fn refused(&mut self, mut events: Vec<Acked>, history: History) -> Option<Acked> {
         self.doubt_batch.failed(events.len());
         match self.in_flight.take() {

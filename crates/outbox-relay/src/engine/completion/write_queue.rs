@@ -13,7 +13,7 @@ const MAX_WRITES: usize = 500;
 
 const REFUSED_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// Replaces the error text, in case that is what the database rejects.
+/// Replaces the error text of a rejected write-back, in case the text is what the database rejects.
 const PLAIN_REASON: &str = "the error text could not be stored; see the relay's log";
 
 #[derive(Debug)]
@@ -36,7 +36,8 @@ impl WriteQueue {
         self.waiting.push(write);
     }
 
-    /// Ignores refused and locked writes, which do not delay shutdown.
+    /// Whether all write-backs have committed. Those that the database rejected or that wait for a row lock are
+    /// ignored, so they do not delay shutdown.
     pub(super) fn is_drained(&self) -> bool {
         self.waiting.is_empty() && !self.in_flight
     }
@@ -53,7 +54,7 @@ impl WriteQueue {
         self.locked.rows().iter().filter(|write| is_stale(write.locked_since, now)).count()
     }
 
-    /// Removes the refused and locked writes of these buckets.
+    /// Removes and returns these buckets' write-backs that the database rejected or that wait for a row lock.
     pub(super) fn abandon(&mut self, buckets: Buckets) -> Vec<Write> {
         let refused = self.refused.extract_if(.., |(_, write)| buckets.contains(write.row.bucket));
         refused.map(|(_, write)| write).chain(self.locked.remove(|write| buckets.contains(write.row.bucket))).collect()
@@ -73,7 +74,8 @@ impl WriteQueue {
         writes
     }
 
-    /// Alternates between refused writes and the others.
+    /// Takes the next write-backs that do not wait for a row lock. Retries of rejected write-backs alternate with
+    /// batches of new ones, so that neither starves.
     fn take_unlocked(&mut self, now: Instant) -> Option<Vec<Write>> {
         let due = self.refused.iter().position(|(due, _)| *due <= now);
         let writes = match due.filter(|_| !self.refused_last || self.waiting.is_empty()) {
@@ -95,7 +97,7 @@ impl WriteQueue {
         self.locked.add([write], now);
     }
 
-    /// Retries a statement ahead of newer writes.
+    /// Puts the write-backs of a failed statement back at the front of the queue.
     pub(super) fn failed(&mut self, writes: Vec<Write>) {
         self.in_flight = false;
         self.waiting.splice(..0, writes);

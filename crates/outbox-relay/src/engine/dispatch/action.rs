@@ -9,21 +9,22 @@ use crate::engine::command::{Pause, Purpose};
 #[derive(Debug)]
 pub(super) enum Action {
     Ack(Receipt),
-    /// An earlier event of the aggregate failed in this batch, so this failure carries no information.
+    /// Send the event again without using an attempt, because an earlier event of its aggregate failed in this batch.
     Requeue,
-    /// The publisher could not send the event in order behind its predecessor.
+    /// Send the event in a later batch, because the publisher could not guarantee its order within this one.
     Defer,
     Fail(Remedy, PublishError),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Remedy {
-    /// Uses an attempt.
+    /// Count a failed attempt, and retry the event if it has attempts left.
     Retry,
     GiveUp,
     PauseTopic(Pause),
     OpenBreaker,
-    /// A probe decides whether the event or the destination is at fault.
+    /// The event lost its acknowledgement although it was sent alone. A health check decides whether the event or the
+    /// destination is at fault.
     Isolate,
     /// The outcomes of other events decide whether the event or its topic is at fault.
     Compare,

@@ -15,7 +15,8 @@ enum State {
     HalfOpen,
 }
 
-/// Closed: events flow. Open: nothing is sent until the pause is over. Half-open: a probe is in flight.
+/// The circuit breaker. While it is closed, events are published. While it is open, nothing is sent until the backoff
+/// ends. While it is half-open, a probe (health check) is in flight.
 #[derive(Debug)]
 pub(super) struct Breaker {
     state: State,
@@ -26,7 +27,7 @@ pub(super) struct Breaker {
 
 impl Breaker {
     pub(super) fn new(probe_max: Duration) -> Self {
-        // Start with a probe, so readiness is known before the first event.
+        // The breaker starts closed. Call `probe_first` to check the destination before the first event.
         Self { state: State::Closed, streak: 0, probe_max }
     }
 
@@ -49,7 +50,7 @@ impl Breaker {
         }
     }
 
-    /// Probes an unchecked destination immediately.
+    /// Opens the breaker with no backoff, so that the destination is probed before any event is sent.
     pub(super) fn probe_first(&mut self, now: Instant) {
         self.state = State::Open { until: now };
     }
@@ -84,7 +85,7 @@ impl Breaker {
         self.streak = 0;
     }
 
-    /// Probes again immediately, because the in-flight probe was dropped with its pipeline.
+    /// Schedules a new probe at once if one was in flight when the previous pipeline stopped, since its result is lost.
     pub(super) fn probe_lost(&mut self, now: Instant) {
         if self.state == State::HalfOpen {
             self.state = State::Open { until: now };

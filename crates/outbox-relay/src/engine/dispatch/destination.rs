@@ -11,11 +11,12 @@ use crate::RouteConfig;
 use crate::telemetry::Counters;
 use crate::telemetry::OutageLog;
 
-/// Gates publishing and reports the destination's status.
+/// Holds the circuit breaker and reports the destination's status.
 ///
-/// A successful probe proves only reachability: it passes despite a full queue, a closed pipe or lost acknowledgements.
-/// A probe therefore closes the breaker, but only an acknowledgement ends the outage. The exception is a connectivity
-/// outage in which no publish has contradicted the probe.
+/// A probe (health check) proves only that the destination is reachable: it passes despite a full queue, a closed pipe
+/// or lost acknowledgements. A successful probe therefore lets publishing resume, but the outage is reported until an
+/// event is acknowledged. The exception is a connection failure, which a probe does end, unless publishing has already
+/// failed right after a successful probe.
 #[derive(Debug)]
 pub(crate) struct Destination {
     pub(super) breaker: Breaker,
@@ -27,9 +28,10 @@ pub(crate) struct Destination {
     since: Instant,
     /// Whether any probe or publish has completed.
     known: bool,
-    /// A successful probe ends the outage.
+    /// Whether a successful probe is enough to end the current outage. Otherwise an event must be acknowledged.
     probe_tells: bool,
-    /// A probe ended an outage, and no event has been acknowledged since.
+    /// A probe ended the last outage, but no event has been acknowledged since. If publishing fails now, a probe is not
+    /// enough to end the new outage.
     unproven: bool,
 }
 
@@ -53,7 +55,7 @@ impl Destination {
         self.error.as_ref()
     }
 
-    /// How long it has been failing, or working.
+    /// How long the destination has been in its current state, failing or healthy.
     pub(super) fn steady(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.since)
     }
@@ -62,8 +64,8 @@ impl Destination {
         self.known
     }
 
-    /// Trusts probes again, because the previous pipeline dropped its probe and the events that could have ended the
-    /// outage.
+    /// Prepares for a new pipeline. During an outage, the next successful probe is allowed to end it, because the new
+    /// pipeline may have no event whose acknowledgement could.
     pub(super) fn pipeline_started(&mut self, now: Instant) {
         self.breaker.probe_lost(now);
         if self.error.is_some() {
@@ -101,7 +103,8 @@ impl Destination {
         }
     }
 
-    /// Records an acknowledgement. It proves nothing while the breaker is open, because a concurrent failure opened it.
+    /// Records an acknowledgement, which ends an outage. It is ignored while the breaker is open, because the event may
+    /// have been sent before the failure that opened it.
     pub(super) fn confirmed(&mut self, now: Instant) {
         self.known = true;
         if self.breaker.is_closed() {
@@ -111,7 +114,7 @@ impl Destination {
         }
     }
 
-    /// Ends an outage that was misattributed or whose events are gone.
+    /// Stops reporting the current outage, unless the breaker is still open.
     pub(super) fn cleared(&mut self, now: Instant) {
         if self.breaker.is_closed() && self.error.take().is_some() {
             self.since = now;

@@ -1,7 +1,8 @@
 //! Decides whether an ambiguous failure is the fault of its event, its topic or the destination. Pure.
 //!
 //! An event is blamed only after the sequence *it failed, another was sent and accepted, it was sent again and failed*.
-//! Neither the start nor the end of an outage produces that sequence. Publish calls are numbered to establish it.
+//! Neither the start nor the end of an outage produces that sequence. Publish calls are numbered so that their order is
+//! known.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +12,16 @@ use tokio::time::Instant;
 
 use crate::RouteConfig;
 
-/// This many failures in a row pause a topic for the events that failed.
+/// Once this many events of a topic fail in a row, the topic is paused for those events. Others are still sent.
 const SUSPICIOUS_STREAK: usize = 5;
 
-/// This many failures in a row pause a topic for all events, and this many failing topics pause the destination. The
-/// number is high because healthy events may be queued behind hundreds of failing ones, and a pause tries only one event
-/// every few seconds.
+/// Once this many events of a topic fail in a row, the topic is paused for all events. Once this many topics fail, the
+/// destination is paused. The number is high because healthy events may be queued behind hundreds of failing ones, and
+/// a pause tries only one event every few seconds.
 const OUTAGE_STREAK: usize = 1_000;
 
-/// The limit on remembered events, and on topics; each costs about 100 bytes. An event that is not remembered is never
-/// blamed.
+/// The limit on tracked events, and on tracked topics; each costs about 100 bytes. Ambiguous failures of an untracked
+/// event use no attempts.
 const MAX_ENTRIES: usize = 100_000;
 
 /// Events that were dead-lettered, deleted or moved to another relay are forgotten this long after their retry was due.
@@ -30,7 +31,7 @@ const RETENTION: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Undecided,
-    /// Nothing is being accepted, but events that have not failed may still succeed.
+    /// The topic has accepted nothing recently, but events that have not failed yet may still succeed.
     TopicSuspect,
     TopicDown,
 }
@@ -40,21 +41,23 @@ pub(super) enum Verdict {
 struct Failing {
     since: Instant,
     last: Instant,
-    /// The latest call that had started when the event last failed.
+    /// The number of the latest publish call that had started when the event last failed.
     failed_after: u64,
-    /// `None` if the failure affected the connection, so an acknowledgement on any topic is evidence.
+    /// The topic on which another event must be acknowledged before this event is blamed. `None` if the connection
+    /// failed, in which case any topic counts.
     topic: Option<Arc<str>>,
 }
 
 #[derive(Debug, Default)]
 struct Topic {
-    /// The latest call that was acknowledged.
+    /// The number of the latest publish call that was acknowledged on this topic.
     accepted: u64,
-    /// The latest call that had started when that acknowledgement arrived.
+    /// The number of the latest publish call that had started when this topic's last acknowledgement arrived.
     accepted_after: u64,
-    /// Events that began to fail since then.
+    /// How many events have begun to fail since this topic's last acknowledgement.
     streak: usize,
-    /// The value of [`Evidence::accepted`] when the topic was last counted as failing.
+    /// The value of [`Evidence::accepted`] when the topic was last counted as failing, so that it is counted only once
+    /// between acknowledgements.
     counted_at: Option<u64>,
 }
 
@@ -64,12 +67,12 @@ pub(super) struct Evidence {
     retention: Duration,
     next_prune: Instant,
     calls: u64,
-    /// The latest call that was acknowledged, on any topic.
+    /// The number of the latest publish call that was acknowledged, on any topic.
     accepted: u64,
-    /// Topics that have failed since then.
+    /// How many topics have failed since the latest acknowledged publish call.
     failing_topics: usize,
     events: HashMap<i64, Failing>,
-    /// Only topics that have failed recently.
+    /// The state of each topic that has failed recently.
     topics: HashMap<Arc<str>, Topic>,
 }
 
@@ -87,7 +90,7 @@ impl Evidence {
         }
     }
 
-    /// Returns the number of a new publish call.
+    /// Assigns the next sequence number to a publish call.
     pub(super) fn begin_call(&mut self) -> u64 {
         self.calls += 1;
         self.calls
@@ -107,7 +110,7 @@ impl Evidence {
         self.events.contains_key(&id)
     }
 
-    /// Whether [`Evidence::accepted`] needs the topic.
+    /// Whether any topic is being tracked. If none is, callers of [`Evidence::accepted`] can skip rendering the topic.
     pub(super) fn watches_topics(&self) -> bool {
         !self.topics.is_empty()
     }
@@ -135,7 +138,7 @@ impl Evidence {
         }
     }
 
-    /// Records an ambiguous failure on a watched topic.
+    /// Records an ambiguous failure and judges its topic. Call [`Evidence::watch`] for the topic first.
     pub(super) fn failed(&mut self, id: i64, call: u64, topic: &Arc<str>, now: Instant) -> Verdict {
         let is_repeated = self.remember(id, Some(Arc::clone(topic)), now);
         let Some(topic) = self.topics.get_mut(topic) else { return Verdict::TopicSuspect };
@@ -155,7 +158,7 @@ impl Evidence {
         self.remember(id, None, now);
     }
 
-    /// Returns whether the event had failed before.
+    /// Records the event's failure and returns whether it had failed before.
     fn remember(&mut self, id: i64, topic: Option<Arc<str>>, now: Instant) -> bool {
         let since = self.events.get(&id).map(|event| event.since);
         if since.is_some() || self.events.len() < MAX_ENTRIES {

@@ -4,9 +4,10 @@
 //! |---|---|
 //! | The publisher panicked | The event gets its own batch. Other batches continue |
 //! | Two lost acknowledgements | The event is the only one in flight on its route. If it fails again, a probe decides |
-//! | A crash loop | The route also takes a process-wide lock, and commits a crash marker before publishing |
+//! | A crash loop | The route also takes a process-wide lock, and commits a *crash marker* before publishing |
 //!
-//! The last two stop other traffic, so they share time slices with it.
+//! A crash marker increments the event's stored crash count in advance, and is undone if the relay survives.
+//! The last two policies stop all other events, so isolated and ordinary events take turns in time slices.
 
 use std::time::Duration;
 
@@ -19,23 +20,25 @@ use crate::engine::window::InFlight;
 
 const SLICE: Duration = Duration::from_secs(1);
 
-/// After a slow suspect, normal traffic gets as much time, up to this limit.
+/// After an isolated event was slow to fail, other events are published for equally long, up to this limit.
 const MAX_SLICE: Duration = Duration::from_secs(30);
 
-/// A topic probe that needs crash isolation. Other isolated events stay queued until the lock is held.
+/// An event that was chosen to probe a paused topic but must be published under crash isolation. With `None`, the event
+/// to isolate is taken from the queue once the process-wide lock is held.
 type Probe = Option<(InFlight, Purpose)>;
 
 #[derive(Debug, Default)]
 enum Phase {
     #[default]
     Shared,
-    /// A suspect has been in flight since this instant.
+    /// An event suspected of breaking the connection has been in flight alone since this instant.
     Suspect(Instant),
-    /// Waiting for other events to finish.
+    /// Waiting for the other in-flight events to finish before testing whether an event crashes the relay.
     Draining(Probe),
-    /// Waiting for the process-wide lock. All routes crash together, so only one may test an event.
+    /// Waiting for the process-wide lock. A crash stops all routes, so it can be attributed to an event only if one
+    /// route tests at a time.
     Locking(Probe),
-    /// The marker is being written or the event is in flight. `undo` removes the marker.
+    /// The event's crash count is being incremented in advance, or the event is in flight. `undo` resets the count.
     Marked { _lock: OwnedMutexGuard<()>, undo: WriteBack },
 }
 
@@ -43,7 +46,7 @@ enum Phase {
 pub(super) struct Isolation {
     window: usize,
     phase: Phase,
-    /// Since when an isolated event has waited, and how many others were published meanwhile.
+    /// When an event began to wait for isolation, and how many other events have been published since.
     waiting: Option<(Instant, usize)>,
     slice_ends: Option<Instant>,
     last_suspect_took: Duration,
@@ -54,7 +57,7 @@ impl Isolation {
         Self { window, ..Self::default() }
     }
 
-    /// Whether other events must wait.
+    /// Whether an event is being isolated, so that no other event may be published.
     pub(super) fn is_exclusive(&self) -> bool {
         !matches!(self.phase, Phase::Shared)
     }
@@ -63,7 +66,8 @@ impl Isolation {
         !matches!(self.phase, Phase::Shared | Phase::Suspect(_))
     }
 
-    /// Whether isolated events go next. They do after one window or one slice of other events.
+    /// Whether it is the turn of the events that must be published alone. Their turn comes after a full window of other
+    /// events or after a time slice, or at once if no other event is ready.
     pub(super) fn is_due(&mut self, isolated_waits: bool, others_wait: bool, now: Instant) -> bool {
         if !isolated_waits {
             (self.waiting, self.slice_ends) = (None, None);
@@ -83,7 +87,7 @@ impl Isolation {
         is_due
     }
 
-    /// Restarts the slice once the events in flight have finished.
+    /// Cancels the isolated events' time slice, so that waiting for other in-flight events does not use it up.
     pub(super) fn wait_for_others(&mut self) {
         self.slice_ends = None;
     }
@@ -112,7 +116,7 @@ impl Isolation {
         self.phase = Phase::Draining(probe);
     }
 
-    /// Records that nothing else is in flight. Returns whether to request the lock.
+    /// Records that nothing else is in flight. Returns whether to request the process-wide crash isolation lock now.
     pub(super) fn drained(&mut self) -> bool {
         let Phase::Draining(probe) = &mut self.phase else { return false };
         self.phase = Phase::Locking(probe.take());
@@ -127,7 +131,7 @@ impl Isolation {
         self.phase = Phase::Marked { _lock: lock, undo };
     }
 
-    /// The write that removes the current crash marker.
+    /// The write-back that resets the crash count stored in advance for the event under test, if there is one.
     pub(super) fn undo(&self) -> Option<&WriteBack> {
         if let Phase::Marked { undo, .. } = &self.phase { Some(undo) } else { None }
     }

@@ -38,19 +38,22 @@ use crate::telemetry::{Counters, DestinationState, Gauges, Lines};
 /// Concurrent publish calls: enough to keep a broker busy while acknowledgements are in transit.
 const MAX_PUBLISHES: usize = 16;
 
-/// Splitting off a smaller batch gains less than the extra call costs.
+/// The minimum number of aggregates in the first half of a split batch. With fewer, the extra publish call costs more
+/// than overlapping the two halves gains.
 const MIN_SPLIT_BATCH: usize = 8;
 
-/// One probe call takes at most an eighth of the window, so the probes of unresponsive topics leave half of it free.
+/// One call that probes paused topics takes at most an eighth of the window. At most four such calls can hang on
+/// unresponsive topics, so half of the window stays free.
 const PROBE_WINDOW_DIVISOR: usize = 8;
 
-/// Unresponsive topics per probe call. A publisher may need a request for each.
+/// The maximum number of unresponsive topics that one publish call probes. A publisher may need a request for each.
 const MAX_PROBED_TOPICS: usize = 32;
 
-/// The delay for an event whose crash marker could not be written.
+/// How long an event is postponed if its crash count could not be stored before an isolated publish.
 const MARKER_RETRY: Duration = Duration::from_secs(1);
 
-/// Limits the delay after a failure that uses no attempt. Until the next failure, nothing reports the problem.
+/// The maximum retry delay after a failure that uses no attempt. It is short because such a failure is not stored, so
+/// the status shows no problem until the event fails again.
 const MAX_UNCHARGED_DELAY: Duration = Duration::from_secs(1);
 
 /// A failure that is judged by the outcomes of other events.
@@ -71,10 +74,11 @@ pub(super) struct Dispatch<'a> {
     /// Present if the publisher limits the requests per topic.
     slots: Option<Slots>,
     isolation: Isolation,
-    /// A suspect that lost its acknowledgement again and awaits the next probe.
+    /// An event that lost its acknowledgement even when sent alone. It uses an attempt if the next health check passes.
     suspect: Option<InFlight>,
     publishing: usize,
-    /// The last batch was filled by the runs of fewer aggregates than it has events.
+    /// The last batch was full and held several events per aggregate, so splitting the next one still gives large
+    /// batches.
     has_full_runs: bool,
     commands: Vec<Command>,
     records: Vec<(InFlight, Record)>,
@@ -104,7 +108,7 @@ impl<'a> Dispatch<'a> {
         self.commands.drain(..)
     }
 
-    /// Drains the work for the completion stage.
+    /// Takes the outcomes that the completion stage must record.
     pub(super) fn records(&mut self) -> impl Iterator<Item = (InFlight, Record)> {
         self.records.drain(..)
     }
@@ -134,8 +138,9 @@ impl<'a> Dispatch<'a> {
         [self.destination.breaker.probe_due(), self.topics.next_due(now), self.isolation.next_due(), stall]
     }
 
-    /// `is_settled` means that all acknowledged events, and with them their crash markers, have been deleted. A crash
-    /// test waits for this, so that one crash counts against one event.
+    /// Starts the probes and publish calls that are possible now. `is_settled` means that all acknowledged events have
+    /// been deleted. Crash isolation waits for that, because an undeleted event may still have a crash counted in
+    /// advance, and one crash must count against only one event.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: Grant, is_settled: bool) {
         let owns_buckets = !grant.buckets.is_empty() || grant.draining;
         if owns_buckets && self.destination.breaker.begin_probe(cx.now) {
@@ -172,7 +177,8 @@ impl<'a> Dispatch<'a> {
         } else if let Some(pause) = self.topics.due(cx.now) {
             self.probe_topics(cx, grant, pause);
         } else {
-            // One call with every ready aggregate would make the relay and the broker take turns.
+            // Send only half of the ready aggregates, so that the relay can prepare one batch while the broker handles
+            // the other.
             let is_split = (self.capabilities.pipelines_batches || self.has_full_runs) && self.publishing == 0;
             let ready_keys = cx.queue.ready_keys();
             let room = Room {
@@ -183,7 +189,8 @@ impl<'a> Dispatch<'a> {
             };
             let batch = cx.queue.take(room, cx.now, |head| self.hold(head), |head| self.takes_run(head));
             if batch.is_empty() {
-                // A key that was offered a slot may have been parked instead, which leaves the slot to the next one.
+                // The key that was offered a free request slot may have been set aside for a paused topic. Try again,
+                // so that the slot goes to the next key.
                 return has_offered && !cx.queue.has_ready();
             }
             self.has_full_runs = batch.len() == room.events && ready_keys < batch.len();
@@ -197,8 +204,8 @@ impl<'a> Dispatch<'a> {
         cx.window.free_events().min(if self.capabilities.max_requests.is_some() { 1 } else { max })
     }
 
-    /// Wakes a waiting key for each topic that has a free slot. The keys of a stalled topic are all woken, to be parked.
-    /// Returns whether any key was woken.
+    /// Wakes one waiting key for each topic that has a free request slot. If a topic's requests hang, all its keys are
+    /// woken so that they can be set aside as for a paused topic. Returns whether any key was woken.
     fn offer_slots(&mut self, cx: &mut Context<'_>) -> bool {
         let Some(slots) = &mut self.slots else { return false };
         let mut woken = 0;
@@ -212,7 +219,8 @@ impl<'a> Dispatch<'a> {
         woken > 0
     }
 
-    /// Publishes one event per paused topic. Unresponsive topics share a call, because each call may run to its timeout.
+    /// Tests paused topics by publishing one event to each. Unresponsive topics share a publish call, because each call
+    /// may run to its timeout.
     fn probe_topics(&mut self, cx: &mut Context<'_>, grant: Grant, pause: Pause) {
         let limit = if pause == Pause::Silent { MAX_PROBED_TOPICS } else { 1 };
         let max_events = self.call_size(cx, (cx.config.window / PROBE_WINDOW_DIVISOR).clamp(1, limit));
@@ -222,7 +230,8 @@ impl<'a> Dispatch<'a> {
             && let Some(topic) = self.topics.begin_probe(pause, cx.now)
         {
             let Some(head) = cx.queue.take_parked(&topic) else {
-                // No queued event uses the topic. Spilled events pause it again if necessary.
+                // No queued event is left to probe the topic with, so resume it. If it still fails, its next event
+                // pauses it again.
                 self.topics.resume(&topic);
                 cx.queue.unpark(&topic, cx.now);
                 continue;
@@ -272,7 +281,8 @@ impl<'a> Dispatch<'a> {
         self.commands.push(Command::Publish(batch, purpose, grant.expires));
     }
 
-    /// Chooses the event for a crash test and requests its marker.
+    /// Once the process-wide lock is held, chooses the event to test for crashing the relay and requests the write that
+    /// increments its crash count in advance.
     pub(super) fn on_locked(&mut self, cx: &mut Context<'_>, grant: Grant, lock: OwnedMutexGuard<()>) {
         let mut chosen = self.isolation.locked();
         if chosen.is_none() && self.may_publish(grant) && cx.window.free_events() > 0 {
@@ -293,7 +303,7 @@ impl<'a> Dispatch<'a> {
         self.batch_ended(cx, &purpose);
     }
 
-    /// Publishes an event if its crash marker has committed.
+    /// Handles the result of incrementing an event's crash count in advance, and publishes the event if it committed.
     pub(super) fn on_marked(
         &mut self,
         cx: &mut Context<'_>,
@@ -356,7 +366,8 @@ impl<'a> Dispatch<'a> {
 
     fn on_outcomes(&mut self, cx: &mut Context<'_>, batch: Vec<InFlight>, purpose: &Purpose, outcomes: Vec<Outcome>) {
         trace(&cx.config.name, &batch, &outcomes);
-        // An order-preserving publisher stops per aggregate, even on an unordered route.
+        // After a failure, an order-preserving publisher skips the aggregate's later events even on an unordered route,
+        // so group the outcomes by aggregate.
         let by_aggregate = self.capabilities.keeps_order_in_batch;
         let keys = batch.iter().map(|InFlight { event, .. }| if by_aggregate { event.store_key } else { event.key });
         let actions = classify(keys.zip(outcomes), purpose);
@@ -380,7 +391,8 @@ impl<'a> Dispatch<'a> {
                 }
             }
         }
-        // Proven failures come first, so an acknowledgement cannot end an outage that the same batch revealed.
+        // Handle acknowledgements after the unambiguous failures, so that they cannot end an outage that the same batch
+        // revealed.
         for (flight, receipt) in acks {
             self.on_ack(cx, flight, &receipt, &failed_topics);
         }
@@ -413,7 +425,7 @@ impl<'a> Dispatch<'a> {
         self.records.push((flight, Record::Ack));
     }
 
-    /// Acts on a failure, or returns it if the rest of its batch must be seen first.
+    /// Acts on a failed publish. An ambiguous failure is returned instead, to be judged after the rest of its batch.
     fn on_failure(
         &mut self,
         cx: &mut Context<'_>,
@@ -443,7 +455,8 @@ impl<'a> Dispatch<'a> {
                     self.pause_topic(cx, flight, &topic, pause, &error);
                     self.topics.hold_all(&topic);
                 } else {
-                    // Pausing a different topic would not hold this event back.
+                    // The error names a topic other than the event's. Pausing that topic would not stop the event from
+                    // being resent, so pause the whole destination.
                     self.destination.failed(&error, cx.now, cx.rng.f64());
                     self.requeue(cx, flight);
                 }
@@ -505,7 +518,7 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Renders the topic of a failed event. A panic counts against the event.
+    /// Renders the topic of a failed event. If the publisher panics, the event uses an attempt and `None` is returned.
     fn with_topic(&mut self, mut flight: InFlight) -> Option<(InFlight, Arc<str>)> {
         match topic_of(self.publisher, &flight.event.envelope).map(Arc::from) {
             Ok(topic) => Some((flight, topic)),
@@ -569,7 +582,7 @@ impl<'a> Dispatch<'a> {
         self.records.push((flight, Record::FailedAttempt(PublishError::new(ErrorKind::Unconfirmed, detail))));
     }
 
-    /// Requeues an event without using an attempt, removing its crash marker first.
+    /// Requeues an event without using an attempt. If a crash was counted against it in advance, that is undone first.
     fn requeue(&mut self, cx: &mut Context<'_>, flight: InFlight) {
         if flight.event.marked { self.records.push((flight, Record::ClearCrashMarker)) } else { cx.requeue(flight) }
     }
@@ -587,7 +600,7 @@ impl<'a> Dispatch<'a> {
     where
         'a: 'e,
     {
-        // If `topic` panics, the event goes on to `publish`, where a panic counts against it.
+        // A panic in `topic` is ignored here. The event then reaches `publish`, where a panic uses one of its attempts.
         (is_needed && event.defect.is_none()).then(|| topic_of(self.publisher, &event.envelope).ok())?
     }
 
@@ -597,7 +610,7 @@ impl<'a> Dispatch<'a> {
         (self.topics.holds_all(&topic) || event.paused_topic || self.evidence.has_failed(event.id())).then_some(topic)
     }
 
-    /// Whether the events behind this one may share its batch.
+    /// Whether later events of the same aggregate may be published in the same batch as `head`.
     fn takes_run(&self, head: &Event) -> bool {
         let hint = || catch_unwind(AssertUnwindSafe(|| self.publisher.can_batch_in_order(&head.envelope)));
         self.capabilities.keeps_order_in_batch || hint().unwrap_or(false)
@@ -607,7 +620,7 @@ impl<'a> Dispatch<'a> {
         self.paused_topic(event).map(Hold::Park).or_else(|| self.slots.as_ref()?.hold(&self.topic_if(event, true)?))
     }
 
-    /// The state that each renewal stores for operators.
+    /// The route's health, which each lease renewal stores for operators.
     pub(super) fn condition(&self, cx: &Context<'_>) -> Condition {
         let destination = &self.destination;
         Condition {
@@ -628,7 +641,7 @@ impl<'a> Dispatch<'a> {
 
     pub(super) fn report(&mut self, cx: &Context<'_>) {
         if cx.queue.is_empty() && cx.window.unlocked() == 0 {
-            // No event is left whose acknowledgement could end the outage.
+            // No event is left whose acknowledgement could end the outage, so stop reporting it.
             self.destination.cleared(cx.now);
         }
         cx.reporter.destination(match (self.destination.error(), self.topics.summary()) {
@@ -650,7 +663,7 @@ fn panicked(panic: &str) -> Record {
     Record::FailedAttempt(PublishError::new(ErrorKind::Failed, format!("the publisher panicked: {panic}")))
 }
 
-/// Gives up an event that must not reach the publisher.
+/// Returns a permanent failure if the event must not be published: its row is invalid, or it keeps crashing relays.
 fn unpublishable(Event { defect, crashes, .. }: &Event) -> Option<Record> {
     if let Some(defect) = defect {
         let kind = if defect.starts_with(Claimed::TOO_LARGE) { ErrorKind::Rejected.as_str() } else { "undecodable" };

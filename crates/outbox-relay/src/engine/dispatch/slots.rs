@@ -12,8 +12,8 @@ use crate::engine::queue::Hold;
 
 const INITIAL_SLOTS: usize = 2;
 
-/// A topic that has used all its slots for this long without a response is *stalled*. Its events are parked, so that they
-/// do not fill the queue and keep other topics' events from being read.
+/// A topic that has used all its request slots for this long without a response is *stalled*. Its events are set aside
+/// as for a paused topic, so that they do not fill the queue and keep other topics' events from being read.
 const STALL: Duration = Duration::from_secs(1);
 
 /// Beyond this many topics, idle ones are forgotten and start again with [`INITIAL_SLOTS`].
@@ -33,7 +33,7 @@ pub(super) struct Slots {
     max: usize,
     /// Topics with requests in flight.
     busy: HashMap<Arc<str>, Topic>,
-    /// The limits that idle topics have earned.
+    /// The concurrency limit that each idle topic had reached, which applies again at its next request.
     idle: HashMap<Arc<str>, usize>,
 }
 
@@ -42,13 +42,13 @@ impl Slots {
         Self { max: max.max(1), busy: HashMap::default(), idle: HashMap::default() }
     }
 
-    /// Why no request for the topic may start now.
+    /// Returns why the topic cannot start another request now, or `None` if it has a free slot.
     pub(super) fn hold(&self, topic: &str) -> Option<Hold> {
         let (name, topic) = self.busy.get_key_value(topic).filter(|(_, topic)| topic.in_flight >= topic.limit)?;
         Some(if topic.is_stalled { Hold::Park(Arc::clone(name)) } else { Hold::AwaitSlot(Arc::clone(name)) })
     }
 
-    /// Occupies a slot and returns the topic's shared name.
+    /// Occupies one of the topic's request slots and returns the topic's name as a shared string.
     pub(super) fn take(&mut self, topic: &str, now: Instant) -> Arc<str> {
         let (name, limit) =
             self.idle.remove_entry(topic).unwrap_or_else(|| (topic.into(), INITIAL_SLOTS.min(self.max)));
@@ -57,7 +57,7 @@ impl Slots {
         name
     }
 
-    /// Frees a slot. Returns whether the topic was stalled.
+    /// Frees a request slot and adjusts the topic's limit. Returns whether the topic's requests had been hanging.
     pub(super) fn release(&mut self, name: &Arc<str>, has_responded: bool, is_awaited: bool, now: Instant) -> bool {
         let Some(topic) = self.busy.get_mut(name) else { return false };
         let was_stalled = std::mem::take(&mut topic.is_stalled);
@@ -77,7 +77,7 @@ impl Slots {
         was_stalled
     }
 
-    /// Marks the topic as stalled if it is, and returns whether it is.
+    /// Marks the topic as stalled if all its requests have hung for [`STALL`]. Returns whether it is stalled.
     pub(super) fn detect_stall(&mut self, topic: &str, now: Instant) -> bool {
         self.busy.get_mut(topic).is_some_and(|topic| {
             topic.is_stalled |= topic.in_flight >= topic.limit && now >= topic.progressed + STALL;

@@ -16,12 +16,12 @@ const INITIAL_PAUSE: Duration = Duration::from_millis(250);
 /// destination is paused.
 pub(super) const MAX_PAUSED_TOPICS: usize = 10_000;
 
-/// Concurrent probe calls per kind of pause. The limit leaves publish calls for healthy topics, and the separate counts
-/// keep probes that hang from delaying those that are answered at once.
+/// The limit on concurrent probe calls, which leaves publish calls free for healthy topics. Refusing and unresponsive
+/// topics are counted separately, so that probes that hang do not delay those that fail at once.
 const MAX_CALLS: usize = 4;
 
-/// The minimum interval between probes of unresponsive topics while events await isolation, and for this long
-/// afterwards. Such a probe runs to its timeout, and isolation waits for all in-flight calls.
+/// The minimum interval between probes of unresponsive topics, if an event has recently waited to be published alone.
+/// Such an event waits for all in-flight calls, and each of these probes runs to its timeout.
 const SILENT_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -30,12 +30,13 @@ struct Paused {
     streak: u32,
     probing: bool,
     why: Pause,
-    /// False while the fault may lie with the events that failed, so other events are still sent.
+    /// Whether the pause applies to all of the topic's events. If not, only events that have already failed wait,
+    /// because they may be at fault instead of the topic.
     holds_all: bool,
     reason: String,
 }
 
-/// Topics not being probed, ordered by next probe time. Each loop iteration checks the first.
+/// Paused topics that await a probe, ordered by its due time, so that only the first entry needs checking.
 type Schedule = BTreeSet<(Instant, Arc<str>)>;
 
 /// The paused topics. A paused topic is probed with one event at a time.
@@ -48,7 +49,7 @@ pub(super) struct Topics {
     calls: [usize; 2],
     /// When the last probe of unresponsive topics started.
     silent_probed: Option<Instant>,
-    /// When an event last awaited isolation.
+    /// When an event was last waiting to be published alone.
     isolation_waited: Option<Instant>,
     probe_max: Duration,
 }
@@ -76,7 +77,8 @@ impl Topics {
             return true;
         };
         let changed = paused.why != why;
-        // Late outcomes of events that were in flight when the topic was paused do not count again.
+        // Increase the backoff only once per probe. Events that were already in flight when the topic was paused do not
+        // increase it when they fail.
         if (paused.probing || paused.until <= now)
             && let Some((name, mut paused)) = self.remove(topic)
         {
@@ -88,7 +90,7 @@ impl Topics {
         false
     }
 
-    /// Extends a pause to events that have not failed.
+    /// Extends a topic's pause to all its events, including those that have not failed.
     pub(super) fn hold_all(&mut self, topic: &str) {
         if let Some(paused) = self.paused.get_mut(topic) {
             paused.holds_all = true;
@@ -99,7 +101,7 @@ impl Topics {
         self.paused.get(topic).is_some_and(|paused| paused.holds_all)
     }
 
-    /// Starts the backoff for the topic's failure count.
+    /// Schedules the topic's next probe, with a backoff that grows with its consecutive failures.
     fn wait(&mut self, name: Arc<str>, mut paused: Paused, now: Instant, random: f64) {
         paused.probing = false;
         paused.until = now + Backoff::new(INITIAL_PAUSE, self.probe_max).jittered(paused.streak, random);
@@ -122,7 +124,7 @@ impl Topics {
         Some((name, paused))
     }
 
-    /// Whether the topic can be paused individually.
+    /// Whether the topic can be paused without exceeding [`MAX_PAUSED_TOPICS`].
     pub(super) fn has_room_for(&self, topic: &str) -> bool {
         self.paused.len() < MAX_PAUSED_TOPICS || self.paused.contains_key(topic)
     }
@@ -135,7 +137,7 @@ impl Topics {
         self.paused.len()
     }
 
-    /// Returns the topic's shared name if it is paused.
+    /// Returns the topic's name as a shared string if the topic is paused.
     pub(super) fn paused(&self, topic: &str) -> Option<Arc<str>> {
         self.paused.get_key_value(topic).map(|(name, _)| Arc::clone(name))
     }
@@ -145,12 +147,12 @@ impl Topics {
         self.remove(topic).is_some()
     }
 
-    /// Records that an event awaits isolation.
+    /// Records that an event is waiting to be published alone, which makes probes of unresponsive topics less frequent.
     pub(super) fn isolation_waits(&mut self, now: Instant) {
         self.isolation_waited = Some(now);
     }
 
-    /// Returns the kind of topic for which a probe call may start.
+    /// Returns whether to probe refusing or unresponsive topics now, or `None` if no probe may start.
     pub(super) fn due(&self, now: Instant) -> Option<Pause> {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < SILENT_PROBE_INTERVAL);
         let is_early = is_recent(self.isolation_waited) && is_recent(self.silent_probed);
@@ -179,7 +181,7 @@ impl Topics {
     ) {
         self.calls[why as usize] = self.calls[why as usize].saturating_sub(1);
         if !topics.iter().any(|topic| self.paused.contains_key(topic)) {
-            // All topics recovered, so the call delayed nothing and the next needs no throttling.
+            // All probed topics recovered, so this call did not hang and the next probe need not be rate-limited.
             self.silent_probed = None;
         }
         for topic in topics {
@@ -202,7 +204,8 @@ impl Topics {
         Some(name)
     }
 
-    /// When the next probe is due. One that was due before `now` waits for something else.
+    /// When the next probe is due. Overdue probes are ignored: something else blocks them, so a timer would only cause
+    /// a busy loop.
     pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
         let due =
             [&self.refused, &self.silent].into_iter().filter_map(|schedule| schedule.first()).map(|(until, _)| *until);

@@ -1,4 +1,5 @@
-//! The fetch stage: fills the queue. Forward reads, refills of spilled keys and sweep pages share one lane.
+//! The fetch stage: fills the queue. One lane serves reads of new events (*forward reads*), rereads of spilled events
+//! (*refills*) and the full sweep.
 
 mod refresh;
 mod size;
@@ -15,14 +16,15 @@ use super::context::Context;
 use super::queue::Refill;
 use crate::telemetry::{BatchTimer, Counters, Lines, StoreCall};
 
-/// After a read that found events, the next waits twice that read's duration, within these bounds. This batches a
-/// steady trickle and eases off a busy database.
+/// After a read that found events, the next read waits twice that read's duration, within these bounds. Events that
+/// arrive one by one are then read in batches, and a slow database gets fewer reads.
 const LINGER: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
 
 /// Reads continue while nothing can be published, because they detect a failover or restore that invalidates the queue.
 const OUTAGE_READ_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long prefetched events may keep the stage from reading the events of other aggregates.
+/// How long a queue that is filled by a few slow aggregates may block reads. Their excess events are then spilled, so
+/// that other aggregates can be read.
 const MAX_PREFETCH_STALL: Duration = Duration::from_secs(1);
 
 const SWEEP_RETRY: Duration = Duration::from_secs(5);
@@ -35,14 +37,14 @@ pub(super) struct Fetch {
     /// `None` while a read or sweep is in flight.
     lane: Option<Box<dyn Lane>>,
     lane_buckets: Buckets,
-    /// The [`Grant::epoch`] that the lane last saw, and the buckets gained since.
+    /// The [`Grant::epoch`] at which the lane's buckets were last updated. `gained` holds the buckets acquired since.
     epoch: u64,
     gained: Buckets,
     /// When the next forward read is due, or `None` to wait for a wakeup.
     next_read: Option<Instant>,
     read_started: Instant,
     size: FetchSize,
-    /// Set while the queue has no room for a read.
+    /// When to spill excess events to make room for a read. Set only while the queue is too full to read.
     shed_at: Option<Instant>,
     refilled_last: bool,
     swept_last: bool,
@@ -81,7 +83,7 @@ impl Fetch {
         self.next_read.is_none()
     }
 
-    /// Whether the lane has seen the last rebalance.
+    /// Whether the lane's buckets have been updated since the last rebalance.
     pub(super) fn is_current(&self, grant: Grant) -> bool {
         self.epoch == grant.epoch
     }
@@ -98,7 +100,8 @@ impl Fetch {
         self.gained = self.gained.union(buckets);
     }
 
-    /// `is_flowing` is false while nothing can be published.
+    /// Returns the next read or sweep command, if one is due. `is_flowing` is false while nothing can be published,
+    /// which makes reads less frequent.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: Grant, is_flowing: bool) -> Option<Command> {
         let lane = self.lane.as_mut()?;
         let gained = std::mem::take(&mut self.gained).difference(Buckets::ALL.difference(grant.buckets));
@@ -127,7 +130,7 @@ impl Fetch {
         self.shed_at = (is_flowing && !has_room).then(|| self.shed_at.unwrap_or(cx.now + MAX_PREFETCH_STALL));
         let is_useful = is_flowing || !cx.queue.has_ready() || cx.now - self.read_started >= OUTAGE_READ_INTERVAL;
         let forward = self.next_read.is_some_and(|at| at <= cx.now) && has_room && is_useful && !is_full;
-        // Sweep pages alternate with reads, and refills with forward reads, so that none starves.
+        // Rereads of spilled events alternate with reads of new ones, and sweep pages with both, so that none starves.
         let refill = cx.queue.wants_refill() && has_room && !(self.refilled_last && forward);
         self.swept_last = cx.now >= self.next_sweep && !(self.swept_last && (refill || forward));
         if self.swept_last {
@@ -179,7 +182,8 @@ impl Fetch {
         Counters::add(&cx.reporter.counters.late_look_back, late);
         let found = events.len();
         tracing::debug!(route = cx.config.name, events = found, late, complete, "read");
-        // A bucket that was released during the read is rescanned by its next owner, even if that is this relay.
+        // Discard the events of buckets that were released during the read. Their next owner, even if it is this relay,
+        // scans them again from the start.
         let stale = Buckets::ALL.difference(grant.buckets).union(self.gained);
         for event in events.extract_if(.., |event| stale.contains(event.bucket)) {
             cx.queue.forget(event.envelope.id);
@@ -220,7 +224,8 @@ impl Fetch {
             }
         };
         cx.store_succeeded(StoreCall::Sweep);
-        // A rebalance makes the lane forget events, which a sweep then reports as unknown.
+        // During a rebalance the lane forgets events that it did return, so the sweep would wrongly report them as
+        // missed.
         let is_reliable = self.is_current(grant) && !grant.draining;
         for (id, key) in page.unknown {
             if is_reliable && cx.queue.found_by_sweep(id, key) {

@@ -14,7 +14,7 @@ use crate::telemetry::{Gauges, StoreCall};
 const INTERVAL: Duration = Duration::from_secs(1);
 const PAGE: usize = 1_000;
 
-/// Checking this many events costs no more than an idle poll, so it can be done as often.
+/// Checking up to this many events costs no more than an idle poll, so it is done at every `poll_interval`.
 const SMALL_PAGE: usize = 100;
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Refresh {
             cx.reporter.store_succeeded(StoreCall::Refresh);
             return None;
         }
-        // Events of paused topics have no timer, and no need for the shorter interval.
+        // Use the shorter interval only if some event is delayed or blocked. Events of paused topics do not need it.
         if waiting.len() <= SMALL_PAGE && cx.queue.timers() > 0 {
             self.due = cx.now + cx.config.poll_interval.min(INTERVAL);
         }
@@ -56,7 +56,7 @@ impl Refresh {
         Some(Command::Refresh(waiting))
     }
 
-    /// Returns the events that were deleted.
+    /// Applies the stored state of the waiting events, and returns those that an operator has deleted.
     pub(in crate::engine) fn on_refreshed(
         &mut self,
         cx: &mut Context<'_>,

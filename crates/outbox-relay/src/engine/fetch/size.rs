@@ -1,9 +1,9 @@
-//! The size of forward reads.
+//! Chooses how many new events one read fetches.
 
-/// At this many batches per read, the fixed cost of a read is negligible.
+/// The largest read, as a multiple of `batch_size`. At this size, the fixed cost of a read is negligible.
 const MAX_BATCHES: usize = 5;
 
-/// Grows while there is a backlog.
+/// The number of events per read. It doubles while there is a backlog, and resets once the reads have caught up.
 #[derive(Debug)]
 pub(super) struct FetchSize {
     batch: usize,
@@ -12,7 +12,7 @@ pub(super) struct FetchSize {
 }
 
 impl FetchSize {
-    /// A read may fill half the queue. Larger reads would spill.
+    /// Limits a read to half the queue, because the events of a larger read would be spilled.
     pub(super) fn new(batch: usize, queue: usize) -> Self {
         Self { batch, max: (MAX_BATCHES * batch).min(queue / 2).max(batch), events: batch }
     }

@@ -33,16 +33,17 @@ use crate::{OnDead, Ordering, RouteConfig};
 const FAULTY_STEPS: usize = 150;
 const MAX_STEPS: usize = 5_000;
 
-/// Written only inside long transactions. Like a real aggregate, it has one writer at a time.
+/// The aggregate whose events commit late, in long transactions. Like a real aggregate, it has one writer at a time.
 const LATE_AGGREGATE: usize = 99;
 
 /// Decides what the destination does with each event, and records which failures may use an attempt.
 #[derive(Default)]
 struct Broker {
     seed: u64,
-    /// During an outage, the destination passes its checks but fails every event. Odd values identify an outage.
+    /// Incremented whenever an outage starts or ends, so it is odd during one. The destination then passes its health
+    /// checks but fails every event.
     period: u32,
-    /// For each event, the failures that may use an attempt and the last period in which it was sent.
+    /// For each event ID, how many of its failures may use an attempt, and the value of `period` when it was last sent.
     events: BTreeMap<i64, (u32, u32)>,
 }
 
@@ -59,7 +60,7 @@ impl Broker {
                 _ => Scripted::Forget,
             };
         }
-        // An event that has failed tends to fail again, which reaches the isolation paths.
+        // Make an event that has failed more likely to fail again, so that the simulation exercises isolation.
         let odds = if nth == 1 { 60 } else { 18 };
         let own = match Rng::with_seed(self.seed << 32 | event.id.cast_unsigned() << 16 | nth as u64).u8(..odds) {
             _ if event.event_type == "poison" => return Scripted::fail(ErrorKind::Rejected),
@@ -87,10 +88,10 @@ struct World {
     store: MemoryStore,
     publisher: Arc<MemoryPublisher>,
     broker: Arc<Mutex<Broker>>,
-    /// The duplicates that the faults so far allow, by the table in `docs/guarantees.md`.
+    /// How many duplicates the faults so far may cause, according to the table in `docs/guarantees.md`.
     allowed_duplicates: Cell<usize>,
     is_faulty: Cell<bool>,
-    /// Prints every command and response.
+    /// Whether a single seed is being replayed, in which case every command and response is printed.
     is_replay: bool,
     /// The earliest instant at which a relay has work, and the permits that all relays hold. Reset at each step.
     next_work: Cell<Instant>,
@@ -194,7 +195,7 @@ impl World {
     }
 }
 
-/// The events of a publish call that may have arrived without an acknowledgement.
+/// Counts the events of a publish call that may have been delivered without an acknowledgement.
 fn unconfirmed(response: &Response) -> usize {
     let is_unconfirmed =
         |outcome: &&Outcome| outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unconfirmed);
@@ -205,7 +206,8 @@ fn unconfirmed(response: &Response) -> usize {
     }
 }
 
-/// One relay process. Each poll is one step, so not polling it is a freeze and dropping it is a crash.
+/// Simulates one relay process. Each poll of the future runs one step, so not polling it simulates a frozen process and
+/// dropping it simulates a crash.
 async fn relay(world: Rc<World>) {
     let (config, store) = (&world.config, world.store.another_relay());
     let mut reporter = Reporter::new(&config.name);
@@ -268,7 +270,7 @@ async fn relay(world: Rc<World>) {
                 });
                 return Poll::Ready(stop);
             }
-            // A rebalance abandons acknowledged events whose rows are locked.
+            // A rebalance gives up deleting acknowledged events whose rows are locked, so each may be published again.
             world.allow_duplicates(locked - pipeline.cx.window.locked());
             if world.is_replay {
                 commands[issued..].iter().for_each(|command| println!("{command:?}"));
@@ -323,13 +325,15 @@ impl Workload {
         self.events.insert(inserted.id, (aggregate, is_poison));
     }
 
-    /// Deletes a blocked event, as an operator would, after checking that nothing has passed it.
+    /// Deletes a blocked event, as an operator would, after checking that no later event of its aggregate was
+    /// delivered.
     fn skip_blocked(&mut self, world: &World) {
         let is_blocked = |id: &i64| world.store.view(|view| view.retry(*id).is_some_and(|row| row.blocked));
         let Some(id) = world.store.view(|view| view.ids()).into_iter().find(is_blocked) else { return };
         let (aggregate, _) = self.events.remove(&id).unwrap();
         let delivered = world.publisher.delivered_ids();
-        // A previous owner may have delivered the event and its successors.
+        // Skip the check if the event was delivered before it became blocked, since its successors may then have
+        // followed.
         if world.config.ordering == Ordering::Aggregate && !delivered.contains(&id) {
             let mut later = self.events.range(id..).filter(|(_, event)| event.0 == aggregate);
             assert!(!later.any(|(id, _)| delivered.contains(id)), "an event passed blocked event {id}");
@@ -424,7 +428,8 @@ async fn run(seed: u64) -> (Vec<i64>, Duration) {
     simulation.catch_unwind().await.unwrap_or_else(|_| panic!("replay with OUTBOX_SEED={seed}"))
 }
 
-/// Runs a third of the seeds, so that the thirds run in parallel. The first also replays `OUTBOX_SEED`.
+/// Runs every third seed, starting at `first`, so that three tests can share the seeds in parallel. If `OUTBOX_SEED` is
+/// set, only the first test runs, with that seed.
 async fn run_third(first: u64) {
     let last = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 10_000 } else { 2_000 };
     let seeds: Vec<u64> = match std::env::var("OUTBOX_SEED") {

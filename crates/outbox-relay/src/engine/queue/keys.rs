@@ -1,6 +1,6 @@
-//! The per-key queues, with a wait list for each state and running totals.
+//! One queue per ordering key, a list of the keys in each state, and the total number and size of queued events.
 //!
-//! Wait lists are cleaned lazily: an entry counts only while its key is still in that state.
+//! The lists are cleaned lazily: an entry is valid only while its key is still in that state.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -16,12 +16,12 @@ use crate::engine::event::{Event, Pending};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum State {
     Ready,
-    /// An earlier event is being published or written back.
+    /// An earlier event of the key is being published, or its failure is being recorded.
     InFlight,
     Delayed(Instant),
-    /// The topic is paused or stalled.
+    /// The event's topic is paused, or all its requests are hanging.
     Parked(Arc<str>),
-    /// The topic has no free request slot.
+    /// The event's topic has reached its limit of concurrent requests.
     Saturated(Arc<str>),
     Suspect,
     CrashTest,
@@ -35,16 +35,17 @@ impl State {
 
 #[derive(Debug)]
 pub(super) struct KeyQueue {
-    /// In ID order. Most keys have one or two events, which need no allocation.
+    /// The key's queued events, in ID order. Most keys have one or two, which need no allocation.
     pub(super) events: SmallVec<[Pending; 2]>,
     pub(super) store_key: u64,
     pub(super) bucket: u16,
     pub(super) bytes: usize,
     pub(super) in_flight: usize,
-    /// The limit for the key's next run. Lowered when the publisher defers events, and doubled with each batch.
+    /// The maximum number of this key's events in the next batch. It is lowered when the publisher defers some of them,
+    /// and doubled with each batch.
     pub(super) max_run: usize,
     pub(super) state: State,
-    /// The write-back of the first event is stuck, so the key admits no more events.
+    /// The first event's write-back is rejected or waits for a row lock, so further events of the key are spilled.
     pub(super) is_held: bool,
 }
 
@@ -57,14 +58,15 @@ pub(crate) struct Load {
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     queues: HashMap<u64, KeyQueue>,
-    /// Indexed by [`State::is_stuck`].
+    /// The total number and size of queued events, indexed by [`State::is_stuck`].
     loads: [Load; 2],
     ready: VecDeque<u64>,
     timers: BinaryHeap<Reverse<(Instant, u64)>>,
     parked: BTreeMap<Arc<str>, VecDeque<u64>>,
     saturated: BTreeMap<Arc<str>, VecDeque<u64>>,
     suspects: VecDeque<u64>,
-    /// Events with no recorded crash, then those with one.
+    /// Keys whose first event must be tested for crashing the relay. Events with no recorded crash are in the first
+    /// list and are tested first.
     crash_tests: [VecDeque<u64>; 2],
 }
 
@@ -100,7 +102,7 @@ impl Keys {
         Some(result)
     }
 
-    /// Inserts an event in ID order. A new key is on no wait list until its state is set.
+    /// Inserts an event in ID order. If its key is new, the caller must then set the key's state to schedule it.
     pub(super) fn insert(&mut self, event: Pending) {
         let queue = self.queues.entry(event.key).or_insert_with(|| KeyQueue {
             events: SmallVec::new(),
@@ -119,7 +121,7 @@ impl Keys {
         queue.events.insert(index, event);
     }
 
-    /// Moves a key's first `count` events into flight.
+    /// Moves a key's first `count` events to `batch` and counts them as in flight.
     pub(super) fn take(&mut self, key: u64, count: usize, batch: &mut Vec<Pending>) {
         self.update(key, |queue| {
             batch.extend(queue.events.drain(..count).inspect(|event| queue.bytes -= event.bytes));
@@ -159,7 +161,7 @@ impl Keys {
             State::InFlight => {}
             State::Delayed(due) => self.timers.push(Reverse((*due, key))),
             State::Parked(topic) => {
-                // Untried events are probed first, because the topic may refuse only some aggregates.
+                // Probe the topic with events that have not failed first, because it may refuse only some aggregates.
                 let was_tried = head_is(|head| head.paused_topic);
                 let parked = self.parked.entry(Arc::clone(topic)).or_default();
                 if was_tried { parked.push_back(key) } else { parked.push_front(key) }
@@ -174,7 +176,7 @@ impl Keys {
         self.update(key, |queue| (queue.is_held, queue.state) = (queue.is_held && state == State::InFlight, state));
     }
 
-    /// The length of a state's wait list, including stale entries.
+    /// The number of keys listed for a state, including keys that have since left it.
     pub(super) fn waiting(&self, state: &State) -> usize {
         match state {
             State::Ready => self.ready.len(),
@@ -186,7 +188,7 @@ impl Keys {
         }
     }
 
-    /// Takes the next key off a state's wait list. The caller must give it a new state.
+    /// Takes the next key that is in this state off its list. The caller must give it a new state.
     pub(super) fn pop(&mut self, state: &State) -> Option<u64> {
         loop {
             let key = match state {
@@ -226,7 +228,8 @@ impl Keys {
         self.timers.iter().map(|Reverse((due, key))| (*key, State::Delayed(*due)))
     }
 
-    /// Drops stale timers. Those of unblocked events would otherwise stay for a year.
+    /// Removes the timers of keys that are no longer delayed. A blocked event's timer is set a year ahead, so it would
+    /// otherwise remain long after the event is unblocked.
     pub(super) fn prune_timers(&mut self) {
         let state = |key: &u64| self.queues.get(key).map(|queue| &queue.state);
         self.timers.retain(|Reverse((due, key))| state(key) == Some(&State::Delayed(*due)));
@@ -236,7 +239,7 @@ impl Keys {
         self.saturated.keys()
     }
 
-    /// The first `count` entries of each paused topic's list.
+    /// The first `count` keys that wait for each paused topic.
     pub(super) fn parked(&self, count: usize) -> impl Iterator<Item = (u64, State)> {
         self.parked
             .iter()

@@ -21,27 +21,29 @@ use super::event::{Event, MAX_CRASHES, Pending, not_before};
 use crate::telemetry::BatchTimer;
 use crate::{Ordering, RouteConfig};
 
-/// How long a relay must have run before it retests an event with a recorded crash. A process that keeps crashing
-/// sooner has another problem, and would blame whichever event it was publishing.
+/// How long a relay must have run before it publishes an event that is suspected of causing a crash. A process that
+/// keeps crashing sooner has another problem, which would otherwise be blamed on that event.
 const CRASH_RETEST_DELAY: Duration = Duration::from_secs(5);
 
-/// An evicted key is read again after at most this long, to pick up operator changes.
+/// A key whose events were all spilled is read again after at most this long, to pick up changes made by operators.
 const MAX_EVICTION: Duration = Duration::from_secs(60);
 
-/// The same for a blocked key. This is only a safety net, because refreshes cover blocked events.
+/// Like [`MAX_EVICTION`], but for a blocked key. It is only a fallback, because blocked events are also checked against
+/// the store periodically.
 const MAX_BLOCKED_EVICTION: Duration = Duration::from_secs(600);
 
-/// A due time that moved by less than this on its way through the database counts as unchanged.
+/// A stored due time that differs from the one in memory by less than this counts as unchanged. Database latency causes
+/// such differences.
 const DUE_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// Events per paused topic that a refresh checks for deletion.
+/// How many waiting events of each paused topic are checked against the store, to notice that an operator deleted them.
 const REFRESHED_PER_TOPIC: usize = 100;
 
-/// One key may prefetch this fraction of `queue_events`, so a backlog spread over at least this many aggregates is read
-/// only once. Prefetching stops once as many keys are spilled.
+/// One key may queue `queue_events` divided by this number, so a backlog spread over at least this many aggregates is
+/// read without spilling. Once this many keys have spilled, the limit drops to [`EVENTS_PER_KEY`].
 const PREFETCH_KEYS: usize = 32;
 
-/// Events that one key may add to an order-preserving batch, however many other keys are ready.
+/// A key may always add this many events to an order-preserving batch, however many other keys are ready.
 const MIN_BATCH_SHARE: usize = 16;
 
 /// The limits of one batch.
@@ -57,18 +59,18 @@ pub(super) struct Room {
 /// Why an event cannot be sent to its topic now.
 #[derive(Debug)]
 pub(super) enum Hold {
-    /// The topic is paused or stalled. The key is stuck until [`Queue::unpark`].
+    /// The topic is paused, or all its requests are hanging. The key waits until [`Queue::unpark`] is called.
     Park(Arc<str>),
-    /// The topic has no free request slot. The key waits for [`Queue::offer_slot`].
+    /// The topic has reached its limit of concurrent requests. The key waits for [`Queue::offer_slot`].
     AwaitSlot(Arc<str>),
 }
 
-/// A waiting event to compare with the store.
+/// A waiting event whose stored state is to be checked, in case an operator has retried or deleted it.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) id: i64,
     pub(super) event_id: EventId,
-    /// Its key and state, unless it was evicted.
+    /// The event's key and the key's state, or `None` if the event was spilled.
     queued: Option<(u64, State)>,
 }
 
@@ -76,21 +78,24 @@ pub(super) struct Waiting {
 pub(super) struct Queue {
     is_ordered: bool,
     keys: Keys,
-    /// Keys with events that left flight since the last [`Queue::advance`].
+    /// Keys that [`Queue::advance`] must reschedule, because one of their in-flight events has finished or been put
+    /// back.
     returned: Vec<u64>,
     spill: Spill,
-    /// The limit for stuck events.
+    /// The memory limit for events that wait for a retry, a paused topic or isolation.
     budget: Load,
-    /// The byte limit of one refill, and of one key.
+    /// The byte limit for one reread of spilled events, and for the queued events of one key.
     refill_bytes: usize,
-    /// The store keys evicted from each paused topic.
+    /// For each paused topic, the ordering keys that were spilled while waiting for it. They are reread when it
+    /// resumes.
     evicted_parked: HashMap<Arc<str>, BTreeSet<u64>>,
-    /// The event ID, store key and bucket of each evicted blocked event.
+    /// The event ID, ordering key and bucket of each blocked event that was spilled, by row ID.
     evicted_blocked: BTreeMap<i64, (EventId, u64, u16)>,
     isolated: Buckets,
     retest_from: Instant,
     draining: Buckets,
-    /// IDs for the `dropped` and `forget` lists of the next read.
+    /// The IDs of spilled events, which the next read reports to the lane. `forgotten` does the same for finished
+    /// events.
     dropped: Vec<i64>,
     forgotten: Vec<i64>,
     timer: Option<Arc<BatchTimer>>,
@@ -116,7 +121,7 @@ impl Queue {
         }
     }
 
-    /// Queued events that are not stuck.
+    /// The number and size of queued events that do not wait for a retry, a paused topic or isolation.
     pub(super) fn active(&self) -> Load {
         self.keys.load(false)
     }
@@ -157,13 +162,14 @@ impl Queue {
         event.crashes > 0 || self.isolated.contains(event.bucket)
     }
 
-    /// Whether all events wait for a retry, a topic or an operator. A pending crash test is work still to do.
+    /// Whether all events wait for a retry, a paused topic or an operator. An event that must still be tested for
+    /// crashing the relay counts as remaining work, even while it is delayed.
     pub(super) fn is_idle(&self) -> bool {
         let is_stuck = self.active().events == 0 && !self.wants_refill() && !self.has_suspect();
         is_stuck && self.heads().all(|head| head.crashes == 0 || head.blocked)
     }
 
-    /// Whether only the destination keeps a key's events from being published.
+    /// Whether the key has events to publish that do not wait for a retry delay or an operator.
     pub(super) fn is_progressing(&self, key: u64) -> bool {
         self.keys.get(key).map_or_else(|| self.spill.is_coming(key), |queue| !matches!(queue.state, State::Delayed(_)))
     }
@@ -188,7 +194,8 @@ impl Queue {
         self.timer = Some(timer);
     }
 
-    /// Adds the result of a forward read. `passed_over` has the last skipped ID of each [unwanted](Self::unwanted) key.
+    /// Adds newly read events, spilling those that do not fit. `passed_over` has the last ID that the read skipped for
+    /// each key in [`Self::unwanted`].
     pub(super) fn admit(&mut self, events: Vec<Claimed>, passed_over: &[(u64, i64)], now: Instant) {
         for claimed in events {
             let (key, id) = (claimed.key, claimed.envelope.id);
@@ -203,7 +210,8 @@ impl Queue {
         passed_over.iter().for_each(|(key, id)| self.spill.passed_over(*key, *id));
     }
 
-    /// Returns false if the key has no room. `limit` applies to a key that is neither stuck nor large.
+    /// Queues an event, or returns false if its key has no room. The key may hold `limit` events, or only
+    /// [`EVENTS_PER_KEY`] if it cannot be published now or already uses much memory.
     fn insert(&mut self, claimed: Claimed, limit: usize, now: Instant) -> bool {
         let key = self.key_of(&claimed);
         if let Some(queue) = self.keys.get(key) {
@@ -232,7 +240,8 @@ impl Queue {
         takes_run: impl Fn(&Event) -> bool,
     ) -> Vec<Pending> {
         let (mut batch, mut bytes, mut keys) = (Vec::new(), 0, 0);
-        // Equal shares keep a batch's IDs close together, so the store can delete them as a range.
+        // Taking equally many events from each key keeps a batch's IDs close together, so the store can delete them as
+        // a range.
         let per_key = room.events.div_ceil(self.ready_keys().min(room.keys).max(1)).max(MIN_BATCH_SHARE);
         while batch.len() < room.events
             && keys < room.keys
@@ -248,7 +257,8 @@ impl Queue {
                 break;
             }
             let mut count = 1;
-            // The successors of a defective event wait until it has been given up.
+            // An event with an invalid row is taken without its successors, which must wait until it is dead-lettered
+            // or blocked.
             if !rest.is_empty() && !alone && head.defect.is_none() && takes_run(head) {
                 for next in rest.iter().take(per_key.min(queue.max_run).min(room.events - batch.len()) - 1) {
                     if !next.may_follow() || bytes + next.bytes > room.bytes {
@@ -270,7 +280,8 @@ impl Queue {
         batch
     }
 
-    /// A paused topic explains a suspect's lost acknowledgements, unless the suspect also failed as a probe.
+    /// Takes an event that is suspected of breaking the connection. If its topic is paused, the topic may be the cause,
+    /// so the event waits for the topic unless it has also lost an acknowledgement while probing it.
     pub(super) fn take_suspect(
         &mut self,
         now: Instant,
@@ -296,7 +307,8 @@ impl Queue {
         self.keys.take_head(key)
     }
 
-    /// Returns the next key in a state, setting aside those that their topic holds back.
+    /// Takes the next key in this state whose first event can be sent. Keys whose topic is paused or has no free
+    /// request slot are moved to that topic's wait list.
     fn pop_sendable(&mut self, state: &State, now: Instant, hold: impl Fn(&Event) -> Option<Hold>) -> Option<u64> {
         loop {
             let key = self.keys.pop(state)?;
@@ -317,7 +329,7 @@ impl Queue {
         self.keys.waiting(&State::Saturated(Arc::clone(topic))) > 0
     }
 
-    /// Lets up to `count` of the keys that wait for a slot of the topic try again.
+    /// Wakes up to `count` keys that wait for one of the topic's request slots, and returns how many were woken.
     pub(super) fn offer_slot(&mut self, topic: &Arc<str>, count: usize, now: Instant) -> usize {
         self.release(&State::Saturated(Arc::clone(topic)), count, now)
     }
@@ -329,18 +341,19 @@ impl Queue {
         self.release(&State::Parked(Arc::clone(topic)), usize::MAX, now);
     }
 
-    /// Sets the buckets whose events all need a crash test.
+    /// Sets the buckets whose events must be published one at a time, to find the event that crashes the relay.
     pub(super) fn isolate(&mut self, buckets: Buckets, now: Instant) {
         self.isolated = buckets;
         self.release(&State::CrashTest, usize::MAX, now);
     }
 
-    /// Returns the number of keys released.
+    /// Reschedules up to `count` keys that are in this state, and returns how many there were.
     fn release(&mut self, state: &State, count: usize, now: Instant) -> usize {
         let keys: Vec<_> = std::iter::from_fn(|| self.keys.pop(state)).take(count).collect();
         for &key in &keys {
             if let Some(next) = self.keys.head(key).map(|head| self.due_state(head, now)) {
-                // The key is on no list now, and must be listed even if its state stays the same.
+                // The key was just taken off its list. Reset its state, so that `transition` lists it again even if the
+                // new state equals the old one.
                 self.keys.set_state(key, State::InFlight);
                 self.transition(key, next, now);
             }
@@ -348,7 +361,8 @@ impl Queue {
         keys.len()
     }
 
-    /// Records that the publisher deferred an event of the key's run, so the next run is no longer than what it accepted.
+    /// Records that the publisher deferred one of the key's events, so that the next batch takes no more of them than
+    /// the publisher accepted this time.
     pub(super) fn shorten_run(&mut self, key: u64) {
         self.keys.update(key, |queue| queue.max_run = queue.max_run.min(queue.in_flight - 1).max(1));
     }
@@ -359,7 +373,7 @@ impl Queue {
         if self.draining.contains(event.bucket) { self.forget(event.id()) } else { self.keys.insert(event) }
     }
 
-    /// Records that an in-flight event no longer holds up its key.
+    /// Records that an event is no longer in flight, so that its key can be scheduled again.
     pub(super) fn finish(&mut self, event: &Event) {
         self.keys.update(event.key, |queue| queue.in_flight -= 1);
         if self.returned.last() != Some(&event.key) {
@@ -367,7 +381,7 @@ impl Queue {
         }
     }
 
-    /// Reschedules keys whose events have returned or whose delay has elapsed.
+    /// Reschedules keys whose in-flight events have finished or whose delay has elapsed.
     pub(super) fn advance(&mut self, now: Instant) {
         self.returned.sort_unstable_by(|a, b| b.cmp(a));
         while let Some(key) = self.returned.pop().or_else(|| self.keys.pop_due(now)) {
@@ -388,7 +402,8 @@ impl Queue {
             Some(head) => match head.not_before.max(head.backoff_until) {
                 Some(due) if due > now => State::Delayed(due),
                 _ if matches!(queue.state, State::Parked(_) | State::Saturated(_)) => queue.state.clone(),
-                // A crash test isolates a suspect too.
+                // Crash isolation also publishes the event alone, so it takes precedence over isolation for lost
+                // acknowledgements.
                 _ if head.is_suspect() && !self.needs_crash_test(head) => State::Suspect,
                 _ => self.due_state(head, now),
             },
@@ -418,7 +433,7 @@ impl Queue {
         self.refill_if_low(key);
     }
 
-    /// Spills a whole stuck key.
+    /// Spills all events of a key that waits for a retry, an operator or a paused topic, and sets when to reread them.
     fn evict(&mut self, key: u64, now: Instant) {
         let (Some(queue), Some(head)) = (self.keys.get(key), self.keys.head(key)) else { return };
         let store_key = queue.store_key;
@@ -428,12 +443,12 @@ impl Queue {
                 now + MAX_BLOCKED_EVICTION
             }
             State::Delayed(due) => (*due).min(now + MAX_EVICTION),
-            // Each paused topic keeps one key to probe with.
+            // The last key of a paused topic stays in memory, because an event is needed to probe the topic.
             State::Parked(topic) if self.keys.waiting(&queue.state) > 1 => {
                 self.evicted_parked.entry(Arc::clone(topic)).or_default().insert(store_key);
                 now + MAX_EVICTION
             }
-            // Suspects are bounded by the window.
+            // Events that await isolation stay in memory. The window size already limits their number.
             _ => return,
         };
         self.spill_after(key, 0);
@@ -441,13 +456,13 @@ impl Queue {
         self.spill.gate(store_key, until);
     }
 
-    /// Spills a key whose write-back is stuck indefinitely, leaving its memory to other keys.
+    /// Spills a key's events while its write-back is rejected or waits for a row lock, to free memory for other keys.
     pub(super) fn hold(&mut self, key: u64) {
         self.keys.update(key, |queue| queue.is_held = true);
         self.spill_after(key, 0);
     }
 
-    /// Spills prefetched events, so that reads can continue past a few slow keys.
+    /// Spills the events that each key has queued beyond its fair share, so that a few slow keys cannot block reads.
     pub(super) fn shed_prefetch(&mut self) {
         self.spill.forget_runs();
         let keys = self.keys.iter().filter(|(key, queue)| queue.events.len() > self.spill.share(*key));
@@ -465,7 +480,7 @@ impl Queue {
         self.spill.drop_event(store_key, id);
     }
 
-    /// Lets the lane forget an event that was deleted or whose bucket is being released.
+    /// Tells the lane, at the next read, to stop tracking an event that was deleted or whose bucket is being released.
     pub(super) fn forget(&mut self, id: i64) {
         self.forgotten.push(id);
     }
@@ -478,7 +493,7 @@ impl Queue {
         std::mem::take(&mut self.dropped)
     }
 
-    /// The events that the next forward read may skip.
+    /// The keys whose events the next read of new events may skip, because they would only be spilled.
     pub(super) fn unwanted(&self) -> Unwanted {
         if self.is_ordered { self.spill.unwanted() } else { Unwanted::default() }
     }
@@ -496,11 +511,12 @@ impl Queue {
         self.spill.begin()
     }
 
-    /// Adds the result of a refill that scanned all IDs up to `covered`.
+    /// Adds the result of rereading spilled events. The read scanned all IDs up to `covered`.
     pub(super) fn end_refill(&mut self, refill: &Refill, covered: i64, events: Vec<Claimed>, now: Instant) {
         for claimed in events {
             let (key, id) = (claimed.key, claimed.envelope.id);
-            // Once an event is spilled, even by an eviction during the read, its successors must be too.
+            // If an earlier event of the key was spilled while this read ran, spill this one too, to preserve their
+            // order.
             let follows_spilled = self.is_ordered && self.spill.dropped_meanwhile(key);
             if follows_spilled || !self.insert(claimed, self.spill.share(key), now) {
                 self.drop_event(key, id);
@@ -529,12 +545,13 @@ impl Queue {
         has_room && !queue.state.is_stuck() && !queue.is_held
     }
 
-    /// Whether a key has used its share of the bytes that spilled keys may hold beyond [`EVENTS_PER_KEY`].
+    /// Whether the key's queued bytes have reached an equal share of `refill_bytes` among the spilled keys. Such a key
+    /// is limited to [`EVENTS_PER_KEY`] events.
     fn is_large(&self, queue: &KeyQueue) -> bool {
         queue.bytes >= self.refill_bytes / self.spill.len().max(1)
     }
 
-    /// Schedules a refill for an event that no read returned. Returns false if the event was merely spilled.
+    /// Schedules a read of an event that the full sweep found. Returns false if the event was only spilled, not missed.
     pub(super) fn found_by_sweep(&mut self, id: i64, store_key: u64) -> bool {
         let was_missed = !self.spill.covers(store_key, id);
         if was_missed {
@@ -556,8 +573,9 @@ impl Queue {
         }
     }
 
-    /// Forgets all spilled events, because the lane rescans from the start and returns them again. A refill from before
-    /// the rebalance could otherwise continue past rows it had to discard, and overtake them.
+    /// Forgets all spilled events after buckets were gained, because the lane rescans from the start and returns them
+    /// again. Otherwise a reread that began before the rebalance could skip rows that it had to discard, and later
+    /// events would overtake them.
     pub(super) fn rewind(&mut self) {
         self.spill.clear();
         self.evicted_parked.clear();
@@ -565,12 +583,13 @@ impl Queue {
         self.forgotten.append(&mut self.dropped);
     }
 
-    /// The number of entries that [`Queue::waiting`] pages through.
+    /// The number of delayed and blocked events, which [`Queue::waiting`] returns in pages.
     pub(super) fn timers(&self) -> usize {
         self.keys.timers().len() + self.evicted_blocked.len()
     }
 
-    /// Returns a page of delayed and blocked events, followed by the next probes of each paused topic.
+    /// Returns events to check against the store: a page of delayed and blocked events, then the first events that wait
+    /// for each paused topic.
     pub(super) fn waiting(&mut self, offset: usize, max: usize) -> Vec<Waiting> {
         if offset == 0 {
             self.keys.prune_timers();
@@ -585,7 +604,8 @@ impl Queue {
         self.keys.timers().skip(offset).filter_map(queued).chain(evicted).chain(parked).take(max).collect()
     }
 
-    /// Applies the stored state of a waiting event. A deleted event is moved into flight and returned.
+    /// Applies the stored state of a waiting event. If its row was deleted, the event is returned and counts as in
+    /// flight until its retry row has been removed.
     pub(super) fn refresh(&mut self, waiting: &Waiting, stored: RetryState, now: Instant) -> Option<Pending> {
         let retrying = if let RetryState::Waiting(retrying) = stored { Some(retrying) } else { None };
         let blocked = retrying.is_some_and(|retrying| retrying.blocked);
@@ -595,11 +615,12 @@ impl Queue {
             }
             return None;
         };
-        // The response is stale if the event was attempted meanwhile.
+        // Ignore the stored state if the event was published again while it was being read, because it is then out of
+        // date.
         let was_blocked =
             self.keys.head(key).filter(|head| head.id() == waiting.id && self.keys.is_in(key, state))?.blocked;
         if stored == RetryState::Gone || was_blocked && !blocked {
-            // The operator may also have changed or deleted the successors.
+            // The operator may also have changed or deleted the key's later events, so spill them to have them reread.
             self.spill_after(key, 1);
         }
         if stored == RetryState::Gone {

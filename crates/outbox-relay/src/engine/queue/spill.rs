@@ -1,4 +1,4 @@
-//! Tracks spilled events and plans their refills. Pure.
+//! Tracks spilled events and plans the reads that load them again, called *refills*. Pure.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -17,32 +17,33 @@ pub(super) const EVENTS_PER_KEY: usize = 64;
 /// events until some have drained.
 pub(super) const MAX_SPILLED_KEYS: usize = 1_000_000;
 
-/// Keys per refill: enough to fill a batch when each has one event.
+/// The maximum number of keys whose spilled events one read reloads: enough to fill a batch if each has one event.
 const KEYS_PER_READ: usize = 1_000;
 
-/// A key that is published in runs may queue this many runs, and is refilled when [`LOW_RUNS`] are left. Those keep the
-/// publisher busy during the refill.
+/// A key that publishes several events per batch (a *run*) may queue this many runs. Its spilled events are reread when
+/// [`LOW_RUNS`] runs are left, which keep the publisher busy during the read.
 const QUEUED_RUNS: usize = 5;
 const LOW_RUNS: usize = 2;
 
-/// The limit on heavy keys, because the store compares each row with them.
+/// The maximum number of keys that a read may be asked to skip, because the store compares each row with all of them.
 const MAX_HEAVY: usize = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Dropped {
     range: Range,
-    /// Spilled since the current refill began, and possibly missed by it.
+    /// The IDs that were spilled after the reread in flight began, which it may therefore miss.
     fresh: Option<Range>,
     state: State,
-    /// Events spilled since the key was last gated.
+    /// How many events the key has spilled since its reread was last postponed. Decides whether reads skip the key.
     drops: usize,
-    /// Refills since the key was last stuck. Each doubles its share.
+    /// How often the key's events were reread since it last had to wait. Each reread doubles the events that it may
+    /// queue.
     reads: u32,
-    /// The length of the key's last run, or 0 if it is published one event at a time.
+    /// How many of the key's events the last batch took, or 0 if it took only one.
     run: usize,
     is_heavy: bool,
-    /// On an unordered route, events spilled while a refill was pending or running. They are read after all pages of
-    /// `range`, so that ready events do not wait behind stuck ones.
+    /// On an unordered route, the IDs that were spilled while a reread was pending or running. They are read after all
+    /// of `range`, so that rereading delayed events cannot starve those that are ready.
     next: Option<Range>,
     /// The earliest time to read `next`, if it is delayed.
     next_from: Option<Instant>,
@@ -63,30 +64,30 @@ impl Range {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Waiting for the key's queued events to drain.
+    /// The spilled events are not needed until the key's queued events have drained.
     Behind,
-    /// Queued for a refill.
+    /// The key is waiting for its spilled events to be reread.
     Requested,
-    /// Delayed until this time, because the first event waits for a retry or a paused topic.
+    /// The reread is postponed until this time, because the key's first event waits for a retry or a paused topic.
     Gated(Instant),
-    /// A refill is in flight. If a time is set, the key is gated afterwards.
+    /// The spilled events are being reread. If a time is set, the following reread is postponed until then.
     Reading(Option<Instant>),
 }
 
 /// The spilled keys, each with the range of its spilled IDs.
 ///
-/// A key is removed only when a refill that began after the last spill has covered its whole range without spilling
-/// again.
+/// A key is removed only when a refill (a reread of spilled events) that began after the key's last spill has covered
+/// its whole range without spilling again.
 ///
-/// A key with many spilled events is *heavy*: forward reads skip its events to reach other keys sooner, and skipped
-/// events count as spilled. A range always ends at an event that was visible. Beyond it, an aggregate's next events may
-/// be uncommitted, and a refill that stopped between them would separate them.
+/// A key with many spilled events is *heavy*: reads of new events skip it to reach other keys sooner, and the skipped
+/// events count as spilled. A range always ends at an event that was visible. Later events of the aggregate may be
+/// uncommitted, and a refill that stopped between two of them could miss the first and later return the second.
 #[derive(Debug)]
 pub(super) struct Spill {
     ordering: Ordering,
-    /// The batch size. A key becomes heavy after spilling this many events.
+    /// The batch size. Once a key has spilled this many events, reads of new events skip it.
     batch: usize,
-    /// The events that keys with runs may queue together.
+    /// The total number of events that may be queued by spilled keys that publish several events per batch.
     run_budget: usize,
     heavy: Vec<u64>,
     keys: HashMap<u64, Dropped>,
@@ -94,13 +95,14 @@ pub(super) struct Spill {
     gates: BinaryHeap<Reverse<(Instant, u64)>>,
 }
 
-/// A read of spilled keys: `after < id <= through`.
+/// A read that reloads the spilled events of some keys, with `after < id <= through`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refill {
     pub(crate) keys: Vec<u64>,
     pub(crate) after: i64,
     pub(crate) through: i64,
-    /// The number of events to read: those for which the keys have room, and at most a batch unless they have runs.
+    /// The number of events to read: as many as the keys have room for. It exceeds the batch size only if a key
+    /// publishes several events per batch.
     pub(crate) room: usize,
 }
 
@@ -125,7 +127,7 @@ impl Spill {
             .is_some_and(|dropped| dropped.range.first < id || dropped.fresh.is_some_and(|fresh| fresh.first < id))
     }
 
-    /// Whether the key spilled an event after the current refill began.
+    /// Whether the key spilled an event after the reread in flight began.
     pub(super) fn dropped_meanwhile(&self, key: u64) -> bool {
         self.keys.get(&key).is_some_and(|dropped| dropped.fresh.is_some())
     }
@@ -138,7 +140,7 @@ impl Spill {
         })
     }
 
-    /// Records a spilled event. The key is not refilled until [`Spill::request`] is called.
+    /// Records a spilled event. It is not read again until [`Spill::request`] is called for its key.
     pub(super) fn drop_event(&mut self, key: u64, id: i64) {
         let event = Range { first: id, last: id };
         let is_known = self.keys.contains_key(&key);
@@ -167,16 +169,17 @@ impl Spill {
         }
     }
 
-    /// Forgets everything.
+    /// Forgets all spilled keys.
     pub(super) fn clear(&mut self) {
         *self = Self::new(self.ordering, self.batch).with_run_budget(self.run_budget);
     }
 
-    /// The number of events a spilled key may queue. A small refill costs nearly as much as a large one, so a few
-    /// lagging keys share a whole batch. Each starts small because it may be stuck.
+    /// The number of events that a spilled key may queue. A small read costs nearly as much as a large one, so a few
+    /// spilled keys divide a whole batch between them. The limit starts low and doubles with each reread, because the
+    /// key may soon have to wait again.
     ///
-    /// A key that is published in runs gets several runs instead. It drains them in a few round trips, so it delays reads
-    /// of other keys only briefly.
+    /// A key that publishes several events per batch may queue enough for several batches instead. It drains them in a
+    /// few round trips, so it delays reads of other keys only briefly.
     pub(super) fn share(&self, key: u64) -> usize {
         let (reads, run) = self.keys.get(&key).map_or((0, 0), |dropped| (dropped.reads, dropped.run));
         let keys = self.keys.len().max(1);
@@ -184,7 +187,8 @@ impl Spill {
         EVENTS_PER_KEY.saturating_mul(1 << reads).min(fair)
     }
 
-    /// The events that a key with runs still has queued when it is refilled.
+    /// How many queued events a key has left when its spilled events are reread, to keep the publisher busy meanwhile.
+    /// Zero unless the key publishes several events per batch.
     pub(super) fn reserve(&self, key: u64) -> usize {
         self.keys.get(&key).map_or(0, |dropped| (LOW_RUNS * dropped.run).min(self.share(key) / 2))
     }
@@ -196,12 +200,13 @@ impl Spill {
         }
     }
 
-    /// Returns all keys to the share that they have without runs.
+    /// Withdraws the extra queue space of keys that publish several events per batch.
     pub(super) fn forget_runs(&mut self) {
         self.keys.values_mut().for_each(|dropped| dropped.run = 0);
     }
 
-    /// The events that the next forward read may skip. No refill may be in flight.
+    /// The keys whose events the next read of new events may skip. Must not be called while spilled events are being
+    /// reread.
     pub(super) fn unwanted(&self) -> Unwanted {
         let firsts = self.heavy.iter().filter_map(|key| self.keys.get(key)).map(|dropped| dropped.range.first);
         Unwanted { above: firsts.max().unwrap_or(i64::MAX), keys: self.heavy.clone() }
@@ -214,7 +219,7 @@ impl Spill {
         }
     }
 
-    /// Requests a refill for a key that has room. Does nothing if the key is gated or not spilled.
+    /// Asks for the key's spilled events to be reread. Does nothing if it has none, or if the reread is postponed.
     pub(super) fn request(&mut self, key: u64) {
         if let Some(dropped) = self.keys.get_mut(&key)
             && dropped.state == State::Behind
@@ -224,8 +229,8 @@ impl Spill {
         }
     }
 
-    /// Delays the key's refill until its first event is due, keeping the earlier of two deadlines. This also delays a
-    /// requested refill, which would otherwise spill the first event again and repeat in a loop.
+    /// Postpones rereading the key's events until its first event is due, keeping the earlier of two deadlines. A
+    /// reread that was already requested is postponed too; otherwise it would spill the first event again, in a loop.
     pub(super) fn gate(&mut self, key: u64, until: Instant) {
         let Some(dropped) = self.keys.get_mut(&key) else { return };
         (dropped.reads, dropped.drops) = (0, 0);
@@ -242,7 +247,7 @@ impl Spill {
         }
     }
 
-    /// Opens the key's gate early.
+    /// Lets a postponed reread of the key's events start now.
     pub(super) fn open(&mut self, key: u64, now: Instant) {
         let Some(dropped) = self.keys.get_mut(&key) else { return };
         match &mut dropped.state {
@@ -259,19 +264,19 @@ impl Spill {
         }
     }
 
-    /// Resets the share of a stuck key, so its next refill is small.
+    /// Resets the number of events that a key may queue when it has to wait, so that its next reread is small.
     pub(super) fn stalled(&mut self, key: u64) {
         if let Some(dropped) = self.keys.get_mut(&key) {
             dropped.reads = 0;
         }
     }
 
-    /// When the next gate opens.
+    /// When the next postponed reread is due.
     pub(super) fn next_gate(&self) -> Option<Instant> {
         self.gates.peek().map(|Reverse((until, _))| *until)
     }
 
-    /// Opens the gates that are due.
+    /// Requests the postponed rereads that are due.
     pub(super) fn open_gates(&mut self, now: Instant) {
         while let Some(Reverse((until, key))) = self.gates.peek().copied() {
             if until > now {
@@ -287,7 +292,7 @@ impl Spill {
         }
     }
 
-    /// Whether the key is spilled and waits only for memory.
+    /// Whether the key has spilled events that will be reread as soon as there is room for them.
     pub(super) fn is_coming(&self, key: u64) -> bool {
         self.keys.get(&key).is_some_and(|dropped| !matches!(dropped.state, State::Gated(_) | State::Reading(Some(_))))
     }
@@ -303,7 +308,7 @@ impl Spill {
         !self.requested.is_empty()
     }
 
-    /// Starts one refill for the keys that have waited longest.
+    /// Starts one read that reloads the spilled events of the keys that have waited longest.
     pub(super) fn begin(&mut self) -> Option<Refill> {
         let (mut keys, mut has_runs) = (Vec::new(), false);
         let (mut first, mut last, mut room) = (i64::MAX, i64::MIN, 0_usize);
@@ -327,8 +332,8 @@ impl Spill {
         (!keys.is_empty()).then(|| Refill { keys, after: first.saturating_sub(1), through: last, room })
     }
 
-    /// Finishes a refill that scanned all IDs up to `covered`; an abandoned refill covers none. Events spilled
-    /// meanwhile stay spilled. Returns the keys that are still spilled.
+    /// Finishes a reread that scanned all IDs up to `covered`, which is `refill.after` if it failed. Events spilled
+    /// during the read stay spilled. Returns the keys that still have spilled events.
     pub(super) fn end(&mut self, refill: &Refill, covered: i64) -> Vec<u64> {
         let mut left = Vec::new();
         for &key in &refill.keys {

@@ -82,7 +82,8 @@ impl<'a> OtelVariables<'a> {
             config.resource_attributes.extend(attributes);
         }
         let attribute = |key: &str| config.resource_attributes.get(key).map(String::as_str);
-        // `relay.name` names the service unless it names one instance, as it does under Kubernetes.
+        // `relay.name` is the service name, unless it is unset or identifies a single instance, as a Kubernetes pod
+        // name does.
         if !has_relay_name || attribute("service.instance.id") == Some(config.service_name.as_str()) {
             let name = self.get("OTEL_SERVICE_NAME").or(attribute("service.name"));
             config.service_name = name.unwrap_or(env!("CARGO_PKG_NAME")).to_owned();

@@ -18,7 +18,7 @@ fn unsettled(id: i64) -> Acked {
     }
 }
 
-/// A fake table whose history rejects some events. Records the statements that it receives.
+/// A fake outbox whose history table rejects some events. Counts statements and records which events got a history row.
 #[derive(Debug, Default)]
 struct Table {
     statements: usize,
@@ -76,10 +76,10 @@ fn failing_history_is_retried_once_per_second() {
     }
     assert_eq!((table.copied.len(), table.lost.len()), (0, 0));
     assert!(table.statements < 60, "{} statements", table.statements);
-    // The history recovers before the timeout, so no row is lost.
+    // The history table recovers before the timeout, so every event gets its history row.
     table.settle(&mut queue, begun + 29 * SECOND, false, |_| false);
     assert_eq!((table.copied.len(), table.lost.len(), queue.is_drained()), (2_900, 0, true));
-    // The next rejection starts a new timeout.
+    // A later rejection starts a new timeout, so its event is retried instead of being deleted without a history row.
     queue.push(unsettled(0));
     table.settle(&mut queue, begun + 40 * SECOND, false, |_| true);
     assert_eq!((queue.refused.len(), table.lost.len()), (1, 0));
@@ -92,7 +92,7 @@ fn urgent_settle_skips_a_failing_history() {
     table.settle(&mut queue, now, true, |_| true);
     assert_eq!((table.lost.len(), queue.is_drained()), (20_000, true));
     assert!(table.statements < 60, "{} statements", table.statements);
-    // History is written again as soon as one insert succeeds.
+    // Once one insert into the history table succeeds, later events get history rows again.
     for tenth in 0..20 {
         queue.push(unsettled(i64::from(tenth)));
         table.settle(&mut queue, now + tenth * SECOND / 10, true, |_| false);

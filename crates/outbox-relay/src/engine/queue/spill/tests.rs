@@ -83,7 +83,7 @@ fn requested_key_is_not_refilled_while_its_first_event_is_delayed() {
     spill.drop_event(1, 20);
     spill.request(1);
     let refill = reading(&mut spill);
-    // A page ends between the key's events. The rest is requested, and then the first event is spilled again.
+    // The read stops between the key's two events. The second is requested, and then the first is spilled again.
     assert_eq!(spill.end(&refill, 10), [1]);
     spill.request(1);
     spill.drop_event(1, 10);
