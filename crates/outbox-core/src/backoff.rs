@@ -19,7 +19,7 @@ impl Backoff {
     /// Returns `initial × 2^(attempt - 1)`, capped at the maximum.
     #[must_use]
     pub fn delay(self, attempt: u32) -> Duration {
-        // 64 doublings take one nanosecond beyond 500 years.
+        // The loop stops after 64 doublings, because by then even a delay of one nanosecond exceeds 500 years.
         (1..attempt.min(65)).fold(self.initial, |delay, _| delay.saturating_mul(2)).min(self.max)
     }
 

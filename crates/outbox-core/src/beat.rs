@@ -4,8 +4,9 @@ use std::time::Duration;
 
 /// A periodic schedule with a fixed phase offset.
 ///
-/// Timers that restart after each wakeup synchronize on shared events, such as a notification, a VM pause or a server
-/// restart. A beat returns to its own offset immediately and fires at most once per interval.
+/// Timers that restart after each wakeup fall into step after a shared event, such as a notification, a VM pause or a
+/// server restart. This schedule instead always fires at its own offset within the interval, and at most once per
+/// interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(alias = "interval")]
 pub struct Beat {
@@ -20,8 +21,8 @@ impl Beat {
         Self { interval, offset: interval.mul_f64(random.clamp(0.0, 1.0)) }
     }
 
-    /// Returns the time until the next beat, given the time since the first interval began. The result is positive and
-    /// at most one interval.
+    /// Returns the time until the schedule next fires, given the time since the first interval began. The result is
+    /// positive and at most one interval.
     #[doc(alias = "time_until_next")]
     #[must_use]
     pub fn pause(&self, elapsed: Duration) -> Duration {

@@ -84,8 +84,8 @@ impl fmt::Debug for Buckets {
 /// Returns how many buckets a relay should own when `sharing` relays share the route and `before` of them precede it.
 /// Shares differ by at most one and sum to 64, so every bucket has an owner.
 ///
-/// `before` is `None` for a relay that is too new to count, because it may be crash-looping. Such a relay keeps its
-/// `owned` buckets and acquires more only if no other relay can.
+/// `before` is `None` for a relay that joined too recently to be given a share, because it may be crash-looping. Such a
+/// relay keeps its `owned` buckets and acquires more only if no other relay can.
 #[must_use]
 pub const fn fair_share(sharing: usize, before: Option<usize>, owned: usize) -> usize {
     match before {

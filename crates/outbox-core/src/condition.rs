@@ -16,9 +16,9 @@ const MAX_TEXT_BYTES: usize = 400;
 pub enum BreakerState {
     /// Events are published normally.
     Closed = 0,
-    /// A probe is in flight.
+    /// A probe, which tests whether the destination has recovered, is in flight.
     HalfOpen = 1,
-    /// Nothing is sent until the next probe.
+    /// The destination is failing. Nothing is sent until the next probe tests whether it has recovered.
     Open = 2,
 }
 
@@ -90,13 +90,14 @@ impl Condition {
 pub struct RouteReport {
     /// The publisher's [description](crate::Publisher::describe).
     pub destination: String,
-    /// Whether the events of an aggregate wait for each other.
+    /// Whether the route publishes each aggregate's events in order.
     pub is_ordered: bool,
     /// Whether published events are kept. The store sets this.
     pub keeps_history: bool,
-    /// This relay's rate since its previous report.
+    /// The number of events per minute that this relay has published on the route since its previous report.
     pub published_per_minute: u64,
-    /// Sent events whose rows another session has locked.
+    /// The number of sent events whose rows the relay cannot update or delete, because another database session has
+    /// locked them.
     pub locked: u64,
     /// Up to [`MAX_TOPICS`](Self::MAX_TOPICS) paused topics, each with the reason.
     pub paused_topics: Vec<String>,

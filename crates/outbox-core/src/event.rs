@@ -205,7 +205,8 @@ pub trait Event {
 }
 
 /// An [`Event`] that is owned, borrowed, or inside a `Box` or `Arc`. The compiler infers `Via`.
-// Implementing `Event` itself for `&E` and `Box<E>` would conflict with applications' own implementations.
+// This is a separate trait because implementing `Event` itself for `&E` and `Box<E>` would conflict with applications'
+// own implementations.
 pub trait AsEvent<Via> {
     /// The event type.
     type Event: Event + ?Sized;

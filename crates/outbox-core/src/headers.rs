@@ -5,7 +5,7 @@ use std::fmt;
 use serde::de::{Deserializer as _, Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// Bounds memory, because a parsed header is many times larger than its JSON.
+/// The maximum number of headers. It bounds memory, because a parsed header is many times larger than its JSON.
 const MAX_HEADERS: usize = 65_536;
 
 /// JSON that cannot be read as headers. The message never quotes the JSON.
@@ -44,7 +44,7 @@ impl<'de> Visitor<'de> for Members {
         Ok(Vec::new())
     }
 
-    /// The parser fails if the array has elements that were not consumed.
+    /// Accepts `[]` as no headers. A non-empty array is rejected by the parser, because its elements are left unread.
     fn visit_seq<A: serde::de::SeqAccess<'de>>(self, _: A) -> Result<Self::Value, A::Error> {
         Ok(Vec::new())
     }

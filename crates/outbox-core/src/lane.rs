@@ -15,7 +15,7 @@ pub struct Claimed {
     /// The ordering key: a hash of the aggregate type and ID, computed by the store. A collision is harmless: it only
     /// serializes the two aggregates.
     pub key: u64,
-    /// The bucket, for fencing.
+    /// The event's bucket, whose fencing token guards any write-back for the event.
     pub bucket: u16,
     /// Present when the event has failed before.
     pub retrying: Option<Retrying>,
@@ -25,7 +25,7 @@ pub struct Claimed {
 }
 
 impl Claimed {
-    /// The start of the [`defect`](Self::defect) of an event that exceeds [`Lane::limit_event_bytes`].
+    /// The prefix of the [`defect`](Self::defect) message for an event that exceeds [`Lane::limit_event_bytes`].
     pub const TOO_LARGE: &str = "the event is too large";
 }
 
@@ -46,9 +46,11 @@ pub struct Retrying {
 /// The events to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadScope {
-    /// The lowest row IDs that the lane does not track: new events above the cursor, and late commits below it.
+    /// Reads the lowest row IDs that the lane has not returned yet: new events above the cursor, and late commits below
+    /// it.
     Forward,
-    /// Unknown events of these ordering keys with `after < id <= through`. Reloads events dropped from memory.
+    /// Reloads events that the relay dropped from memory: those of the given ordering keys with
+    /// `after < id <= through`, except the ones that the relay still holds.
     Keys {
         /// Ordering keys as in [`Claimed::key`].
         keys: Vec<u64>,
@@ -69,7 +71,8 @@ pub struct ReadRequest {
     /// The byte limit. The read stops no later than after the event that exceeds it, and always includes the first
     /// event.
     pub max_bytes: usize,
-    /// IDs that the lane may forget, because their deletion committed before this request or their bucket was released.
+    /// Row IDs that the lane no longer needs to exclude from reads, because their deletion committed before this
+    /// request or their bucket was released.
     pub forget: Vec<i64>,
     /// IDs that the relay dropped from memory. Forward reads do not return them again. A [`ReadScope::Keys`] read does,
     /// after which the lane tracks them again.
@@ -78,9 +81,9 @@ pub struct ReadRequest {
     pub unwanted: Unwanted,
 }
 
-/// Events that will not fit in memory soon. The relay has dropped earlier events of their ordering keys and will reload
-/// these with [`ReadScope::Keys`] too. A forward read need not return or track them if it reports [how
-/// far](ReadBatch::passed_over) it skipped.
+/// Events that the relay has no memory for, and that a forward read may therefore skip. The relay has dropped earlier
+/// events of the same ordering keys, and will reload all of them with [`ReadScope::Keys`]. A read that skips such
+/// events must report the last one of each key in [`ReadBatch::passed_over`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[doc(alias = "skip_hint")]
 pub struct Unwanted {
@@ -95,11 +98,12 @@ pub struct Unwanted {
 pub struct ReadBatch {
     /// The events in ID order. The lane tracks their IDs and does not return them again until told to forget them.
     pub events: Vec<Claimed>,
-    /// The read reached the end, rather than a limit on rows, bytes or IDs scanned among other routes' events.
+    /// Whether the read reached the end of the requested events. It is `false` if the read stopped early, at its limit
+    /// on rows, on bytes or on the number of IDs to scan.
     pub complete: bool,
-    /// Every matching ID up to this one was scanned. For [`ReadScope::Keys`], it is below `through` if a limit ended
-    /// the read, and the relay continues from here. For [`ReadScope::Forward`], it is the cursor: only the look-back
-    /// reads below it, and a [`complete`](Self::complete) read also advances it past other routes' events.
+    /// The row ID up to which the read scanned for matching events. For [`ReadScope::Keys`], it is below `through` if a
+    /// limit ended the read, and the relay continues from here. For [`ReadScope::Forward`], it is the lane's cursor,
+    /// which a [`complete`](Self::complete) read also advances past other routes' events.
     pub covered_through: i64,
     /// How many of the events had ids below the cursor: late commits found by the look-back.
     pub late: usize,
@@ -110,8 +114,8 @@ pub struct ReadBatch {
 /// One page of a full sweep.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SweepPage {
-    /// IDs that reads have passed but the lane does not track, with their ordering keys. The relay discounts those it
-    /// dropped itself; any others indicate a bug.
+    /// The row ID and ordering key of each event that is behind the lane's cursor but that the relay does not hold. The
+    /// relay ignores those that it dropped from memory itself. Any other was missed by reads, which indicates a bug.
     pub unknown: Vec<(i64, u64)>,
     /// Where the next page starts; `None` at the end.
     pub next: Option<i64>,
@@ -128,7 +132,8 @@ pub struct SweepPage {
 #[async_trait]
 #[doc(alias = "cursor")]
 pub trait Lane: fmt::Debug + Send {
-    /// Reads in one snapshot: a late event and its successor are seen together.
+    /// Reads one batch of events. All come from one snapshot, so an event is never returned without an earlier event of
+    /// its aggregate that committed late.
     ///
     /// # Errors
     /// Returns [`StoreErrorKind::Restarted`](crate::StoreErrorKind::Restarted) if IDs may have been reset; the lane
@@ -145,10 +150,10 @@ pub trait Lane: fmt::Debug + Send {
     /// Restricts the lane to `buckets`. `gained` lists those that another relay may have owned since this lane last
     /// read them.
     ///
-    /// If `gained` is not empty, the cursor resets to zero and tracked IDs are kept. Forward reads then return all
-    /// unknown events in ID order, which preserves the order of gained aggregates. That includes dropped events, so the
-    /// relay must stop requesting them by key. It must report unreported drops as forgotten, as it does for events of
-    /// released buckets.
+    /// If `gained` is not empty, the cursor resets to zero. Forward reads then return, in ID order, every event that
+    /// the relay does not hold, which preserves the order of the gained aggregates. That includes events that the relay
+    /// dropped from memory, so it must stop reloading those by key. Dropped IDs that it has not reported yet go into
+    /// [`ReadRequest::forget`], like the IDs of released buckets.
     #[doc(alias = "set_buckets")]
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets);
 

@@ -107,7 +107,7 @@ pub use percent::is_percent_encoded;
 pub use publisher::{Capabilities, Outcome, PublishReport, Publisher, Receipt};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};
-// Lets derived code name the trait, whatever the user's crate calls serde.
+// Re-exported so that derived code can refer to `Serialize` even if the user's crate renames its serde dependency.
 #[cfg(feature = "derive")]
 #[doc(hidden)]
 pub use serde::Serialize as __Serialize;

@@ -15,15 +15,16 @@ use crate::{Buckets, Routes, Selection};
 pub struct Ownership {
     /// The route and the events that it receives.
     pub selection: Selection,
-    /// The ID of this run of the relay. Ownership never depends on a name.
+    /// The lease holder's ID, which is unique to this run of the relay. Relay names play no part in ownership.
     pub owner: Uuid,
     /// How long the lease lasts from each renewal, by the database's clock.
     pub lease: Duration,
     /// The fencing token of each owned bucket. May be empty.
     pub tokens: BTreeMap<u16, i64>,
-    /// For each bucket, the number of consecutive owners that stopped without releasing it; absent if zero. Reset by a
-    /// full release or by [`Store::forget_deaths`](crate::Store::forget_deaths). Releasing individual buckets preserves
-    /// the count for their next owner.
+    /// The crash count of each bucket: the number of consecutive owners that stopped without releasing it. Buckets with
+    /// a count of zero are absent. Leaving the route cleanly resets the counts, as does
+    /// [`Store::forget_deaths`](crate::Store::forget_deaths). Releasing individual buckets preserves them for the next
+    /// owner.
     #[doc(alias = "crashes")]
     pub deaths: BTreeMap<u16, u32>,
 }
@@ -103,10 +104,10 @@ impl Renewal {
 pub struct Standing {
     /// The number of live relays on this route that have the same route configuration, including this one.
     pub relays: usize,
-    /// The number of buckets this relay should own; see [`fair_share`](crate::fair_share). A live relay counts towards
-    /// shares once it has run for a third of its lease, until half a lease passes without a renewal.
+    /// The number of buckets this relay should own; see [`fair_share`](crate::fair_share). A relay is given a share
+    /// once it has run for a third of its lease, and loses it if half a lease passes without a renewal.
     pub share: usize,
-    /// The number of buckets available to this relay: unowned, expired, or acquired by one of its calls whose response
-    /// was lost.
+    /// The number of buckets that this relay could acquire. These have no owner or an expired lease, or this relay has
+    /// already acquired them in a call whose response was lost.
     pub free: usize,
 }

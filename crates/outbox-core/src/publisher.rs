@@ -23,8 +23,9 @@ pub struct Capabilities {
     pub reports_duplicates: bool,
     /// The maximum message size in bytes: the body plus any overhead that the broker counts. Default `None`: unknown.
     pub max_event_bytes: Option<usize>,
-    /// Two concurrent calls cost no more than one with the same events. The relay then splits ready events between two
-    /// calls, so it can prepare one while the broker handles the other. Default `false`.
+    /// Whether splitting a batch into two concurrent `publish` calls costs the broker no more than a single call. The
+    /// relay then splits its batches, so that it can prepare one half while the broker handles the other. Default
+    /// `false`.
     pub pipelines_batches: bool,
     /// Each event is a separate request, and at most this many run at once. The relay then publishes one event per
     /// call, so a slow response delays no other event. Default `None`: events travel in batches.
@@ -68,7 +69,8 @@ impl Capabilities {
         self
     }
 
-    /// Declares that a call has no fixed cost at the broker, such as a request or a disk flush.
+    /// Sets [`pipelines_batches`](Self::pipelines_batches). Use it if a `publish` call has no fixed cost at the broker,
+    /// such as a request or a disk flush.
     #[must_use]
     pub const fn pipelining_batches(mut self) -> Self {
         self.pipelines_batches = true;
@@ -213,9 +215,10 @@ impl FromIterator<Outcome> for PublishReport {
 /// error as [ambiguous](PublishError::ambiguous). It does not infer outages from earlier responses, and `check` reports
 /// only the present.
 ///
-/// The relay compares outcomes. An ambiguous failure uses an attempt only if the topic accepted another event since this
-/// event last failed, or if the event has been failing for the route's `blame_after` (24 hours by default). Repeated
-/// `Unconfirmed` failures that name no topic follow the same rule, with the destination in place of the topic.
+/// The relay judges an ambiguous failure by the outcomes of other events. It uses an attempt only if the topic accepted
+/// another event since this event last failed, or if the event has been failing for the route's `blame_after` (24 hours
+/// by default). Repeated `Unconfirmed` failures that name no topic follow the same rule, with the destination in place
+/// of the topic.
 ///
 /// # Cancel safety
 /// A dropped `publish` future leaves the publisher usable; what it had sent may still arrive.
@@ -231,7 +234,8 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
         name.rsplit("::").next().unwrap_or_default().to_owned()
     }
 
-    /// The topic that an event goes to: the unit that [`ErrorKind::Misconfigured`] pauses.
+    /// Returns the topic that an event is sent to. The relay uses it to tell which events a paused topic affects, for
+    /// example after [`ErrorKind::Misconfigured`].
     ///
     /// Must be pure and cheap. If the topic cannot be rendered, return any string here and `Rejected` from `publish`.
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str>;

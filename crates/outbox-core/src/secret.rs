@@ -29,7 +29,7 @@ impl SecretSource {
     }
 }
 
-/// A source equals its clones only.
+/// Two sources are equal only if one is a clone of the other.
 impl PartialEq for SecretSource {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -47,7 +47,7 @@ impl fmt::Debug for SecretSource {
 /// Replaces known secrets with `***` in text that a server or a client library produced.
 #[derive(Clone, Default)]
 pub struct Redactor {
-    /// Longest first, so that a secret containing another is removed whole.
+    /// The secrets, longest first, so that a secret containing another is removed whole.
     secrets: Vec<String>,
 }
 
@@ -60,7 +60,8 @@ impl Redactor {
         }
     }
 
-    /// Registers the password of each URL in a list, as written and decoded. A user without a password counts as a token.
+    /// Registers the password of each URL in a list, both as written and percent-decoded. If a URL has a user name but
+    /// no password, the user name is registered instead, because it may be an access token.
     pub fn add_urls(&mut self, urls: &str) {
         let authorities = urls.split("://").skip(1).filter_map(|url| url.split(['/', '?']).next());
         for (userinfo, _) in authorities.filter_map(|authority| authority.rsplit_once('@')) {

@@ -30,7 +30,7 @@ pub struct WriteBack {
     pub id: i64,
     /// The event ID.
     pub event_id: EventId,
-    /// The bucket, for fencing.
+    /// The event's bucket, whose fencing token must still be current for the change to be written.
     pub bucket: u16,
     /// The number of attempts used, including this one.
     pub attempts: u32,
@@ -52,8 +52,8 @@ pub enum Change {
         /// The time until the next attempt.
         delay: Duration,
     },
-    /// The relay survived sending the event: resets its crash count and makes it due now. Used attempts are kept; if
-    /// there are none, the retry row is removed.
+    /// Records that the relay sent the event without crashing. Resets the event's crash count and makes it due now.
+    /// Used attempts are kept; if there are none, the retry row is removed.
     #[doc(alias = "reset_crashes")]
     Acquit,
     /// Keeps the failed event in the outbox, blocking its aggregate until an operator acts.
@@ -69,8 +69,8 @@ pub struct Promotion {
     pub events: u64,
     /// Whether more events may be due.
     pub more: bool,
-    /// The error for events that the outbox rejected. They stay scheduled, block no others and are retried on each
-    /// call.
+    /// Set if a constraint or trigger on the outbox table rejected some due events. They stay scheduled, block no
+    /// others and are retried on each call.
     pub refusal: Option<StoreError>,
 }
 
@@ -111,9 +111,9 @@ pub enum RetryState {
 pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Joins a route and acquires free buckets, up to this relay's share.
     ///
-    /// Relays with the same routes in the same order share them. Relays with different routes wait until all of those
-    /// leases are released or expire. A relay remains a member, even without buckets, until it releases or its lease
-    /// expires.
+    /// Relays that are configured with the same routes in the same order share the buckets. A relay with different
+    /// routes must wait until all of their leases are released or expire. A relay remains a member, even without
+    /// buckets, until it releases or its lease expires.
     ///
     /// # Errors
     /// Fails on a database error. The relay may still have joined, in which case its lease expires normally.
@@ -127,8 +127,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     #[doc(alias = "acquire_more")]
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError>;
 
-    /// Extends the lease, stores the route's condition for operators and returns the relay's standing, in one
-    /// statement.
+    /// Extends the lease, stores the route's condition for operators and returns the relay's current share of the
+    /// buckets, in one statement.
     ///
     /// # Errors
     /// Fails on a database error; the lease may or may not have been extended.
@@ -195,8 +195,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         changes: &[WriteBack],
     ) -> Result<Vec<WriteBackStatus>, StoreError>;
 
-    /// Records that this owner survived the events it took over with these buckets, resetting their
-    /// [`Ownership::deaths`] for the next owner. Ignores buckets that it no longer owns.
+    /// Resets the crash counts ([`Ownership::deaths`]) of these buckets, after this owner has sent the events that it
+    /// took over without crashing. Ignores buckets that it no longer owns.
     ///
     /// # Errors
     /// Fails on a database error; retry the call.
@@ -224,7 +224,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Keeps a report to store with the route's next [`renew`](Self::renew). Does no I/O. By default it is dropped.
+    /// Sets the report that the route's next [`renew`](Self::renew) stores for operators. Does no I/O. The default
+    /// implementation discards it.
     fn set_report(&self, _route: &str, _report: RouteReport) {}
 }
 

@@ -242,7 +242,7 @@ impl Field {
 }
 
 fn placeholder(name: &str) -> Result<Part, TopicError> {
-    // `{header:tokens}` is the header named `tokens`.
+    // In `{header:tokens}`, `tokens` is the name of the header rather than the `:tokens` suffix.
     let stripped = name.strip_suffix(":tokens").filter(|field| *field != "header");
     let field = match stripped.unwrap_or(name) {
         "event_type" => Field::EventType,

@@ -170,7 +170,7 @@ pub fn format_duration(duration: Duration) -> String {
         return format!("{duration:?}");
     }
     let fits = |(_, factor): &&(&str, u64)| millis.is_multiple_of(u128::from(*factor));
-    // Days are accepted but never written.
+    // Skip the largest unit, days, which is parsed but never used for formatting.
     let (unit, factor) = DURATION_UNITS.iter().rev().skip(1).find(fits).unwrap_or(&DURATION_UNITS[0]);
     if millis == 0 { "0s".to_owned() } else { format!("{}{unit}", millis / u128::from(*factor)) }
 }
@@ -234,7 +234,7 @@ mod tests {
             "2026-12-01 00:00:00+1",
             "2026-12-01 00:00:00+01:",
             "2026-12-01 00:00:00+0ü",
-            // An unescaped `+` in a query string arrives as a space.
+            // An offset whose `+` has become a space, as happens to an unescaped `+` in a query string.
             "2026-12-01T00:00:00 02:00",
         ] {
             assert_eq!(parse_time(text), None, "{text}");

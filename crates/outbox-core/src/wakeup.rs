@@ -33,7 +33,7 @@ pub enum WakeCause {
     Poll,
     /// A commit notification arrived, or another route in this process found events.
     Doorbell,
-    /// The last read before sleeping until a commit, or a periodic check for missed notifications.
+    /// The relay is making its last read before it sleeps, or a periodic read in case it missed a notification.
     Check,
 }
 
@@ -55,7 +55,7 @@ impl WakeCause {
 /// Route activity that is reported to its [`Wakeup`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Activity {
-    /// A read of new events begins. If it finds nothing, [`Wakeup::wait`] comes next.
+    /// A read of new events is starting. If it finds nothing, the route calls [`Wakeup::wait`] next.
     Reading,
     /// A read found events or reached a limit.
     Found,

@@ -279,7 +279,7 @@ pub fn encode_header<'v>(name: &str, value: &'v str, carries: impl Fn(char) -> b
     if value.contains('=') && value.trim() == value && value.chars().all(|c| (' '..='~').contains(&c)) {
         return Cow::Borrowed(value);
     }
-    // The absence of `=` tells `decode_header` that this value is encoded.
+    // Encode `=` too. `decode_header` decodes a value of these headers only if it contains no `=`.
     percent_encode(value, |c| c != '=' && carries(c))
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn event(item: &DeriveInput) -> Result<TokenStream> {
         (quote!(headers), quote!(#core::Headers)),
         (quote!(event_id), quote!(::std::option::Option<#core::EventId>)),
     ];
-    // For each case, one match arm per method, in the order of `signatures`.
+    // For each struct or enum variant, generate one match arm per trait method, in the order of `signatures`.
     let arms = cases.iter().map(|(path, case)| {
         let plain = |value| quote!(#path { .. } => #value);
         let from = |Field { member, .. }: &Field, value| quote!(#path { #member: __field, .. } => #value);
@@ -80,7 +80,8 @@ fn bounds(item: &DeriveInput, case: &Case, core: &Path) -> Vec<WherePredicate> {
     }
 }
 
-/// Strips references, `Box` and `Arc`, which do not implement `Event`. Deref coercion does the same to the value.
+/// Returns the type inside any references, `Box` and `Arc`, because those wrappers do not implement `Event`. The
+/// generated code reaches the inner value through deref coercion.
 fn pointee(ty: &Type) -> &Type {
     if let Type::Reference(reference) = ty {
         pointee(&reference.elem)

@@ -14,7 +14,7 @@ pub(crate) struct Input<'a> {
     pub(crate) cases: Vec<(Path, Case<'a>)>,
 }
 
-/// The source of a struct's or variant's event properties.
+/// How a struct or enum variant implements `Event`: by forwarding to its only field, or from its attributes.
 pub(crate) enum Case<'a> {
     Transparent(Field<'a>),
     Declared {

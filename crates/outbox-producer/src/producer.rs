@@ -127,10 +127,12 @@ impl<D: Driver> Producer<D> {
         self.schedule(tx, "now", delay, event).await
     }
 
-    /// Cancels a scheduled event. Returns `false` if it was already released, already cancelled or is unknown.
+    /// Cancels a scheduled event. Returns `false` if it was already moved into the outbox for delivery, was already
+    /// cancelled, or is unknown.
     ///
     /// # Errors
-    /// Roll back after any error. Under `REPEATABLE READ` and `SERIALIZABLE`, a concurrent release causes one.
+    /// Roll back after any error. Under `REPEATABLE READ` and `SERIALIZABLE`, the call fails if a relay moves the event
+    /// into the outbox concurrently.
     pub async fn cancel(&self, mut tx: D::Transaction<'_>, event_id: EventId) -> Result<bool, EnqueueError<D::Error>> {
         let id = event_id.to_string();
         Ok(Self::execute(&mut tx, &self.sql.cancel, vec![Parameter::Text(&id)]).await? > 0)

@@ -174,7 +174,8 @@ impl Routes {
     #[must_use]
     pub fn splits(&self) -> Vec<(usize, usize)> {
         let may_split = |first: &Filter, second: &Filter| {
-            // No split is possible if the first route matches every event type that the second one matches.
+            // The routes cannot split an aggregate's events if the first matches every event type that the second
+            // matches.
             let covered = |theirs: &Pattern| first.event_type.iter().any(|ours| ours.covers(theirs));
             let whole =
                 first.event_type.is_empty() || (!second.event_type.is_empty() && second.event_type.iter().all(covered));
@@ -217,7 +218,8 @@ impl TryFrom<Vec<Named>> for Routes {
 
 /// Returns the earlier routes that together shadow this filter, or `None` if some event can still reach it.
 fn shadowed_by(filter: &Filter, earlier: &[Named]) -> Option<Vec<String>> {
-    /// For each earlier route, returns which patterns in `own` it covers.
+    /// For each earlier route, returns one flag per pattern in `own`: whether that route matches every name that the
+    /// pattern matches. `of` selects the route's list of patterns to compare with.
     fn covered(own: &[Pattern], earlier: &[Named], of: fn(&Filter) -> &[Pattern]) -> Vec<Vec<bool>> {
         let covers = |ours: &[Pattern], own: &Pattern| ours.is_empty() || ours.iter().any(|ours| ours.covers(own));
         let by = |route: &Named| match own {

@@ -269,7 +269,7 @@ impl Attributes<'_> {
     }
 }
 
-/// A description of a header or attribute for error messages, and its value.
+/// A header or attribute: its description for error messages, and its value if present.
 type Part = (String, Option<String>);
 
 fn header(name: &str) -> String {

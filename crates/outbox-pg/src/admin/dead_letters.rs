@@ -222,7 +222,8 @@ pub async fn discard(
 ) -> Result<Changed, sqlx::Error> {
     let change = Change {
         action: "dead-letters discard",
-        // Retention runs as the relay, which cannot read error texts.
+        // Retention calls this with the relay's role, which cannot read payloads or error texts. Use the statement that
+        // avoids those columns unless the selector has a filter that it lacks.
         select: match (&selector.error, &selector.error_pattern, &selector.event_id_suffix, &selector.route) {
             (None, None, None, None) => include_str!("sql/dead_letters_discard_lock.sql"),
             _ => include_str!("sql/dead_letters_lock.sql"),

@@ -210,7 +210,7 @@ impl Selector {
         self
     }
 
-    /// Completes a statement that takes [`arguments`](Self::arguments).
+    /// Substitutes the schema name and the route condition into a statement that takes [`arguments`](Self::arguments).
     pub(crate) fn sql(schema: &SchemaName, template: &str) -> String {
         filled(&schema.sql(template), &[("{in_route}", &*schema.sql(include_str!("sql/in_route.sql")))])
     }

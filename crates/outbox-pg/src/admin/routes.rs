@@ -108,7 +108,7 @@ impl Routing {
 
 type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64, bool, bool);
 
-/// The member that the store adds to a relay's condition.
+/// The `report` field of the condition JSON that a relay stores with each lease renewal.
 #[derive(serde::Deserialize)]
 struct Reported {
     report: RouteReport,

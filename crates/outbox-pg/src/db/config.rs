@@ -183,7 +183,7 @@ impl PgConfig {
         self.connector_to(self.url_source.clone().unwrap_or_else(|| constant(self.url.clone())))
     }
 
-    /// Applies the CA file and the password source to another connection string.
+    /// Returns a connector for another connection string, with this configuration's CA file and password source.
     pub(crate) fn connector_to(&self, url: SecretSource) -> Connector {
         Connector::new(url, self.ca_file.clone(), self.password_source.clone())
     }

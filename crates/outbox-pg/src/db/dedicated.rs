@@ -6,7 +6,7 @@ use sqlx::{Connection as _, Executor, Postgres, Row as _};
 /// How many times [`is_pooled`] samples the backends of its two connections.
 const SAMPLES: usize = 10;
 
-/// Opens a connection that reports its loss instead of reconnecting eagerly.
+/// Opens a dedicated connection. If it is lost, the listener reports that instead of silently reconnecting.
 pub(crate) async fn connect(host: PgConnectOptions) -> Result<PgListener, sqlx::Error> {
     let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
     let mut listener = PgListener::connect_with(&pool.connect_with(host).await?).await?;

@@ -10,10 +10,11 @@ use outbox_core::{StoreError, StoreErrorKind};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-/// Shorter than the store's deadline for a new connection, so that its error names the password source.
+/// The timeout for the password callback. It is shorter than the store's timeout for connecting, so that a slow
+/// callback is reported as such rather than as a connection timeout.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long a password is reused. Cloud CLIs may return a cached token with only a few minutes left.
+/// How long a password is cached. This is short because cloud CLIs may return a token with only a few minutes left.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// How long a failure or a rejected password is reused, which limits the rate of calls during an outage.
@@ -115,8 +116,8 @@ impl PasswordSource {
             return entry.result.clone();
         }
         let (future, login) = ((self.shared.callback)(login.clone()), login.clone());
-        // A task finishes the call even if this caller's deadline is shorter, so that the next attempt finds the
-        // result.
+        // Run the callback in its own task, so that it finishes even if this caller times out. The next connection
+        // attempt then finds the result in the cache.
         let task = tokio::spawn(async move {
             let result = timeout(TIMEOUT, future).await;
             let result = result.unwrap_or_else(|_| Err(format!("timed out after {TIMEOUT:?}")));

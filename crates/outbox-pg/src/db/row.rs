@@ -13,7 +13,8 @@ use uuid::Uuid;
 /// PostgreSQL counts microseconds from 2000-01-01.
 pub(crate) const SECONDS_1970_TO_2000: u64 = 946_684_800;
 
-/// Marks a row as unpublishable, also after a redrive. Capture sets it to `{"reason": "…"}` for malformed input.
+/// The header that marks a row as unpublishable, even after a redrive. Capture sets it to `{"reason": "…"}` for
+/// malformed input.
 pub(crate) const DEFECT_HEADER: &str = "outbox-defect";
 
 /// Caps the delay until a retry, which an operator may have set to `infinity`. The relay rereads the retry state long

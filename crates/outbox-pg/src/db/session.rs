@@ -20,7 +20,7 @@ use crate::db::schema::SchemaName;
 /// The timeout for opening a connection, including authentication.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The timeout for obtaining an idle or new connection, assuming that no other call holds the permit.
+/// The timeout for obtaining an idle or new connection. It allows no time for waiting on other calls' connections.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(15);
 
 /// A connection that has been idle for this long is pinged before use. The server (`idle_session_timeout`), a pooler or
@@ -244,7 +244,7 @@ impl Sessions {
 #[derive(Debug)]
 pub(crate) struct Session<'a> {
     connection: PgConnection,
-    /// When the connection was established. Never earlier than the actual time.
+    /// A time taken just after the connection was established, so the connection is at least this old.
     connected_at: Instant,
     /// The process ID of the backend that holds this connection's prepared statements.
     plans: Option<i32>,
@@ -311,8 +311,8 @@ impl Session<'_> {
     }
 }
 
-/// Begins a transaction, or a savepoint inside an open one. The driver sends parse and bind separately; outside a
-/// transaction, a pooler could route them to different sessions.
+/// Begins a transaction for queries, or a savepoint if one is already open. The driver sends a query's Parse and Bind
+/// messages separately, and outside a transaction a pooler could route them to different sessions.
 pub(crate) async fn looking(conn: &mut PgConnection) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
     if conn.is_in_transaction() {
         conn.begin().await

@@ -12,7 +12,8 @@ use crate::SchemaName;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
 
-/// The payload of a release notification. Commit notifications have an empty payload.
+/// The payload with which a relay announces that it has released the doorbell lock. Commit notifications have an empty
+/// payload.
 const RELEASE_PAYLOAD: &str = "returned";
 
 /// The timeout for connecting, including authentication.
@@ -21,7 +22,8 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// The timeout for a statement that never waits for a lock.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for the test notification. If it does not arrive, the connection probably has no session of its own.
+/// The timeout for receiving the test notification. If it does not arrive, the connection probably goes through a
+/// transaction pooler.
 const ECHO_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The time without a query after which the session needs a health check. The driver has no keepalive of its own.
@@ -146,7 +148,7 @@ impl Listener {
         Ok(())
     }
 
-    /// Waits for the next notification that should wake a relay sleeping under this holder's lock.
+    /// Waits for the next notification that should wake this relay. `holder` says which relay holds the doorbell lock.
     ///
     /// Cancel safe: a notification that has arrived but was not returned is returned by the next call, or discarded by
     /// [`Listener::try_lock`].

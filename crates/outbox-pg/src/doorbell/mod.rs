@@ -255,7 +255,8 @@ impl Doorbell {
                     tokio::select! {
                         input = verified => Ok(input),
                         notification = listener.recv(holder) => notification.map(Input::from),
-                        // A slow destination can delay one route's read for long, so the others need the fallback poll.
+                        // A slow destination can delay one route's read for a long time. Keep the periodic fallback
+                        // poll running meanwhile, so that the other routes still read.
                         () = sleep(beat.pause(opened.elapsed())) => self.fallback_poll(listener, holder).await,
                     }
                 }
@@ -284,13 +285,15 @@ impl Doorbell {
                         }
                     }
                 }
-                // Assume that the holder saw a high commit rate, so that each relay need not measure it again.
+                // The relay that released the lock probably saw a high commit rate. Assume the same here, so that each
+                // relay need not measure it again.
                 Input::ReleaseNotified => rate.record_contention(),
                 Input::Idle => commit_pending = false,
                 _ => {}
             }
-            // Events without a notification may mean that producers have stopped notifying, so they wake the relay. A
-            // relay without buckets wakes too, because it has no reason to keep the lock.
+            // At a low commit rate, the relay handles a notification without leaving sleep. It does wake if it finds
+            // events without a notification, because producers may have stopped notifying. A relay without buckets
+            // wakes too, because it has no reason to keep the lock.
             let stays_asleep = commit_pending && rate.is_low() && self.routes.active_count() > 0;
             let next = state.next(if stays_asleep { input.at_low_rate() } else { input });
             if next.is_awake() && !state.is_awake() {

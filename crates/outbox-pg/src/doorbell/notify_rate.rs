@@ -53,7 +53,8 @@ impl NotifyRate {
         self.notifications = self.notifications.wrapping_add(1);
     }
 
-    /// Records that a producer held the doorbell lock, which counts as an interval of zero.
+    /// Records that a lock attempt failed because a producer held the doorbell lock. This suggests frequent commits, so
+    /// it enters the average as an interval of zero.
     pub(super) fn record_lock_conflict(&mut self) {
         self.average = self.average * HISTORY_WEIGHT / (HISTORY_WEIGHT + 1);
     }

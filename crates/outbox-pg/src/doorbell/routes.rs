@@ -32,7 +32,7 @@ enum RouteState {
     Resting,
     /// The route is reading, has found events or has no room for more.
     Working,
-    /// The route is waiting. Its last read started in this generation and found nothing.
+    /// The route is waiting. Its last read found nothing, and started when the signal's `generation` had this value.
     Idle(u64),
 }
 
@@ -95,8 +95,8 @@ impl Routes {
         WakeOnDrop(Arc::clone(self))
     }
 
-    /// Waits until every route is idle in the current generation and no events are found for `linger`. A relay without
-    /// buckets never counts as idle, because it has no reason to hold the doorbell lock.
+    /// Waits until every route has made an empty read since the latest request to read, and no route has found events
+    /// for `linger`. A relay without buckets never counts as idle, because it has no reason to hold the doorbell lock.
     pub(super) async fn until_idle(&self, linger: Duration) {
         let mut changes = self.changes.subscribe();
         loop {
@@ -182,7 +182,7 @@ pub(super) struct RouteWakeup {
     routes: Arc<Routes>,
     index: usize,
     signal: watch::Receiver<Signal>,
-    /// The generation in which the route's last read started.
+    /// The value of the signal's `generation` when the route's last read started.
     read_generation: u64,
     attempt: u32,
     /// The deadline of the current poll delay. It is stored so that a cancelled `wait` does not restart the delay.

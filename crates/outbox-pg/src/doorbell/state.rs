@@ -86,8 +86,9 @@ impl From<Notification> for Input {
 }
 
 impl Input {
-    /// Maps an input to its equivalent at a low commit rate, where every commit may notify. The relay then reads
-    /// without waking or releasing the lock, so an event costs each relay that does not own it a single read.
+    /// Maps an input to the one to apply at a low commit rate, where it is acceptable for every commit to notify. The
+    /// relay then reads without waking or releasing the lock, so an event costs a relay that does not own it only one
+    /// read.
     #[must_use]
     pub(super) const fn at_low_rate(self) -> Self {
         match self {
@@ -108,7 +109,8 @@ impl State {
                 Self::Verifying(Holder::OtherRelay) | Self::Asleep(Holder::OtherRelay),
                 Input::EventsFound | Input::CommitNotified | Input::ReleaseNotified,
             ) => Self::Awake,
-            // An unconfirmed holder may have crashed, which a new lock attempt reveals.
+            // If the other relay has not been seen holding the lock recently, it may have crashed. Trying the lock
+            // again reveals that.
             (Self::Awake, Input::Idle)
             | (Self::Verifying(Holder::OtherRelay) | Self::Asleep(Holder::OtherRelay), Input::HolderUnconfirmed) => {
                 Self::Locking
@@ -117,7 +119,8 @@ impl State {
             (Self::Verifying(holder) | Self::Asleep(holder), Input::Recheck) => Self::Verifying(holder),
             (Self::Locking, Input::LockAttempted(LockResult::HeldByRelay)) => Self::Verifying(Holder::OtherRelay),
             (Self::Verifying(holder), Input::Idle) => Self::Asleep(holder),
-            // Release immediately: while an idle relay holds the lock, every commit for a busy relay notifies.
+            // Release the lock as soon as events arrive. While it is held, every producer commit sends a notification,
+            // even if its events belong to another relay that is already awake.
             (
                 Self::Verifying(Holder::ThisRelay) | Self::Asleep(Holder::ThisRelay),
                 Input::EventsFound | Input::CommitNotified,

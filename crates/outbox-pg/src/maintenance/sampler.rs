@@ -49,7 +49,7 @@ pub struct Figures {
     pub oldest_xmin_age: Option<u64>,
     /// Dead rows in `events`, from PostgreSQL statistics.
     pub dead_rows: Option<u64>,
-    /// The rate of all live relays together, as of their last lease renewals.
+    /// The events per minute published by all live relays together, as of their last lease renewals.
     pub published_per_minute: Option<u64>,
     /// The capture position and its replication slot, even if this process does not capture.
     #[cfg(feature = "wal")]

@@ -11,9 +11,8 @@ use crate::migrate::steps::{STEPS, Step};
 
 /// Returns the migrations whose objects the schema already has.
 ///
-/// The reference is built by running the migrations in a scratch schema that is rolled back, so it cannot go out of
-/// date.
-/// Additional objects in the schema are allowed.
+/// The schema is compared with a scratch schema, which is built by running the migrations and then rolled back. The
+/// expected objects therefore cannot go out of date. Additional objects in the schema are allowed.
 pub(super) async fn existing_steps(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -56,7 +55,7 @@ pub(super) async fn config_row(conn: &mut PgConnection, schema: &SchemaName) -> 
     let insert = sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/migrate_config_row.sql"))));
     match insert.execute(&mut *savepoint).await {
         Ok(_) => savepoint.commit().await,
-        // Services call `up` on a current schema without any privilege on this table.
+        // Ignore a missing privilege: services may call `up` on an up-to-date schema without access to this table.
         Err(error) if sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => savepoint.rollback().await,
         Err(error) => Err(error),
     }

@@ -17,7 +17,8 @@ enum Transaction {
 }
 
 impl Transaction {
-    /// `SET LOCAL` has no effect if the caller has no transaction, and the tables would be created in the wrong schema.
+    /// Returns the command that changes a setting. A script without its own transaction needs plain `SET`: if the
+    /// caller has none either, `SET LOCAL` would have no effect and the tables would be created in the wrong schema.
     const fn set(self) -> &'static str {
         match self {
             Self::Script => "SET LOCAL",

@@ -92,7 +92,7 @@ impl EnqueueError {
             // undefined_table, invalid_schema_name, undefined_column
             Some("42P01" | "3F000" | "42703") => Self::Missing { schema: schema.to_string(), source },
             Some("42501") => Self::Denied { role: Role::Producer.of(schema), source },
-            // data exceptions, constraints, limits
+            // The SQLSTATE classes for data exceptions, constraint violations and exceeded limits.
             Some(code) if ["22", "23", "54"].iter().any(|class| code.starts_with(class)) => {
                 Self::Refused { message: database.message().to_owned(), source }
             }

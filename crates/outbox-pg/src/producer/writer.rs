@@ -15,7 +15,7 @@ use crate::SchemaName;
 pub enum Cancellation {
     /// The event was scheduled, and will not be sent if the transaction commits.
     Cancelled,
-    /// The event was already released, already cancelled or is unknown.
+    /// The event was already moved into the outbox for delivery, was already cancelled, or is unknown.
     NotScheduled,
 }
 
@@ -82,11 +82,12 @@ impl Writer<'_> {
 
     /// Cancels a scheduled event.
     ///
-    /// If a relay is already releasing the event, this waits for it and returns [`Cancellation::NotScheduled`].
+    /// If a relay is already promoting the event (moving it into the outbox), this waits for the relay and returns
+    /// [`Cancellation::NotScheduled`].
     ///
     /// # Errors
-    /// Database errors abort the transaction. Under `REPEATABLE READ` and `SERIALIZABLE`, a concurrent release causes
-    /// such an error.
+    /// Database errors abort the transaction. Under `REPEATABLE READ` and `SERIALIZABLE`, a concurrent promotion of the
+    /// event causes such an error.
     pub async fn cancel(&mut self, event_id: EventId) -> Result<Cancellation, EnqueueError> {
         let result = self.producer.cancel((&mut *self.conn, self.named), event_id).await;
         let cancelled = result.map_err(|error| EnqueueError::classify(error, self.schema))?;

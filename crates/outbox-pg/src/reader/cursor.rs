@@ -9,10 +9,12 @@ use tokio::time::Instant;
 
 use crate::reader::watermark::{LockHolder, Snapshot, Watermark};
 
-/// The number of excluded IDs above which reads are limited to the look-back. Each ID adds 8 bytes to the query.
+/// A read lists the IDs that the lane has already returned, to exclude them. Above this many, reads fetch only late
+/// commits below the cursor. Each ID adds 8 bytes to the query.
 ///
-/// Normally a few thousand are excluded: the relay's window and queues. Dropped events above the watermark count too,
-/// so without a limit the list could grow indefinitely while a writer holds back the watermark.
+/// Normally a few thousand IDs are excluded: the events in the relay's window and queues. Events dropped from memory
+/// count too while they are above the watermark, so without a limit the list could grow indefinitely while an open
+/// transaction holds back the watermark.
 const MAX_EXCLUDED: usize = 100_000;
 
 /// The maximum number of consecutive skipped reads. An event with a manually assigned ID does not advance the sequence,
@@ -28,8 +30,8 @@ pub(crate) struct Cursor {
     watermark: Watermark,
     /// Returned IDs that the relay still holds, or has deleted but not yet reported.
     known: BTreeSet<i64>,
-    /// IDs that the relay dropped from memory and that forward reads still scan. Those reads must not return them
-    /// again.
+    /// IDs that the relay dropped from memory and that are still within the range of forward reads. Those reads must
+    /// exclude them, because the relay reloads them by key.
     dropped: BTreeSet<i64>,
     /// The number of forward reads that may still be skipped. It is zero unless the last read was complete and empty.
     skips_left: u32,
@@ -40,7 +42,8 @@ pub(crate) struct Cursor {
 pub(crate) struct Bounds {
     pub(crate) after: i64,
     pub(crate) excluded: Vec<i64>,
-    /// The end of the scan range if one applies, the cursor if `look_back_only` is set, and otherwise `i64::MAX`.
+    /// The inclusive upper bound. It is the cursor if `look_back_only` is set, the end of the ID range if the read is
+    /// limited to one, and otherwise `i64::MAX`.
     pub(crate) through: i64,
     /// The read ends at the cursor, because more than [`MAX_EXCLUDED`] IDs are excluded.
     pub(crate) look_back_only: bool,
@@ -110,29 +113,30 @@ impl Cursor {
         self.bounds(self.watermark.look_back_start(snapshot), range)
     }
 
-    /// Returns the bounds that the next unfiltered read will have, unless its snapshot shows that a long writer has
-    /// ended.
+    /// Returns the bounds that the next unfiltered read is expected to have. They are wrong if that read's snapshot
+    /// shows that a long-running writer has ended, because the read must then start lower.
     pub(crate) fn predicted_bounds(&self) -> Bounds {
         self.bounds(self.watermark.low(), None)
     }
 
     fn bounds(&self, look_back: i64, range: Option<i64>) -> Bounds {
         let after = look_back.min(self.position);
-        // The range normally counts from the cursor. Every read repeats the look-back while the watermark is held back,
-        // so a range that included it could prevent progress. The look-back for an ended long writer runs only once, so
-        // it can be split into ranges, with the cursor moved back to the end of each.
+        // Choose the ID from which `range` is counted. Normally that is the cursor: every read repeats the look-back
+        // while the watermark is held back, so a range that included it might never reach new events. The look-back
+        // after a long-running writer has ended runs only once, so it does count towards the range and can span several
+        // reads.
         let from = if look_back < self.watermark.low() { after } else { self.position };
         // A range that reaches the sequence value is extended to the end of the table, because rows can have
-        // arbitrarily higher IDs after the sequence was set back. Every read rescans other routes' rows there; moving
-        // the cursor past them would require the table's highest ID.
+        // arbitrarily higher IDs after the sequence was set back. Other routes' rows above the sequence value are
+        // rescanned by every read, because moving the cursor past them would require the table's highest ID.
         let range_end = range
             .map(|range| from.saturating_add(range))
             .filter(|range_end| *range_end < self.watermark.sampled_sequence());
         let range_end = range_end.unwrap_or(i64::MAX);
         let from = after.saturating_add(1);
         let excluded: Vec<i64> = self.known.range(from..).chain(self.dropped.range(from..)).copied().collect();
-        // With too many exclusions, read only late commits until the watermark advances. IDs above the cursor do not
-        // count: they were returned before a rewind, and must not stop the reads that have to pass them.
+        // If too many IDs must be excluded, read only late commits until the watermark advances. Excluded IDs above the
+        // cursor do not count. They were returned before the cursor moved back, and it must be able to pass them again.
         let look_back_only = excluded.iter().filter(|id| **id <= self.position).count() > MAX_EXCLUDED;
         let through = if look_back_only { self.position } else { range_end };
         Bounds { after, excluded, through, look_back_only }
@@ -155,8 +159,8 @@ impl Cursor {
     pub(crate) fn advance(&mut self, snapshot: &Snapshot, ids: &[i64], end: ReadEnd) -> usize {
         let late = ids.iter().take_while(|id| **id <= self.position).count();
         let last = ids.last().copied().unwrap_or(self.position);
-        // Over the limit, the read may have ended at the cursor, so an empty result does not show that the lane is
-        // idle.
+        // With more than `MAX_EXCLUDED` excluded IDs, the read may have ended at the cursor, so an empty result does
+        // not show that the lane is idle.
         let was_over_limit = self.known.len() + self.dropped.len() > MAX_EXCLUDED;
         let found_nothing =
             ids.is_empty() && !was_over_limit && matches!(end, ReadEnd::NoMoreRows | ReadEnd::EndOfTable);

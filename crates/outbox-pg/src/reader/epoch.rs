@@ -73,7 +73,7 @@ struct Identity {
 }
 
 impl Identity {
-    /// Returns the reason if `later` belongs to another epoch.
+    /// Returns the reason if the server was restarted or the sequence was reset between this sample and `later`.
     fn discontinuity(&self, later: &Self) -> Option<String> {
         if self.started != later.started {
             return Some("the database server was restarted or replaced".to_owned());

@@ -46,7 +46,8 @@ const SWEEP_PAGE: i64 = 10_000;
 struct ForwardParams<'a> {
     max_events: usize,
     max_bytes: usize,
-    /// The events to skip if the read filters rows by route, bucket or key, and `None` if it returns every row.
+    /// `Some` if the read filters rows by route, bucket or key, with the events that the relay has asked it to skip.
+    /// `None` if the read returns every row.
     filter: Option<&'a Unwanted>,
 }
 
@@ -54,17 +55,18 @@ struct ForwardParams<'a> {
 struct Scan {
     snapshot: Snapshot,
     page: Page,
-    /// The highest skipped ID of each unwanted key.
+    /// For each ordering key that the relay asked the read to skip, the highest skipped ID.
     passed_over: Vec<(u64, i64)>,
 }
 
-/// The outcome of sampling and opening a snapshot for a forward read.
+/// The outcome of a forward read's first round trip, which samples the sequence and lock holders and opens a snapshot.
 enum Opening {
-    /// The sample shows that the read would find nothing.
+    /// The sample shows that the read would find nothing, so no snapshot was opened.
     Skipped,
     /// A transaction is open with this snapshot.
     Snapshot(Snapshot),
-    /// The speculative read returned this page from this snapshot, and its transaction has ended.
+    /// The query was sent together with the sample, using predicted bounds. It returned this page from this snapshot,
+    /// and its transaction has ended.
     Speculated(Snapshot, Page),
 }
 
@@ -86,7 +88,8 @@ pub(crate) struct PgLane {
     large_rows: bool,
     /// The last read caught up, so the next one probably returns few events.
     is_low_rate: bool,
-    /// The last read after an empty one found new IDs, so the next read does not first check whether it can be skipped.
+    /// Whether the next read omits the separate query that checks if it can be skipped. Set when the most recent read
+    /// after an empty one found new IDs, because that check would probably be a wasted round trip again.
     bypass_idle_check: bool,
     epoch: Epoch,
 }
@@ -143,7 +146,7 @@ impl PgLane {
         let sessions = Arc::clone(&self.sessions);
         let (max_bytes, timeout, started) =
             (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
-        // At a low event rate, reading unwanted events costs less than filtering them out.
+        // At a low event rate, reading the events that the relay asked to skip costs less than filtering them out.
         let skips_unwanted = !unwanted.keys.is_empty() && !self.is_low_rate;
         let filter = (self.is_filtered() || skips_unwanted).then_some(unwanted);
         let params = ForwardParams { max_events, max_bytes, filter };
@@ -164,7 +167,8 @@ impl PgLane {
         let mut session = sessions.open().await?;
         let is_filtered = params.filter.is_some();
         let speculative = if is_filtered { None } else { self.speculative_read(params.max_events, params.max_bytes) };
-        // Opening transfers little data, so its timeout never grows.
+        // Taking the sample and opening the snapshot transfer little data, so they keep the base timeout even when slow
+        // reads have extended the overall one.
         let opened = sessions
             .within("reading events", BASE_TIMEOUT, self.sample_and_begin(&mut session, speculative.as_ref()))
             .await?;
@@ -180,7 +184,8 @@ impl PgLane {
                     session.keep();
                     return Ok(Some(Scan { snapshot, page, passed_over: Vec::new() }));
                 }
-                // Discard the page and repeat the read in a new snapshot, which is also later than the sample.
+                // The speculative page cannot be used. Repeat the read in a new snapshot. The sample remains valid for
+                // it, because a snapshot only has to be taken after its sample.
                 self.large_rows |= page.is_truncated;
                 self.begin(session.connection()).await?
             }
@@ -195,8 +200,9 @@ impl PgLane {
 
     /// Whether the page of a speculative read can be used.
     ///
-    /// It cannot if it hit the speculative limits, because a burst should arrive as one page, or if the snapshot shows
-    /// that a long writer has ended, because the read must then start at that writer's floor.
+    /// It cannot if the page is full, because a burst of events should be returned as one larger page. Nor can it if
+    /// the snapshot shows that a long-running writer has ended, because the read must then start below that writer's
+    /// IDs.
     fn is_confirmed(&self, speculative: &SpeculativeRead, snapshot: &Snapshot, page: &Page) -> bool {
         page.end == ReadEnd::NoMoreRows && speculative.bounds == self.cursor.forward_bounds(snapshot, None)
     }
@@ -265,8 +271,8 @@ impl PgLane {
         speculative: Option<&SpeculativeRead>,
     ) -> Result<Opening, CallError> {
         let was_idle = self.cursor.is_idle();
-        // A connection that is newer than the last verification may have been opened by another route, after a server
-        // crash that this lane has not detected yet.
+        // A crash ends all sessions, so a working connection that predates this lane's last check of the server proves
+        // that no crash has happened since. A newer one proves nothing: another route may have opened it after a crash.
         let server_verified = self.epoch.verified_at().is_some_and(|verified_at| session.is_older_than(verified_at));
         let sent_at = Instant::now();
         if was_idle && !self.bypass_idle_check {
@@ -312,7 +318,8 @@ impl PgLane {
         parse_snapshot(snapshot)
     }
 
-    /// Builds a speculative read if the next read is likely to return few events.
+    /// Builds a speculative read, which is sent together with the sample to save round trips, if the next read is
+    /// likely to return few events.
     fn speculative_read(&self, max_events: usize, max_bytes: usize) -> Option<SpeculativeRead> {
         let may_speculate = self.is_low_rate && !self.read_limit.is_slow();
         may_speculate
@@ -340,7 +347,8 @@ impl PgLane {
         self.matching.bind(rows, self.buckets).bind(unwanted.above).bind(signed(&unwanted.keys))
     }
 
-    /// Returns the highest ID of each unwanted key that a forward read skipped. Must run in that read's snapshot.
+    /// For each ordering key that the relay asked a forward read to skip, returns the highest skipped ID. Must run in
+    /// that read's snapshot.
     async fn passed_over(
         &self,
         connection: &mut PgConnection,
@@ -375,7 +383,7 @@ impl PgLane {
         let sessions = Arc::clone(&self.sessions);
         let (max_bytes, timeout, started) =
             (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
-        // Dead rows do not count towards `KEYS_SPAN`, so the ID range is limited too.
+        // `KEYS_SPAN` limits only live rows. Limit the ID range too, or the read could scan any number of dead rows.
         let end = through.min(after.saturating_add(self.keys_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
@@ -420,7 +428,7 @@ impl PgLane {
         Ok(ReadBatch { events, complete: covered_through >= through, covered_through, ..ReadBatch::default() })
     }
 
-    /// Adapts the read limit to the outcome.
+    /// Adapts the byte limit and the timeout of later reads to the outcome of this one, and passes the outcome through.
     fn record_outcome<T>(&mut self, read: Result<T, StoreError>, started: Instant) -> Result<T, StoreError> {
         match &read {
             Ok(_) => self.read_limit.succeeded(),
@@ -447,7 +455,7 @@ impl Lane for PgLane {
 
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {
         let sessions = Arc::clone(&self.sessions);
-        // Dead rows do not count towards `SWEEP_PAGE`, so the ID range is limited too.
+        // `SWEEP_PAGE` limits only live rows. Limit the ID range too, or the sweep could scan any number of dead rows.
         let (end, started) = (self.cursor.sweep_limit(), Instant::now());
         let through = end.min(after.saturating_add(self.sweep_range.ids()));
         let read = async {

@@ -10,13 +10,15 @@ pub(crate) const BASE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeouts grow to about 10 minutes, enough for the largest possible row at 2 MB/s.
 const TIMEOUTS: Backoff = Backoff::new(BASE_TIMEOUT, Duration::from_secs(640));
 
-/// The maximum number of reductions. Each divides the byte limit by four, so 12 take it from 16 MiB to a single row.
+/// The maximum number of times that timeouts reduce a read's byte limit. Each reduction divides it by four, so 12 take
+/// it from 16 MiB to a single row.
 const MAX_STEPS: u32 = 12;
 
-/// The number of successful reads after which one reduction is undone.
+/// The number of successful reads after which one reduction of the byte limit is undone.
 const READS_PER_STEP: u32 = 16;
 
-/// After each timeout the next read is smaller and gets more time, so a slow link always makes progress.
+/// The byte limit and the timeout of reads. After each timeout the next read is smaller and gets more time, so a slow
+/// link always makes progress.
 #[derive(Debug, Default)]
 pub(crate) struct ReadLimit {
     steps: u32,

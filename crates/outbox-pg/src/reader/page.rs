@@ -7,7 +7,8 @@ use sqlx::{AssertSqlSafe, PgConnection, Row as _};
 use crate::db::row::{self, Place};
 use crate::reader::cursor::ReadEnd;
 
-/// Headers up to this size are always fetched, because not every destination counts them towards its limit.
+/// Headers up to this size are fetched even if they exceed the destination's size limit, because not every destination
+/// counts headers towards that limit.
 const MIN_HEADERS_LIMIT: i64 = 1024 * 1024;
 
 /// The events returned by one statement, and the reason that the read ended.

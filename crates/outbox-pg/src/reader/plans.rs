@@ -186,8 +186,8 @@ mod tests {
         assert!(prepared.contains("timestamptz_send(e.created_at)"));
     }
 
-    /// Only the SQL text is checked: reading the sequence's row while it is ahead would need a debugger on two
-    /// backends.
+    /// Checks only the SQL text. Reproducing the race, in which the sequence's row is briefly ahead of the allocated
+    /// IDs, would need a debugger attached to two backends.
     #[test]
     fn sample_reads_sequence_with_pg_sequence_last_value() {
         let sql = ReadSql::new(&SchemaName::default());

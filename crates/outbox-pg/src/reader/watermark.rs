@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The age at which a lock holder becomes a long writer. The watermark waits for younger holders, so it normally lags
-/// by at most this long.
+/// The age at which a transaction that writes events counts as a long writer, for which the watermark no longer waits.
+/// The watermark therefore normally lags by at most this long.
 const LONG_WRITER_AGE: Duration = Duration::from_secs(2);
 
-/// The maximum number of pending samples. Each read adds one, which is removed when its holders have ended, normally
+/// The maximum number of samples that wait for their lock holders to end. Each read adds one, which is normally removed
 /// within [`LONG_WRITER_AGE`]. Dropping the oldest is safe: the watermark then waits for a later sample.
 const MAX_SAMPLES: usize = 4_096;
 
@@ -114,8 +114,8 @@ impl Watermark {
         self.samples.push_back(Sample { sequence, holders: holders.into_iter().map(|holder| holder.vxid).collect() });
     }
 
-    /// Returns the ID above which a read in this snapshot must look for late commits: the watermark, or the lowest
-    /// floor of the long writers that have ended.
+    /// Returns the ID above which a read in this snapshot must look for late commits. This is the watermark, unless
+    /// long-running writers have ended; it is then the lowest of their `floor` values.
     pub(crate) fn look_back_start(&self, snapshot: &Snapshot) -> i64 {
         let ended = self.writers.values().filter(|writer| writer.is_long && writer.ended_in(snapshot));
         ended.map(|writer| writer.floor).fold(self.low, i64::min)
@@ -145,7 +145,8 @@ impl Watermark {
             held
         };
         self.samples.retain(&mut is_held);
-        // The current sample can advance the watermark too, but it is always kept for `sampled_sequence`.
+        // The current sample advances the watermark too if its lock holders have ended. It is kept in either case,
+        // because `sampled_sequence` reads it.
         is_held(&current);
         self.low = low;
         self.samples.push_back(current);

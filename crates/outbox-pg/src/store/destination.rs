@@ -10,14 +10,15 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// Uses 32-bit FNV-1a: it is stable across builds, and too short to reveal a secret URL.
+    /// Hashes the destination's description with 32-bit FNV-1a, which is stable across builds and too short to reveal a
+    /// secret URL.
     pub(crate) fn new(description: &str) -> Self {
         let digest =
             description.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
         Self { digest: format!("{digest:08x}"), differs: AtomicBool::new(false) }
     }
 
-    /// Adds the digest to the JSON object that a relay stores with each renewal.
+    /// Adds the destination's hash to the condition JSON that a relay stores with each lease renewal.
     pub(crate) fn added_to(&self, condition: &str) -> String {
         condition.replacen('{', &format!("{{\"destination\":\"{}\",", self.digest), 1)
     }

@@ -39,7 +39,8 @@ use crate::store::pauses::Pauses;
 /// The timeout for an ownership call, which touches few rows. A renewal is also limited to a third of its lease.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Acquisitions serialize on this row. Without it, relays with different routes could claim the same events.
+/// The error for a missing `config_in_force` row. Acquisitions serialize on that row, so without it relays with
+/// different routes could claim the same events.
 // tidy: this text is a fix shown to the operator, not an executed statement
 const MISSING_CONFIG_ROW: &str = "the table config_in_force has lost its one row, without which ownership can't be \
     decided; give it back with INSERT INTO config_in_force DEFAULT VALUES, in the outbox's schema";
@@ -136,8 +137,8 @@ pub(crate) async fn acquire(
         tokens: BTreeMap::new(),
         deaths: BTreeMap::new(),
     };
-    // Connecting has a separate deadline, so that a slow step such as a DNS timeout does not count against the call. No
-    // lease can expire yet.
+    // Connecting has its own, longer deadline, so that a slow step such as a DNS timeout does not count against the
+    // call. Waiting longer is safe here, because the relay has no lease yet that could expire.
     let opened = sessions.within("joining the route", OPEN_DEADLINE, sessions.open_for(Purpose::Ownership)).await?;
     sessions.within("joining the route", DEADLINE, take(opened, sql, ownership, Some(relay))).await
 }
@@ -276,7 +277,8 @@ async fn activate_config(
     let Some((in_force, active_json, ours)) = in_force else {
         return Err(StoreError::new(StoreErrorKind::Unprepared, MISSING_CONFIG_ROW).into());
     };
-    // Check even if the fingerprints already match: the row may have been changed while other relays still own buckets.
+    // Check for other owners even if this relay's routes are already the active ones: `config_in_force` may have been
+    // changed while relays with different routes still own buckets.
     let others: bool = sqlx::query_scalar(AssertSqlSafe(&*sql.other_config_active))
         .persistent(false)
         .bind(&ours)
@@ -317,7 +319,8 @@ pub(super) async fn renew(
         {
             condition = marker.added_to(&condition);
         }
-        // Added last, because relays expect the destination at the start of the object.
+        // Each field is inserted at the start of the JSON object. The destination is added last, because `renew.sql`
+        // expects it to be the first field.
         if let Some(destination) = destination {
             condition = destination.added_to(&condition);
         }

@@ -17,8 +17,8 @@ use crate::db::schema::{SchemaName, filled};
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 
-/// The client-side timeout: 5 s for the query for due events, [`TIME_BUDGET`] for starting batches, and 15 s for the
-/// last batch. The first and last are the statement timeouts in the SQL files.
+/// The client-side timeout of a promotion call. It is the sum of 5 s to check for due events, [`TIME_BUDGET`] for
+/// starting batches, and 15 s for the last batch. The 5 s and 15 s are the statement timeouts in the SQL files.
 const DEADLINE: Duration = Duration::from_secs(25);
 
 /// A call starts no new batch after this time.
@@ -81,7 +81,7 @@ pub(crate) struct PromoteSql {
 struct Rejected {
     /// The last rejected event. Calls resume after it, so that rejected events do not delay newly due ones.
     frontier: Position,
-    /// How far the current retry of the events up to `frontier` has progressed.
+    /// The position reached by the periodic retry, which goes through the rejected events up to `frontier` again.
     tried: Position,
     /// When the next retry of the rejected events starts.
     retry_at: Instant,
@@ -149,8 +149,9 @@ pub(crate) async fn promote(sessions: &Sessions, sql: &PromoteSql) -> Result<Pro
             let count = count(&moved)?;
             events += count;
             from = match moved.try_get(1)? {
-                // After a full batch, resume at the first ID of the last due time, because events with that due time
-                // may have committed in the meantime. After a partial batch, rescan from the beginning.
+                // After a full batch, resume before all events with the last promoted due time, because more events
+                // with that due time may have committed in the meantime. After a partial batch, rescan from the
+                // beginning.
                 Some(last) if count >= u64::from(batch_size) => Position::from_server(last, 0),
                 Some(_) => Position::beginning(),
                 None => {
@@ -180,8 +181,8 @@ async fn promote_skipping_rejected(
     let frontier = known.as_ref().map_or(&beginning, |known| &known.frontier).clone();
     let (frontier, finished) = pass.run(frontier, None).await?;
     let rejected = match known {
-        // One call covers all rejected events, so keep no position. Restarting from the beginning in each call also
-        // finds late commits without delay.
+        // A single call was enough to try all rejected events, so no position needs to be remembered. Starting each
+        // call from the beginning also finds late commits without delay.
         None if finished => None,
         None => {
             Some(Rejected { frontier: frontier.clone(), tried: beginning, retry_at: pass.started + RETRY_INTERVAL })
@@ -279,8 +280,8 @@ fn is_row_error(error: &StoreError) -> bool {
     }
 }
 
-/// Returns the next batch size after a batch of up to `tried` events. `took` is `None` after a timeout. A fast batch
-/// that was smaller than `limit` does not justify a larger one.
+/// Returns the new batch size limit, given the current `limit` and a batch of up to `tried` events. `took` is `None`
+/// after a timeout. The limit grows only after a fast batch of the full size.
 fn next_batch_size(limit: u32, tried: u32, took: Option<Duration>) -> u32 {
     match took {
         None => (tried / 10).max(1),

@@ -31,8 +31,8 @@ pub(crate) enum History {
 pub(crate) struct SettleSql {
     deadline: Duration,
     begin: Begin,
-    /// Whether the previous settle failed, possibly by waiting for a lock on `history`. The next one then locks the
-    /// event rows first and copies with a short `lock_timeout`, so that such a lock is attributed to `history`.
+    /// Whether the previous settle failed, possibly by waiting for a lock on `history`. The next settle then locks the
+    /// event rows first and copies them with a short `lock_timeout`. If that expires, `history` must be the cause.
     last_failed: AtomicBool,
     settle: Arc<str>,
     settle_range: Arc<str>,
@@ -111,8 +111,8 @@ pub(crate) async fn settle(
                 }
             }
         }
-        // This attempt has no `lock_timeout`, so it waits for a table-level lock. Such a lock blocks all events and
-        // must not be attributed to individual ones.
+        // This attempt skips locked rows but has no `lock_timeout`, so it waits for a lock on the whole table. Such a
+        // lock blocks all events, and must not be reported as individual locked rows.
         copying = false;
         let begin = format!("{rollback}{}", sql.begin.sql(sql.deadline.saturating_sub(started.elapsed())));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;

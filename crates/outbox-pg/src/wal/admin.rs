@@ -23,50 +23,51 @@ use crate::admin::operator::{Operator, audit};
 use crate::db::config::PgConfig;
 use crate::db::schema::{SchemaName, filled};
 
-/// Interval between looks at a position that a command waits for.
+/// How often a command polls while it waits for capture or another slot's consumer to reach a WAL position.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const DUPLICATE_OBJECT: &str = "42710";
 
-/// Where capture begins.
+/// The point in the WAL at which capture begins.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
-    /// With the next commit. Existing rows are skipped.
+    /// Begins with the next commit. Existing rows are skipped.
     #[default]
     Now,
-    /// With the existing rows, copied in one transaction. The replication role must be able to read them.
+    /// Begins by copying the existing rows, in one transaction. The replication role must be able to read them.
     Backfill {
         /// The column that orders the rows of each table.
         order_by: String,
-        /// Copies only rows in which that column is at least this value.
+        /// If set, only rows whose `order_by` column is at least this value are copied.
         since: Option<String>,
     },
-    /// Where the consumer of this slot stops. Events that it sent but did not confirm are delivered twice.
+    /// Takes over from the consumer of the named replication slot, such as Debezium, at the position where that
+    /// consumer stops. Events that it has published but not confirmed to the server are delivered twice.
     AfterSlot(String),
 }
 
-/// A step of [`CaptureAdmin::init`].
+/// A progress report from [`CaptureAdmin::init`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum InitProgress {
-    /// A check found a risk.
+    /// A setup check found a risk that does not prevent capture.
     Warning(Finding),
-    /// The slot is being created, which waits for open write transactions.
+    /// The replication slot is being created, which waits for open write transactions to end.
     CreatingSlot,
     /// The backfill has copied this many rows. They are not yet committed.
     Copied(u64),
-    /// The other slot's consumer must keep running until it has confirmed this position.
+    /// With [`Start::AfterSlot`], the previous consumer must keep running until it has confirmed this position.
     AwaitingPosition(Lsn),
-    /// The other slot's consumer must now be stopped.
+    /// With [`Start::AfterSlot`], the previous consumer has caught up and must now be stopped.
     AwaitingStop,
 }
 
-/// Manages the slot and the position of one outbox. Changes are recorded in `audit`.
+/// Manages the replication slot and the capture position of one outbox. Changes are recorded in `audit`.
 ///
 /// Each call opens its own connections, and can be cancelled and repeated. Calls that wait for other processes have no
-/// deadline. [`status`](Self::status), [`wait`](Self::wait) and [`remove`](Self::remove) use the stored slot, so they
-/// also work with the default [`CaptureConfig`].
+/// deadline. [`status`](Self::status), [`wait`](Self::wait) and [`remove`](Self::remove) use the slot name that is
+/// stored in the database, so they also work with the default [`CaptureConfig`].
 #[derive(Debug)]
 pub struct CaptureAdmin {
     endpoints: Endpoints,
@@ -78,7 +79,7 @@ impl CaptureAdmin {
     /// Validates the connection strings. Does not connect.
     ///
     /// # Errors
-    /// Names the invalid field.
+    /// Returns a [`ConfigError`] that names the invalid field.
     pub fn new(database: &PgConfig, config: &CaptureConfig) -> Result<Self, ConfigError> {
         Ok(Self {
             endpoints: Endpoints::new(database, config)?,
@@ -108,7 +109,8 @@ impl CaptureAdmin {
         Ok(filled(self.schema.sql(include_str!("sql/setup.sql")).trim_start(), &places))
     }
 
-    /// Checks both connections, the server settings, the publication, the mappings and the stored state.
+    /// Checks the database and replication connections, the server settings, the publication, the table mappings and
+    /// the stored capture state.
     ///
     /// # Errors
     /// Fails if a connection or a query fails. Other problems are returned as findings.
@@ -126,8 +128,8 @@ impl CaptureAdmin {
         Ok(found)
     }
 
-    /// Reads the status. If capture is configured, also looks for a [`problem`](CaptureStatus::problem) in the mappings
-    /// and, while no process reads the slot, in the replication connection.
+    /// Reads the capture status. If capture is configured, this also checks the table mappings and, while no process
+    /// reads the slot, the replication connection. A failed check is reported as [`CaptureStatus::problem`].
     ///
     /// # Errors
     /// Fails if the connection or the query fails.
@@ -158,7 +160,8 @@ impl CaptureAdmin {
     /// Creates the slot and turns capture on. Returns the number of backfilled rows, or `None` if it was already on.
     ///
     /// # Errors
-    /// Fails if a check fails, during a gap, or if the slot exists and was not created for this outbox.
+    /// Fails if a setup check fails, if capture is halted because events may be missing, or if the slot exists and was
+    /// not created for this outbox.
     pub async fn init(
         &self,
         start: &Start,
@@ -208,10 +211,11 @@ impl CaptureAdmin {
         Ok(Some(copied))
     }
 
-    /// Waits until everything committed before this call is copied into `events`. Needs a running [`Capture`](super::Capture).
+    /// Waits until everything committed before this call is copied into `events`. Needs a running
+    /// [`Capture`](super::Capture).
     ///
     /// # Errors
-    /// Fails if capture is off or has a gap.
+    /// Fails if capture is off, or is halted because events may be missing.
     pub async fn wait(&self) -> Result<(), CaptureError> {
         let mut conn = self.endpoints.database().await?;
         let mut target = None;
@@ -219,7 +223,8 @@ impl CaptureAdmin {
             let observed = self.observe(&mut conn).await?;
             observed.require_no_gap(None)?;
             observed.stored.require_on()?;
-            // The insert position also covers asynchronous commits that are not yet flushed.
+            // Wait for the WAL insert position rather than the flush position, to include asynchronous commits that are
+            // not yet flushed.
             if observed.stored.position.lsn >= *target.get_or_insert(observed.inserted) {
                 return Ok(());
             }
@@ -227,7 +232,8 @@ impl CaptureAdmin {
         }
     }
 
-    /// Accepts a gap, a changed publication or a new message prefix, and resumes at the earliest available position.
+    /// Resumes capture at the earliest available position after it was halted by a changed publication, a new message
+    /// prefix or a gap (a part of the WAL whose events may be missing).
     ///
     /// Events within a gap are not recovered.
     ///
@@ -256,7 +262,8 @@ impl CaptureAdmin {
         before.stored.require_slot(&config.slot)?;
         let purpose = if may_discard { Purpose::Stream } else { Purpose::Resume };
         self.report(&mut conn, &source, purpose).await?.require_no_errors()?;
-        // Before version 18, decoding fails at any change from a period without the publication.
+        // Before PostgreSQL 18, a slot cannot decode changes made while the publication did not exist. If the
+        // publication was recreated, the slot must therefore be replaced too.
         let is_undecodable = source.sender.major_version < 18 && before.publication_was_replaced();
         let gap_reason = before.gap_reason(Some(&source.sender), None);
         let loss = gap_reason.as_deref().filter(|reason| Gap::named_in(reason).is_some_and(Gap::is_loss));
@@ -277,7 +284,7 @@ impl CaptureAdmin {
             source.create_slot(&config.slot, false).await?;
         }
 
-        // A relay may still be advancing the position, so read it again under the lock.
+        // A relay may still be advancing the stored position, so lock its row and read it again.
         let mut transaction = lock_row(&mut conn, schema, CALL_TIMEOUT).await?;
         let current = self.observe(&mut transaction).await?;
         let slot = current.slot_position().ok_or_else(|| CaptureError::unavailable("the slot was lost again"))?;
@@ -289,11 +296,11 @@ impl CaptureAdmin {
         self.commit(transaction, "wal accept", operator, &Stored { gap_reason, ..current.stored }, &row, 0).await
     }
 
-    /// Discards the uncopied events of the transaction at which capture is halted because the server cannot send one of
-    /// its rows, such as one that exceeds 1 GB as text. Returns the position of that transaction's commit.
+    /// Skips a transaction that halts capture because the server cannot send one of its rows, such as a row that
+    /// exceeds 1 GB as text. The transaction's uncopied events are discarded. Returns the position of its commit.
     ///
     /// # Errors
-    /// Fails if capture is not halted at such a transaction, is off or has a gap.
+    /// Fails if capture is not halted at such a transaction, is off, or is halted because events may be missing.
     pub async fn skip(&self, operator: &Operator) -> Result<Lsn, CaptureError> {
         self.config.validate()?;
         let (mut conn, mut source, before) = self.connect_exclusively(None).await?;
@@ -312,7 +319,8 @@ impl CaptureAdmin {
         if current != before.stored {
             return Err(CaptureError::unavailable("the capture position changed; nothing was skipped"));
         }
-        // The server omits every transaction that commits before the start of a stream.
+        // Store a position just after the commit. The server omits every transaction that commits before the position
+        // at which a stream starts.
         let row = Stored { position: Position::at(Lsn(commit.0 + 1)), ..current };
         let old = Stored { gap_reason: Some(error.to_string()), ..before.stored };
         self.commit(transaction, "wal skip", operator, &old, &row, 0).await?;
@@ -328,7 +336,8 @@ impl CaptureAdmin {
     pub async fn remove(&self, operator: &Operator) -> Result<bool, CaptureError> {
         let (mut conn, mut source, observed) = self.connect_exclusively(None).await?;
         let Some(slot) = &observed.stored.slot else { return Ok(false) };
-        // The row keeps the name until the slot is gone, so that an interrupted call can be repeated.
+        // Keep the slot's name in `capture_position` until the slot is dropped, so that an interrupted call can be
+        // repeated.
         let row = Stored { slot: Some(slot.clone()), ..Stored::default() };
         let transaction = lock_row(&mut conn, &self.schema, CALL_TIMEOUT).await?;
         self.commit(transaction, "wal drop", operator, &observed.stored, &row, 0).await?;
@@ -355,7 +364,7 @@ impl CaptureAdmin {
         checks::run(conn, &self.schema, &self.config, &source.sender.application_name, purpose).await
     }
 
-    /// A row in state `off` for the current configuration, server and publication.
+    /// Returns a `capture_position` row in state `off` for the current configuration, server and publication.
     fn new_row(&self, source: &Source, observed: &Observed) -> Stored {
         Stored {
             slot: Some(self.config.slot.clone()),
@@ -366,7 +375,7 @@ impl CaptureAdmin {
         }
     }
 
-    /// Claims the slot's name, creates the slot and returns its start.
+    /// Records the slot's name in `capture_position`, creates the slot and returns the WAL position at which it starts.
     async fn prepare_slot(
         &self,
         conn: &mut PgConnection,
@@ -375,7 +384,8 @@ impl CaptureAdmin {
         use_snapshot: bool,
         progress: &mut impl FnMut(InitProgress),
     ) -> Result<Lsn> {
-        // An interrupted handover must keep its slot: the other consumer may already be stopped.
+        // Reuse the slot of an interrupted `init` if possible. When taking over from another consumer, that consumer
+        // may already be stopped, and a new slot would miss the events written since.
         let reusable = !use_snapshot && observed.stored.fingerprint == observed.fingerprint;
         if let Some(start) = observed.slot_position().filter(|_| reusable) {
             return Ok(start);
@@ -392,7 +402,7 @@ impl CaptureAdmin {
         created
     }
 
-    /// Returns the other slot's final position, which is at least `start`.
+    /// Waits until the consumer of slot `other` has confirmed `start` and has stopped. Returns its final position.
     async fn await_handover(
         &self,
         conn: &mut PgConnection,
@@ -414,7 +424,7 @@ impl CaptureAdmin {
         }
     }
 
-    /// Returns a slot's confirmed position and whether it is active.
+    /// Returns the confirmed position of another consumer's slot, and whether a process is reading that slot.
     async fn other_slot(&self, conn: &mut PgConnection, name: &str) -> Result<(Lsn, bool)> {
         let observed = Observed::load(conn, &self.schema, Some(name)).await?;
         let confirmed = observed.slot_position().filter(|_| name != self.config.slot).ok_or_else(|| {
@@ -429,7 +439,7 @@ impl CaptureAdmin {
         Ok(transaction.commit().await?)
     }
 
-    /// Saves `new` with an audit record.
+    /// Writes `new` to `capture_position`, adds an audit record and commits.
     async fn commit(
         &self,
         mut transaction: Transaction<'_, Postgres>,

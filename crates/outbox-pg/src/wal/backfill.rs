@@ -1,4 +1,4 @@
-//! Copies existing rows from the snapshot of a new slot.
+//! The backfill: copies the existing rows of the source tables, as of the snapshot at which a new slot starts.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(super) struct Backfill<'a> {
 }
 
 impl Backfill<'_> {
-    /// Finds a wrong column, value or privilege before a slot exists.
+    /// Runs the backfill queries with `LIMIT 0`, to find a wrong column, value or privilege before the slot is created.
     pub(super) async fn validate(&self, source: &mut Source) -> Result<()> {
         for table in &self.config.tables {
             source.connection.execute(&self.select(table, "0")).await?;
@@ -57,7 +57,8 @@ impl Backfill<'_> {
         Ok(origin.position.done.unsigned_abs())
     }
 
-    /// A replication connection cannot bind parameters, so names and the value are escaped.
+    /// Builds the query for one table. Names and the `since` value are escaped, because a replication connection cannot
+    /// bind parameters.
     fn select(&self, table: &TableMapping, limit: &str) -> String {
         let columns = table.columns().map(|name| escape_identifier(name)).collect::<Vec<_>>().join(", ");
         let order_by = escape_identifier(self.order_by);

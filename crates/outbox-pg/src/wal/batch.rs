@@ -15,34 +15,35 @@ use super::config::CaptureConfig;
 use super::position::Position;
 use crate::db::row::DEFECT_HEADER;
 
-/// The limit of the `events` table's constraints.
+/// The maximum length of a name or content type, which the constraints of the `events` table enforce.
 const MAX_NAME_BYTES: usize = 255;
 
 /// Buffer capacity that is kept between batches.
 const RETAINED_BYTES: usize = 1024 * 1024;
 
-/// The fields of [`Event::names`].
+/// The column names that correspond to the elements of [`Event::names`].
 pub(super) const NAMES: [&str; 3] = ["aggregate_type", "aggregate_id", "event_type"];
 
-/// Where an event is in the stream.
+/// An event's position in the replication stream, and the transaction that wrote it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Origin {
-    /// The position that includes the event.
+    /// The stream position just after this event.
     pub(super) position: Position,
-    /// Microseconds since 2000-01-01 UTC.
+    /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
     pub(super) commit_time: i64,
     pub(super) xid: u32,
 }
 
 impl Origin {
-    /// An ID for an event without one. It is the same each time the event is decoded.
+    /// Derives an event ID for an event that has none. The result is the same each time the event is decoded.
     pub(super) fn event_id(&self) -> Uuid {
         let Position { lsn, done } = self.position;
         hashed_id(&[&lsn.0.to_be_bytes(), &done.to_be_bytes(), &self.commit_time.to_be_bytes()])
     }
 }
 
-/// A version 8 UUID from the SHA-256 of `parts`. Consumers deduplicate by it, so it must never change.
+/// Returns a version 8 UUID made from the SHA-256 of `parts`. Consumers deduplicate by these IDs, so the derivation
+/// must never change.
 pub(super) fn hashed_id(parts: &[&[u8]]) -> Uuid {
     let digest = parts.iter().fold(Sha256::new(), |hash, part| hash.chain_update(part)).finalize();
     uuid::Builder::from_custom_bytes(std::array::from_fn(|index| digest[index])).into_uuid()
@@ -62,7 +63,7 @@ pub(super) struct Event<'a> {
 }
 
 impl Event<'_> {
-    /// Finds the constraint violations that need no round trip.
+    /// Checks those constraints of the `events` table that can be checked without the database.
     pub(super) fn validate(&self) -> Result<(), String> {
         if let Some(index) = self.names.iter().position(|name| !name.is_some_and(is_valid_name)) {
             return Err(format!("{} must be text of 1 to {MAX_NAME_BYTES} bytes", NAMES[index]));
@@ -76,7 +77,8 @@ impl Event<'_> {
         Ok(())
     }
 
-    /// All values as strings in a JSON object, for an event whose original input is no longer available.
+    /// Serializes all fields as strings in a JSON object. This becomes the payload of a rejected event, whose original
+    /// row or message is no longer available.
     pub(super) fn dump(&self) -> String {
         let [aggregate_type, aggregate_id, event_type] = self.names;
         json!({
@@ -97,7 +99,7 @@ fn is_valid_name(name: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains('\0')
 }
 
-/// A value's place in a buffer. `None` is NULL.
+/// The byte range of a value in one of the batch's buffers, or `None` for NULL.
 type Span = Option<Range<usize>>;
 
 /// The number of text columns of an [`Event`].
@@ -107,7 +109,7 @@ const TEXT_COLUMNS: usize = 7;
 struct Entry {
     origin: Origin,
     id: Uuid,
-    /// In the order of the parameters of `insert.sql`.
+    /// The text columns, in the order of the parameters of `insert.sql`.
     texts: [Span; TEXT_COLUMNS],
     payload_bytes: Span,
     is_defect: bool,
@@ -161,7 +163,8 @@ impl Batch {
         self.append(event, false);
     }
 
-    /// Adds an unpublishable row in place of `event`. It keeps the usable names, so routing and ordering still apply.
+    /// Adds a defect in place of `event`: a row that holds the malformed `input` and is marked as unpublishable. It
+    /// keeps the event's aggregate and type where they are valid, so routing and ordering still apply.
     pub(super) fn push_defect(&mut self, event: &Event<'_>, input: &[u8], reason: &str) {
         let headers = json!({ DEFECT_HEADER: { "reason": reason } }).to_string();
         let defect = Event {
@@ -175,7 +178,7 @@ impl Batch {
         self.append(&defect, true);
     }
 
-    /// Turns an event that the server rejected into a defect.
+    /// Replaces an event that PostgreSQL refused to insert with an unpublishable row that records the reason.
     pub(super) fn reject(&mut self, index: usize, reason: &str) {
         let (event, mut replacement) = (self.get(index), Self::default());
         replacement.push_defect(&event, event.dump().as_bytes(), reason);

@@ -9,10 +9,11 @@ use uuid::Uuid;
 use super::batch::Event;
 use crate::db::row::SECONDS_1970_TO_2000;
 
-/// `COPY` takes two more round trips than an `INSERT`, which only a large batch repays.
+/// The smallest batch that is written with `COPY`. For a smaller one, its two extra round trips cost more than it
+/// saves.
 pub(super) const MIN_EVENTS: usize = 200;
 
-/// The event ID, the commit time and the delimiters of one row.
+/// The space to reserve per row for the event ID, the commit time and the delimiters.
 pub(super) const ROW_OVERHEAD_BYTES: usize = 80;
 
 const NULL: &str = r"\N";

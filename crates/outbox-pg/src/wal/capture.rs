@@ -1,4 +1,5 @@
-//! The capture task: competes for the slot, supervises the stream and records gaps.
+//! The capture task. It competes with other relays for the replication slot, streams from it, and halts capture if
+//! events may be missing.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,16 +24,18 @@ use crate::admin::check::Finding;
 use crate::db::config::PgConfig;
 use crate::db::schema::SchemaName;
 
-/// Interval between looks at the slot, and between reconnects.
+/// How often a relay that is not streaming checks the slot, and how long it waits before reconnecting.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause after a refusal. It is longer, so that a relay with a working configuration gets the slot.
+/// The delay after an error that needs an operator, such as a wrong configuration. It is longer than [`POLL_INTERVAL`],
+/// so that a relay with a working configuration acquires the slot first.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Creating a slot waits for all open write transactions.
+/// The timeout for replacing a lost slot. It is long because creating a slot waits for all open write transactions.
 const REPLACE_SLOT_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Copies events from the WAL into `events`. Run one per relay; all but the slot's holder stand by.
+/// Copies events from the WAL into `events`. Run one in each relay: the one that holds the replication slot copies, and
+/// the others wait to take over.
 ///
 /// Uses one connection beyond [`PgConfig::max_connections`], and a replication connection while it holds the slot.
 #[derive(Debug)]
@@ -41,7 +44,7 @@ pub struct Capture {
     schema: SchemaName,
     config: CaptureConfig,
     health: CaptureHealth,
-    /// The latest outage and warnings, which are not logged again.
+    /// The most recently logged connection error and warnings, which are kept to avoid logging them repeatedly.
     outage: Option<CaptureError>,
     warnings: Vec<Finding>,
 }
@@ -50,7 +53,7 @@ impl Capture {
     /// Validates the settings. Does not connect.
     ///
     /// # Errors
-    /// Names the invalid field.
+    /// Returns a [`ConfigError`] that names the invalid field.
     pub fn new(database: &PgConfig, config: &CaptureConfig) -> Result<Self, ConfigError> {
         config.validate()?;
         Ok(Self {
@@ -63,7 +66,7 @@ impl Capture {
         })
     }
 
-    /// Returns a handle to the counters and the halt state.
+    /// Returns a handle that reports this task's counters and whether it is halted.
     #[must_use]
     pub fn health(&self) -> CaptureHealth {
         self.health.clone()
@@ -113,14 +116,16 @@ impl Capture {
         }
     }
 
-    /// Streams until an error occurs. Returns `Ok` if another relay got the slot first.
+    /// Acquires the replication slot and streams until an error occurs. Returns `Ok` if another relay got the slot
+    /// first.
     async fn acquire(&mut self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
         let (schema, config, health) = (&self.schema, &self.config, &self.health);
         let mut source = self.endpoints.source().await?;
         observed.require_server(&source.sender)?;
         observed.require_no_gap(Some(&source.sender))?;
         let report = checks::run(conn, schema, config, &source.sender.application_name, Purpose::Stream).await?;
-        // If every mapped column exists now, an earlier row that lacks one was written before it was added.
+        // If every mapped column exists now, any earlier row that lacks one predates that column. The decoder may then
+        // read missing optional columns as NULL for rows up to the current end of the WAL.
         let columns_added_by = if report.lacks_column { Lsn::default() } else { observed.flushed };
         let warnings = report.require_no_errors()?;
         for warning in warnings.iter().filter(|warning| !self.warnings.contains(warning)) {
@@ -133,7 +138,8 @@ impl Capture {
             return Ok(());
         }
         let mut writer = Writer::new(conn, schema, config, &source.sender, health, start);
-        // The row and the slot could change until the slot was acquired.
+        // Another relay could have advanced the stored position or the slot before this one acquired the slot, so
+        // verify both again before copying anything.
         writer.check_if_due().await?;
         health.running_at(start.position);
         self.outage = None;
@@ -154,19 +160,21 @@ impl Capture {
         result
     }
 
-    /// Reports a stored gap. The slot can still be lost during it, which must not hide behind the first reason.
+    /// Reports that capture is halted by a recorded gap, and keeps checking for worse causes. If the slot is lost in
+    /// the meantime, the stored reason is updated so that the operator learns of the data loss.
     async fn watch_gap(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
         let reason = observed.gap_reason(None, None);
         self.health.halt(&CaptureError::gap(reason.as_deref().unwrap_or_default()));
         if reason == observed.stored.gap_reason && observed.slot_position().is_some() {
             return Ok(());
         }
-        // The gap remains the reason for the halt.
+        // Report a failure here as a temporary outage, so that it does not replace the gap as the reason for the halt.
         let failed = |error: CaptureError| CaptureError::unavailable(format!("cannot update the gap: {error}"));
         self.record_gap(conn).await.map_err(failed)
     }
 
-    /// Stores a gap if it is still there under the row lock, then replaces a lost slot so that the loss stops growing.
+    /// Locks the `capture_position` row, checks again for a gap and records it. If the slot was lost, also creates a
+    /// new one, so that events written from now on are retained.
     async fn record_gap(&self, conn: &mut PgConnection) -> Result<()> {
         let mut source = self.endpoints.source().await?;
         source.lock(&self.schema).await?;
@@ -181,7 +189,8 @@ impl Capture {
                 return Ok(None);
             };
             let error = CaptureError::gap(&reason);
-            // A position from another WAL history would skip events once this server's WAL has passed it.
+            // Discard a stored position that does not refer to this server's WAL, as after a restore. Otherwise capture
+            // would later resume from it and skip events.
             let is_valid = observed.gap(Some(&source.sender)).is_none_or(Gap::position_is_valid);
             let position = if is_valid { observed.stored.position } else { Position::default() };
             let row =

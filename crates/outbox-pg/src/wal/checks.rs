@@ -8,16 +8,18 @@ use crate::admin::check::{Finding, Severity};
 use crate::db::schema::SchemaName;
 use crate::db::session::looking;
 
-/// The reason for a check, which decides whether a finding is an error.
+/// The operation for which the checks run. It decides which findings are errors and which are only warnings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Everything must match.
+    /// Setting up or explicitly checking capture. The configuration must match the database completely.
     Setup,
-    /// Capture must be able to copy the next row that is written.
+    /// Resuming after a halt. Capture must be able to copy the next row that is written.
     Resume,
-    /// Like `Resume`, from a login that need not be the relay's.
+    /// Reporting the status. Like `Resume`, but missing privileges are only warnings, because the caller may use
+    /// another login than the relay.
     Status,
-    /// The mappings may differ from the current tables, because the stream can contain rows from before a rename.
+    /// Streaming. The mappings may differ from the current tables, because the stream can contain rows from before a
+    /// rename.
     Stream,
 }
 
@@ -35,7 +37,7 @@ impl Purpose {
 }
 
 pub(super) struct Report {
-    /// Errors come first.
+    /// The findings, with errors before warnings.
     pub(super) findings: Vec<Finding>,
     /// Whether a mapped column is missing from its table.
     pub(super) lacks_column: bool,

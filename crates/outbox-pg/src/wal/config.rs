@@ -8,7 +8,7 @@ use postgres_protocol::escape::escape_identifier;
 
 use crate::db::row::DEFECT_HEADER;
 
-/// PostgreSQL truncates longer identifiers (`NAMEDATALEN` - 1).
+/// The maximum length of an identifier. PostgreSQL truncates longer ones (`NAMEDATALEN` - 1).
 const MAX_NAME_BYTES: usize = 63;
 
 const MIB: usize = 1024 * 1024;
@@ -21,17 +21,20 @@ pub struct CaptureConfig {
     pub slot: String,
     /// Direct connection string for a role with `REPLICATION`. Default: the database's `listen_url`, then its `url`.
     pub url: Option<SecretSource>,
-    /// Maximum events per copy, 1 to 100,000. Default 1,000.
+    /// The maximum number of events per batch inserted into `events`, 1 to 100,000. Default 1,000.
     pub batch_size: usize,
     /// A batch is full once it reaches this size, 1 KiB to 256 MiB. Default 16 MiB.
     pub max_batch_bytes: usize,
-    /// Interval for storing the position while no events arrive, which releases WAL. 100 ms to 1 h. Default 10 s.
+    /// How often the position is stored while no events arrive, which lets the server remove old WAL. 100 ms to 1 h.
+    /// Default 10 s.
     pub idle_checkpoint: Duration,
-    /// The server takes the slot from a relay that is silent for this long. 100 ms to 24 h. Default 15 s.
+    /// How long a relay can be unresponsive before the server disconnects it and frees the slot for another relay. 100
+    /// ms to 24 h. Default 15 s.
     pub lease: Duration,
     /// Captures `pg_logical_emit_message` calls with exactly this prefix. Default `None`: no messages.
     pub message_prefix: Option<String>,
-    /// Captures messages even if every database user may emit them. Default `false`.
+    /// Allows capturing messages even if every database user may call `pg_logical_emit_message`, and could therefore
+    /// write events. Default `false`.
     pub public_messages: bool,
     /// Tables whose inserts are captured. Default: none.
     pub tables: Vec<TableMapping>,
@@ -54,7 +57,7 @@ impl Default for CaptureConfig {
 }
 
 impl CaptureConfig {
-    /// Returns the defaults for a slot. Add a table or a message prefix.
+    /// Creates a default configuration with this slot name. It is valid only once a table or a message prefix is added.
     pub fn new(slot: impl Into<String>) -> Self {
         Self { slot: slot.into(), ..Self::default() }
     }
@@ -119,7 +122,7 @@ impl CaptureConfig {
     /// Validates the settings without connecting.
     ///
     /// # Errors
-    /// Names the first invalid field.
+    /// Returns a [`ConfigError`] that names the first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let require = |valid, field, problem| if valid { Ok(()) } else { Err(ConfigError::new(field, problem)) };
         let plain = self.slot.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
@@ -148,23 +151,26 @@ impl CaptureConfig {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TableMapping {
-    /// `schema.table`. For a partitioned table, the root. No default.
+    /// The table's name as `schema.table`. For a partitioned table, name the root table. No default.
     pub name: String,
-    /// Default `id`. A value that is not a UUID is hashed into one, and kept in the header `outbox-id`.
+    /// The event ID column. Default `id`. A value that is not a UUID is hashed into one, and kept in the header
+    /// `outbox-id`.
     pub event_id: String,
-    /// Default `aggregatetype`.
+    /// The aggregate type column. Default `aggregatetype`.
     pub aggregate_type: String,
-    /// Default `aggregateid`.
+    /// The aggregate ID column. Default `aggregateid`.
     pub aggregate_id: String,
-    /// Default `type`.
+    /// The event type column. Default `type`.
     pub event_type: String,
-    /// Default `payload`. JSON is published as JSON, `bytea` and other text as bytes, and NULL as JSON `null`.
+    /// The payload column. Default `payload`. JSON is published as JSON, `bytea` and other text as bytes, and NULL as
+    /// JSON `null`.
     pub payload: String,
     /// A timestamp column, read as UTC if it has no time zone. Default `None`: the commit time.
     pub created_at: Option<String>,
     /// A column with a JSON object of headers. Default `None`.
     pub headers: Option<String>,
-    /// A column with the content type to publish. NULL or empty infers it from the payload. Default `None`.
+    /// A column with the content type to publish. If its value is NULL or empty, the type is inferred from the payload.
+    /// Default `None`.
     pub content_type: Option<String>,
     /// Additional headers, from header name to column. NULL values are omitted. Default: none.
     pub header_columns: BTreeMap<String, String>,

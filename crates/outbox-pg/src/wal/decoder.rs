@@ -14,30 +14,33 @@ use super::protocol::response::Column;
 pub(super) struct Decoder<'c> {
     config: &'c CaptureConfig,
     position: Position,
-    /// The latest item of the open transaction.
+    /// The transaction being decoded, with the position of its latest insert or message. `None` between transactions.
     transaction: Option<Origin>,
-    /// A mapping error is raised only by a row that is not yet copied, since older rows may need an older mapping.
+    /// The row mapper of each table, by OID. A mapping error is stored here and raised only when a row of that table
+    /// must be copied, because rows that were already copied may not fit the current mapping.
     relations: BTreeMap<u32, Result<RowMapper<'c>>>,
-    /// The base types of domains. A backfill gets the same ones from the server.
+    /// Maps the OID of a domain to that of its base type. Streamed values are then converted as in a backfill, for
+    /// which the server reports base types itself.
     base_types: BTreeMap<u32, u32>,
-    /// Rows that committed before this position may lack optional columns.
+    /// Rows that committed before this position may predate an optional mapped column, which is then read as NULL.
     columns_added_by: Lsn,
     ignored_messages: u64,
 }
 
 impl<'c> Decoder<'c> {
-    /// Skips everything up to and including `position`.
+    /// Creates a decoder that skips all events up to and including `position`, because they are already copied.
     pub(super) fn new(config: &'c CaptureConfig, position: Position, columns_added_by: Lsn) -> Self {
         let (relations, base_types) = (BTreeMap::new(), BTreeMap::new());
         Self { config, position, transaction: None, relations, base_types, columns_added_by, ignored_messages: 0 }
     }
 
-    /// Every event up to here has been added to a batch.
+    /// Returns the position up to which every event has been added to a batch.
     pub(super) fn position(&self) -> Position {
         self.position
     }
 
-    /// Adds at most one event to `batch`. After an error, the position is just before the record.
+    /// Decodes one record and adds its event, if any, to `batch`. After an error, the position is just before the
+    /// record.
     pub(super) fn apply(&mut self, record: Record<'_>, batch: &mut Batch) -> Result<()> {
         match record {
             Record::Keepalive { lsn, .. } if self.transaction.is_none() => self.advance(Position::at(lsn)),
@@ -90,7 +93,8 @@ impl<'c> Decoder<'c> {
         self.position = self.position.max(position);
     }
 
-    /// Counts an item. Returns `None` if it was copied earlier.
+    /// Counts the next insert or message of the current transaction and returns its origin, or `None` if it has already
+    /// been copied.
     fn next_item(&mut self) -> Result<Option<Origin>> {
         let origin = self.transaction.as_mut().ok_or_else(|| CaptureError::protocol("change outside a transaction"))?;
         origin.position.done += 1;

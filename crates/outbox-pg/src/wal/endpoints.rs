@@ -1,4 +1,5 @@
-//! The two connections of capture: replication for reading, and the outbox's own for writing.
+//! Opens the two connections that capture needs: a replication connection to read the WAL, and an ordinary one to write
+//! to the outbox.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ impl Endpoints {
         Source::open(&self.replication, self.lease).await
     }
 
-    /// The login names for the database and for replication.
+    /// Returns the user names of the ordinary connection and of the replication connection.
     pub(super) fn users(&self) -> Result<(String, String)> {
         let user = |connector: &Connector| {
             connector.target().map(|target| target.hosts[0].get_username().to_owned()).map_err(CaptureError::refused)

@@ -7,16 +7,17 @@ use outbox_core::{ConfigError, StoreError, StoreErrorKind};
 use super::gap::Gap;
 use crate::db::error::{classify, store_error};
 
-/// Limit for a database call whose duration does not depend on the data.
+/// The timeout for a database call whose duration does not depend on the amount of data.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) type Result<T, E = CaptureError> = std::result::Result<T, E>;
 
-/// Whether a [`CaptureError`] needs an operator.
+/// The category of a [`CaptureError`], which tells whether an operator must act.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CaptureErrorKind {
-    /// A connection failed or timed out, or another process got there first. Safe to retry.
+    /// A connection failed or timed out, or another process changed the slot or the position concurrently. Safe to
+    /// retry.
     Unavailable,
     /// The configuration, the privileges or the database must change. No event is lost.
     Refused,
@@ -105,9 +106,9 @@ impl From<ConfigError> for CaptureError {
     }
 }
 
-/// Bounds a call. After a timeout its connection must not be used again.
+/// Runs a database call with a timeout. After a timeout, the call's connection must not be used again.
 pub(super) fn within<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
-    // Driver futures are large, and would otherwise be embedded in every caller's.
+    // Box the call, because driver futures are large and would otherwise enlarge the future of every caller.
     let call = tokio::time::timeout(limit, Box::pin(call));
     async move {
         call.await.map_err(|_| CaptureError::unavailable(format!("no response from the database within {limit:?}")))?

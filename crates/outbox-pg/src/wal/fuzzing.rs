@@ -8,7 +8,8 @@ use super::position::{Lsn, Position};
 use super::protocol::frame::{COPY_DATA, Framer};
 use super::protocol::{pgoutput, response};
 
-/// Decodes server output. The result must not depend on read sizes, and resuming must yield the remaining events.
+/// Decodes `input` as output of the server. Checks that the result does not depend on how the input is split into
+/// reads, and that resuming after the first event yields the remaining ones.
 pub fn stream(input: &[u8]) {
     let decoded = |chunk_size, start| {
         let mut batch = Batch::default();
@@ -24,7 +25,8 @@ pub fn stream(input: &[u8]) {
     }
 }
 
-/// Maps a logical message. Any content must yield exactly one insertable row, and a defect must keep the content.
+/// Converts `content` as a logical message. Checks that it yields exactly one insertable row, and that a malformed
+/// message is preserved as that row's payload.
 pub fn message(content: &[u8]) {
     let mut batch = Batch::default();
     super::message::map(content, Origin::default(), &mut batch);

@@ -1,8 +1,9 @@
-//! Causes of a gap, and the reason that is stored for it.
+//! The causes of a gap, a part of the WAL whose events capture may have missed, and the text that explains it to
+//! operators.
 
 use std::fmt::Display;
 
-/// Evidence that the stream may lack events, from the least to the most severe.
+/// A reason why the replication stream may lack events. The variants are ordered from the least to the most severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Gap {
     PublicationChanged,
@@ -25,7 +26,7 @@ impl Gap {
         Self::OtherServer,
     ];
 
-    /// Stored reasons are recognized by these texts, so they must never change.
+    /// Describes the cause. These texts must never change, because [`Gap::named_in`] searches stored reasons for them.
     const fn text(self) -> &'static str {
         match self {
             Self::PublicationChanged => "the publication or one of its tables changed",
@@ -38,12 +39,12 @@ impl Gap {
         }
     }
 
-    /// The most severe cause that a reason names.
+    /// Returns the most severe cause that the text of a stored reason mentions.
     pub(super) fn named_in(reason: &str) -> Option<Self> {
         Self::ALL.into_iter().filter(|gap| reason.contains(gap.text())).max()
     }
 
-    /// Whether the stream lacks all events of some period. A changed publication usually loses nothing.
+    /// Whether this cause means that all events of some period are lost. A changed publication usually loses nothing.
     pub(super) fn is_loss(self) -> bool {
         self != Self::PublicationChanged
     }
@@ -53,12 +54,14 @@ impl Gap {
         self < Self::BeyondWal
     }
 
-    /// The reason for a new gap. `began` completes "uncopied events begin".
+    /// Formats the reason to store for a new gap. `began` is a phrase that says when the gap began, such as
+    /// `after <time>`.
     pub(super) fn reason(self, position: impl Display, began: &str) -> String {
         format!("{} (position {position}; uncopied events begin {began})", self.summary())
     }
 
-    /// Adds this cause to a stored reason if it is more severe. The stored part keeps the start of the gap.
+    /// Prepends this cause to a stored reason if it is more severe. The earlier text is kept, because it says where the
+    /// gap began.
     pub(super) fn added_to(self, stored: &str) -> String {
         if Some(self) > Self::named_in(stored) {
             format!("{}; before that, {stored}", self.summary())
@@ -83,7 +86,7 @@ mod tests {
         let lost = Gap::SlotInvalidated.added_to(changed);
         assert!(lost.starts_with("data loss") && lost.ends_with(changed), "{lost}");
         assert_eq!(Gap::named_in(&lost), Some(Gap::SlotInvalidated));
-        // The replacement of a lost slot is always ahead.
+        // The slot that replaces a lost one is always ahead of the stored position, which must not change the reason.
         assert_eq!(Gap::SlotAhead.added_to(&lost), lost);
     }
 }

@@ -10,7 +10,7 @@ use super::position::Position;
 use super::progress::Progress;
 use super::state::Observed;
 
-/// Capture is stalled if its position stands still for this long beyond `idle_checkpoint`.
+/// Capture counts as stalled if its position has not advanced for `idle_checkpoint` plus this long.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 
 /// A live view of a [`Capture`](super::Capture), for metrics and readiness. Clones share their state.
@@ -22,29 +22,31 @@ struct Inner {
     events: u64,
     defects: u64,
     halted: Option<CaptureError>,
-    /// The position at which a stream halted. Reconnecting succeeds, so only progress beyond it proves recovery.
+    /// The position at which an error halted the stream. Reconnecting can succeed even though the error will recur, so
+    /// the halt is cleared only once capture has moved beyond this position.
     stuck_at: Option<Position>,
-    /// Why no stream is known to be running.
+    /// The error that interrupted capture. It is cleared once this relay or another one is streaming.
     outage: Option<CaptureError>,
-    /// Why a running stream does not advance.
+    /// The reason why capture is connected but its position does not advance.
     stall: Option<CaptureError>,
     progress: Progress,
 }
 
 impl CaptureHealth {
-    /// Events that this task has copied, including defects.
+    /// Returns the number of events that this task has copied, including [malformed ones](Self::defects).
     #[must_use]
     pub fn events(&self) -> u64 {
         self.lock().events
     }
 
-    /// Malformed rows and messages that this task has copied as unpublishable events.
+    /// Returns the number of malformed rows and messages that this task has copied as unpublishable events.
     #[must_use]
     pub fn defects(&self) -> u64 {
         self.lock().defects
     }
 
-    /// The reason why capture needs an operator. `None` while it streams, stands by or reconnects.
+    /// Returns the reason why capture needs an operator, or `None` while it is streaming, reconnecting or waiting for
+    /// another relay to release the slot.
     #[must_use]
     pub fn halted(&self) -> Option<CaptureError> {
         self.lock().halted.clone()
@@ -68,7 +70,8 @@ impl CaptureHealth {
         inner.progress.interrupt();
     }
 
-    /// Follows the position while this relay or another one holds the slot.
+    /// Records the current capture position, and logs a warning if it has stalled. Called while this relay or another
+    /// one holds the slot.
     pub(super) fn observe(&self, observed: &Observed, idle_checkpoint: Duration) {
         let mut inner = self.lock();
         let position = observed.stored.position;
@@ -88,7 +91,7 @@ impl CaptureHealth {
         }
     }
 
-    /// A server time before which every commit is copied, if this task has observed one.
+    /// Returns a server time before which all committed events have been copied, if this task has observed one.
     pub(super) fn complete_until(&self) -> Option<String> {
         self.lock().progress.complete_until().map(str::to_owned)
     }

@@ -15,11 +15,11 @@ const BOOL_OID: u32 = 16;
 const JSON_OID: u32 = 114;
 const JSONB_OID: u32 = 3802;
 
-/// Carries a source ID that differs from the event ID.
+/// The header that preserves a row's original ID when it differs from the event ID.
 const ID_HEADER: &str = "outbox-id";
 const NULL_PAYLOAD_HEADER: &str = "outbox-null-payload";
 
-/// The OID of a built-in type whose text is converted.
+/// Returns the OID of a built-in type whose values need special handling, or `None` for types that are used as text.
 pub(super) fn converted_type(name: &str) -> Option<u32> {
     match name {
         "bytea" => Some(BYTEA_OID),
@@ -35,7 +35,7 @@ pub(super) struct RowMapper<'c> {
     table: &'c TableMapping,
     /// The type OID of each column.
     types: Vec<u32>,
-    /// Every mapped column by name.
+    /// The name and index of every mapped column.
     mapped: Vec<(&'c str, usize)>,
     event_id: usize,
     names: [usize; 3],
@@ -47,7 +47,8 @@ pub(super) struct RowMapper<'c> {
 }
 
 impl<'c> RowMapper<'c> {
-    /// With `is_older`, optional columns that the rows lack are read as NULL.
+    /// Resolves the mapping against `columns`. Set `is_older` for rows that may predate an optional column, which is
+    /// then read as NULL instead of causing an error.
     pub(super) fn new(table: &'c TableMapping, columns: &[Column<'_>], is_older: bool) -> Result<Self> {
         let index_of = |name: &str| columns.iter().position(|column| column.name == name);
         let find = |name: &str| {
@@ -74,12 +75,14 @@ impl<'c> RowMapper<'c> {
         })
     }
 
-    /// Adds the row to `batch`, as a defect if it is not a valid event.
+    /// Adds the row to `batch`. A row that is not a valid event is added as an unpublishable event that records the
+    /// reason.
     pub(super) fn map(&self, row: &[Option<&str>], origin: Origin, batch: &mut Batch) -> Result<()> {
         if row.len() != self.types.len() {
             return Err(CaptureError::protocol("a row does not match its relation"));
         }
-        // Table name and serial ID alone would collide between services that share a stream or a consumer.
+        // An ID that is not a UUID is hashed together with the table name and the aggregate. Without the aggregate,
+        // serial IDs from tables of the same name would collide between services that share a broker or a consumer.
         let hashed = |id: &str| {
             let [aggregate_type, aggregate_id, _] = self.names.map(|index| row[index].unwrap_or_default().as_bytes());
             hashed_id(&[self.table.name.as_bytes(), b"\0", aggregate_type, b"\0", aggregate_id, b"\0", id.as_bytes()])
@@ -104,7 +107,8 @@ impl<'c> RowMapper<'c> {
         let headers = self.headers(event.id, row)?;
         let decoded;
         let mut event = Event { headers: headers.as_deref(), ..event };
-        // The JSON column of `events` is always published as application/json.
+        // A payload with any other content type must be stored as bytes, because the JSON column of `events` is always
+        // published as application/json.
         let may_be_json = event.content_type.is_none_or(|text| text == "application/json");
         match (row[self.payload], self.types[self.payload]) {
             (None, _) => event.payload = Some("null"),
@@ -155,7 +159,8 @@ impl<'c> RowMapper<'c> {
     fn is_tombstone(&self, payload: Option<&str>) -> bool {
         match payload {
             None => self.table.tombstone_on_null || self.table.tombstone_on_empty,
-            // Debezium uses Java's `String.trim`, which removes characters up to U+0020.
+            // Match Debezium's test for a blank payload. It uses Java's `String.trim`, which removes characters up to
+            // U+0020.
             Some(text) => self.table.tombstone_on_empty && text.bytes().all(|byte| byte <= b' '),
         }
     }

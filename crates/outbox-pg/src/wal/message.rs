@@ -11,12 +11,13 @@ use super::batch::{Batch, Event, NAMES, Origin};
 
 const OTHER_KEYS: [&str; 5] = ["payload", "payload_bytes", "content_type", "headers", "event_id"];
 
-/// Adds the message to `batch`, as a defect if it is not a valid event.
+/// Adds the message to `batch`. A message that is not a valid event is added as an unpublishable event that records the
+/// reason.
 pub(super) fn map(content: &[u8], origin: Origin, batch: &mut Batch) {
     let fields = match serde_json::from_slice(content) {
         Ok(fields) => Fields(fields),
         Err(error) => {
-            // The error's own text can quote the content.
+            // Report only the position, because the parser's message can quote the payload.
             let reason = format!("message: not a JSON object (line {}, column {})", error.line(), error.column());
             return batch.push_defect(&Event { origin, id: origin.event_id(), ..Event::default() }, content, &reason);
         }
@@ -34,7 +35,8 @@ pub(super) fn map(content: &[u8], origin: Origin, batch: &mut Batch) {
     }
 }
 
-/// Values are parsed separately, so that a message with one bad value still belongs to its aggregate.
+/// The unparsed fields of a message. Each is parsed separately, so that a message with one invalid field can still be
+/// assigned to its aggregate.
 struct Fields<'a>(BTreeMap<String, &'a RawValue>);
 
 impl Fields<'_> {
@@ -42,7 +44,8 @@ impl Fields<'_> {
         self.0.get(key).map(|value| value.get()).filter(|json| *json != "null")
     }
 
-    /// Also accepts a number, which is how `json_build_object` writes an integer key.
+    /// Returns a string field. A number is accepted too, because `json_build_object` writes an integer aggregate ID as
+    /// one.
     fn text(&self, key: &str) -> Result<Option<String>, String> {
         match self.json(key) {
             Some(json) if json.starts_with(|c: char| c == '-' || c.is_ascii_digit()) => Ok(Some(json.to_owned())),
@@ -59,7 +62,7 @@ impl Fields<'_> {
         if let Some(key) = self.0.keys().find(|key| !NAMES.iter().chain(&OTHER_KEYS).any(|known| known == key)) {
             return Err(format!("unknown key {:?}", &key[..key.floor_char_boundary(40)]));
         }
-        // PostgreSQL's `encode` wraps lines.
+        // Remove line breaks, which PostgreSQL's `encode` function inserts into base64 text.
         let bytes = self.text("payload_bytes")?.map(|text| BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")));
         let bytes = bytes.transpose().map_err(|_| "payload_bytes must be base64")?;
         let (content_type, headers) = (self.text("content_type")?, self.json("headers"));

@@ -1,7 +1,7 @@
 //! Change data capture: copies table inserts and logical messages from the write-ahead log (WAL) into `events`.
 //!
-//! Set up the slot once with [`CaptureAdmin`], then run a [`Capture`] beside each relay. The replication slot admits one
-//! of them at a time. Captured events are published like any others, in commit order.
+//! Set up the replication slot once with [`CaptureAdmin`], then run a [`Capture`] beside each relay. Only one of them
+//! can read the slot at a time. Captured events are published like any others, in commit order.
 //!
 //! ```no_run
 //! use outbox_pg::PgConfig;
@@ -16,16 +16,22 @@
 //! ```
 //!
 //! # Invariants
-//! 1. **Copied once.** One statement advances the position from its expected value and inserts the batch.
-//! 2. **Same server.** That statement requires the stream's WAL sender to hold the slot on the server being written to.
-//! 3. **Resume.** A stream starts at the stored position, which never moves back or passes a buffered event.
-//! 4. **Acknowledge late.** The slot advances only after the stream has passed the copy's own commit. Otherwise a
-//!    standby could receive the slot's advance without the copy.
-//! 5. **Acknowledge once.** Other status updates carry no flush position; a stale one blocks server shutdown.
-//! 6. **Visible first.** A transaction is copied only once it is visible, which can be long after it is decoded.
-//! 7. **No silent gap.** A lost slot or a changed publication halts capture until an operator accepts the gap.
-//!    Checks continue meanwhile, and the reason only becomes more severe.
-//! 8. **Bounded.** At most two batches are in memory, whatever the size of a transaction.
+//! 1. **Events are copied once.** One transaction inserts a batch and advances the stored position, and only if that
+//!    position still has the expected value.
+//! 2. **Reads and writes use the same server.** That transaction also requires the stream's WAL sender to hold the slot
+//!    on the server being written to.
+//! 3. **A restart skips no event.** A stream starts at the stored position, which never moves back and never passes an
+//!    event that is only in memory.
+//! 4. **The slot advances last.** A position is acknowledged only after the stream has passed the commit that stored
+//!    it. Otherwise a standby could receive the advanced slot without the copied events.
+//! 5. **Each position is acknowledged once.** Other status updates carry no flush position, because repeating an old
+//!    one would block a server shutdown.
+//! 6. **Only visible transactions are copied.** A transaction can become visible to other sessions long after the
+//!    server has decoded it.
+//! 7. **Gaps are reported.** A *gap* is a part of the WAL whose events may be missing, because the slot was lost or the
+//!    publication changed. It halts capture until an operator accepts it. Checks continue meanwhile, and update the
+//!    stored reason if they find a more severe cause.
+//! 8. **Memory is bounded.** At most two batches are in memory, whatever the size of a transaction.
 
 mod admin;
 mod backfill;

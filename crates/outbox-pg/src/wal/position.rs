@@ -42,10 +42,11 @@ impl TryFrom<String> for Lsn {
     }
 }
 
-/// Covers all transactions that commit below `lsn`, and the first `done` items of the one that commits at `lsn`.
+/// A position in the replication stream. It lies after all transactions that commit below `lsn`, and after the first
+/// `done` items of the transaction that commits at `lsn`.
 ///
-/// Items are all inserts and transactional messages, captured or not. Their own LSNs cannot serve as positions: they
-/// are not in commit order, and the rows of a `COPY` share one.
+/// An item is an insert or a transactional message, whether or not it is captured. The items' own LSNs cannot serve as
+/// positions: they are not in commit order, and the rows of a `COPY` share one LSN.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(super) struct Position {
     pub(super) lsn: Lsn,
@@ -58,10 +59,12 @@ impl Position {
     }
 }
 
-/// A stored position, which may be acknowledged once the stream has reached `barrier`.
+/// A position that is stored in `capture_position`. It may be acknowledged to the server, which advances the slot, once
+/// the stream has reached the WAL position `barrier`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Checkpoint {
     pub(super) position: Position,
-    /// The server's flush position after `position` was committed.
+    /// The end of the flushed WAL just after `position` was stored. The commit that stored it lies at or before this
+    /// LSN.
     pub(super) barrier: Lsn,
 }

@@ -1,4 +1,4 @@
-//! Finds out whether the server can send the transaction at the stored position. Acknowledges nothing.
+//! Tests whether the server can decode and send the transaction at the stored position, without advancing the slot.
 
 use std::time::Duration;
 
@@ -9,12 +9,13 @@ use super::position::Lsn;
 use super::protocol::pgoutput::{self, Record};
 use super::source::Source;
 
-/// A halted relay holds the slot briefly with each attempt.
+/// The delay between attempts to acquire the slot, which a halted relay holds briefly each time it retries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the server's error for the transaction that commits at `position`, or `None` if there is no such error.
+/// Streams the transaction that commits at `position`. Returns the error if the server fails to send it, and `None` if
+/// it succeeds or no transaction commits there.
 ///
-/// `end` is the end of the WAL. The connection cannot run further commands.
+/// `end` is the current end of the WAL. Afterwards, the connection cannot run further commands.
 pub(super) async fn undecodable(
     source: &mut Source,
     slot: &str,
@@ -53,7 +54,7 @@ pub(super) async fn undecodable(
     }
 }
 
-/// Whether an error of the stream came from the server and will recur.
+/// Whether the server reported this stream error and will report it again on every retry.
 pub(super) fn is_decoding_error(error: &CaptureError) -> bool {
     error.kind() == CaptureErrorKind::Refused && error.sqlstate().is_some()
 }

@@ -1,4 +1,4 @@
-//! Follows the stored position over time. Performs no I/O.
+//! Tracks the stored capture position over time, to detect stalls and to tell when a gap began. Performs no I/O.
 
 use std::time::Duration;
 
@@ -8,15 +8,17 @@ use super::position::{Lsn, Position};
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// The latest position, and when it was first seen behind the end of the WAL.
+    /// The latest capture position, and since when it has been behind the end of the WAL without advancing.
     waiting: Option<(Position, Instant)>,
-    /// An earlier end of the WAL that the position has yet to reach, and the server's time at that point.
+    /// An earlier end of the WAL and the server's time at that point. Once capture reaches that LSN, everything
+    /// committed before that time has been copied.
     target: Option<(Lsn, String)>,
     complete_until: Option<String>,
 }
 
 impl Progress {
-    /// Records a sample, and returns how long the position has stood still behind the end of the WAL.
+    /// Records the current capture position and end of the WAL. Returns how long the position has been behind the end
+    /// of the WAL without advancing.
     pub(super) fn sample(&mut self, position: Position, flushed: Lsn, server_time: &str, now: Instant) -> Duration {
         if let Some((_, time)) = self.target.take_if(|(end, _)| position.lsn >= *end) {
             self.complete_until = Some(time);
@@ -26,12 +28,12 @@ impl Progress {
         now.duration_since(self.waiting.get_or_insert((position, now)).1)
     }
 
-    /// Time without a stream does not count as a stall of the next one.
+    /// Resets the stall timer when the stream ends, so that the time without a stream does not count as a stall.
     pub(super) fn interrupt(&mut self) {
         self.waiting = None;
     }
 
-    /// A server time before which every commit is copied, if one was observed.
+    /// Returns a server time before which all committed events have been copied, if one was observed.
     pub(super) fn complete_until(&self) -> Option<&str> {
         self.complete_until.as_deref()
     }

@@ -1,4 +1,4 @@
-//! Slot commands on a replication connection, and the identity of its server.
+//! Runs replication slot commands on a replication connection, and identifies the server that it leads to.
 
 use std::time::Duration;
 
@@ -19,12 +19,13 @@ const OBJECT_IN_USE: &str = "55006";
 #[derive(Debug, Deserialize)]
 pub(super) struct Sender {
     pub(super) pid: i32,
-    /// Postmaster start time in microseconds. Unlike the system identifier, it differs between a server and its copies.
+    /// The postmaster's start time in microseconds. Unlike the system identifier, it distinguishes a server from its
+    /// replicas and restored copies.
     pub(super) server_started: i64,
     pub(super) database: String,
     pub(super) application_name: String,
     pub(super) major_version: u32,
-    /// Microseconds since 2000-01-01 UTC.
+    /// When the connection was opened, in microseconds since 2000-01-01 UTC.
     pub(super) connected_at: i64,
     #[serde(skip)]
     pub(super) system_identifier: String,
@@ -38,7 +39,8 @@ pub(super) struct Source {
 impl Source {
     pub(super) async fn open(connector: &Connector, lease: Duration) -> Result<Self> {
         within(CALL_TIMEOUT, async {
-            // The driver selects the host, so failover rules and login errors match those of all other connections.
+            // Select the host with an ordinary sqlx connection first, so that failover rules and login errors match
+            // those of all other connections.
             let (probe, options) = connector.select_host().await.map_err(|error| {
                 let message = error.to_string().replace("database.url", "wal.url");
                 outbox_core::StoreError::new(error.kind(), format!("replication connection: {message}"))
@@ -54,7 +56,7 @@ impl Source {
         .await
     }
 
-    /// Excludes other changes to this outbox's slot until the connection closes.
+    /// Takes an advisory lock that keeps other processes from changing this outbox's slot until the connection closes.
     pub(super) async fn lock(&mut self, schema: &SchemaName) -> Result<()> {
         let sql = include_str!("sql/lock.sql").replace("{name}", &escape_literal(schema.as_str()));
         within(CALL_TIMEOUT, self.connection.execute(&sql)).await.map_err(|error| match error.sqlstate() {
@@ -63,9 +65,10 @@ impl Source {
         })
     }
 
-    /// Creates a slot and returns its start. Waits for all open write transactions on the server.
+    /// Creates a slot and returns the WAL position at which it starts. Waits for all open write transactions on the
+    /// server.
     ///
-    /// With `use_snapshot`, leaves a transaction open that sees exactly the commits before that start.
+    /// With `use_snapshot`, leaves a transaction open whose snapshot sees exactly the commits before that position.
     pub(super) async fn create_slot(&mut self, slot: &str, use_snapshot: bool) -> Result<Lsn> {
         if use_snapshot {
             self.connection.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ").await?;
@@ -88,13 +91,14 @@ impl Source {
 
     /// Acquires the slot and starts streaming. Returns `false` if another process holds it.
     pub(super) async fn start(&mut self, slot: &str, from: Lsn) -> Result<bool> {
-        // Messages are always requested, so that item counts do not depend on the configuration.
+        // Request logical messages even if none are captured. A stored position counts the inserts and messages within
+        // a transaction, and that count must not depend on the configuration.
         let slot = escape_identifier(slot);
         let options = format!("proto_version '1', publication_names {}, messages 'true'", escape_literal(&slot));
         let command = format!("START_REPLICATION SLOT {slot} LOGICAL {from} ({options})");
         match within(CALL_TIMEOUT, self.connection.start_stream(&command)).await {
             Err(error) if error.sqlstate() == Some(OBJECT_IN_USE) => {
-                // Reads the end of the response, so that the command can be repeated.
+                // Read the rest of the error response, so that the connection is ready for another attempt.
                 within(CALL_TIMEOUT, self.connection.next_row()).await.map(|_| false)
             }
             started => started.map(|()| true),

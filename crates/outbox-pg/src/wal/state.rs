@@ -18,10 +18,10 @@ use crate::db::session::looking;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum CaptureState {
-    /// Not initialized, or dropped.
+    /// Capture was never initialized, or has been removed.
     #[default]
     Off,
-    /// Relays may capture.
+    /// Capture is initialized, and a relay may stream from the slot.
     On,
     /// Halted, because events may be missing.
     Gap,
@@ -39,19 +39,19 @@ impl CaptureState {
     }
 }
 
-/// Capture as the database sees it.
+/// The status of capture according to the database, independent of any running relay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct CaptureStatus {
     /// The stored state.
     pub state: CaptureState,
-    /// The slot's name. Also set after an interrupted `init` or `drop`.
+    /// The replication slot's name. It can be set while capture is off, after an interrupted `wal init` or `wal drop`.
     pub slot: Option<String>,
     /// The prefix of captured messages.
     pub message_prefix: Option<String>,
     /// All transactions that committed below this position are copied.
     pub position: Option<Lsn>,
-    /// Bytes of WAL beyond the position.
+    /// Bytes of WAL written after the capture position, which capture has yet to process.
     pub lag_bytes: Option<u64>,
     /// Whether a process is reading the slot.
     pub slot_active: bool,
@@ -73,14 +73,14 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Capt
     Ok(Observed::load(conn, schema, None).await?.into_status())
 }
 
-/// Starts a write transaction. A zero timeout disables it.
+/// Returns the SQL that begins a write transaction with these timeouts. A zero duration disables that timeout.
 pub(super) fn begin_sql(statement_timeout: Duration, idle_timeout: Duration) -> String {
     include_str!("sql/begin.sql")
         .replace("{statement_ms}", &statement_timeout.as_millis().to_string())
         .replace("{idle_ms}", &idle_timeout.as_millis().to_string())
 }
 
-/// Starts a transaction that holds the lock on the position row.
+/// Begins a transaction and locks the `capture_position` row, which is recreated if it is missing.
 pub(super) async fn lock_row<'c>(
     conn: &'c mut PgConnection,
     schema: &SchemaName,
@@ -142,7 +142,7 @@ impl Stored {
         }
     }
 
-    /// Requires that capture is on, with the configured slot and prefix.
+    /// Fails unless capture is on and was set up with the configured slot and message prefix.
     pub(super) fn require_config(&self, config: &CaptureConfig) -> Result<()> {
         self.require_on()?;
         self.require_slot(&config.slot)?;
@@ -159,27 +159,27 @@ impl Stored {
 #[derive(Debug, Clone, Copy, Deserialize)]
 pub(super) struct Slot {
     pub(super) active_pid: Option<i32>,
-    /// `None` while the slot is being created.
+    /// The position that the slot's consumer has confirmed, or `None` while the slot is being created.
     pub(super) confirmed: Option<Lsn>,
     pub(super) invalidated: bool,
     restart: Option<Lsn>,
     safe_bytes: Option<i64>,
 }
 
-/// The row, the slot and the publication, read by one statement.
+/// The state of the `capture_position` row, the replication slot and the publication, read by one statement.
 #[derive(Debug, Deserialize)]
 pub(super) struct Observed {
-    /// The default if the table was truncated.
+    /// The `capture_position` row, or default values if the table was truncated.
     #[serde(default)]
     pub(super) stored: Stored,
-    /// Only a logical slot of this database.
+    /// The replication slot, or `None` if this database has no logical slot of that name.
     pub(super) slot: Option<Slot>,
     pub(super) fingerprint: Option<String>,
     pub(super) flushed: Lsn,
     pub(super) inserted: Lsn,
     /// The server's clock, as a `timestamptz` literal.
     pub(super) time: String,
-    /// When the slot was last released or the server started. Needs PostgreSQL 17.
+    /// When the slot was last released or the server started. Available only on PostgreSQL 17 and later.
     inactive_since: Option<String>,
     /// The entries of `synchronized_standby_slots` that no standby is reading.
     absent_standbys: Option<String>,
@@ -188,7 +188,7 @@ pub(super) struct Observed {
 }
 
 impl Observed {
-    /// Observes the slot and the publication called `name`, by default the stored name.
+    /// Loads the current state. `name` is the name of the slot and the publication, and defaults to the stored one.
     pub(super) async fn load(conn: &mut PgConnection, schema: &SchemaName, name: Option<&str>) -> Result<Self> {
         within(CALL_TIMEOUT, async {
             let mut transaction = looking(conn).await?;
@@ -203,7 +203,8 @@ impl Observed {
         .await
     }
 
-    /// During a failover the two connections can briefly reach different servers, which is not a gap.
+    /// Fails if the replication connection leads to another database or server than this state came from. Different
+    /// servers are only a temporary error, because that can happen briefly during a failover.
     pub(super) fn require_server(&self, sender: &Sender) -> Result<()> {
         if self.database != sender.database {
             return Err(CaptureError::refused("wal.url and database.url name different databases"));
@@ -214,17 +215,19 @@ impl Observed {
         Ok(())
     }
 
-    /// The slot's position, if the slot is usable.
+    /// Returns the slot's confirmed position, or `None` if the slot is missing, invalidated or still being created.
     pub(super) fn slot_position(&self) -> Option<Lsn> {
         self.slot.filter(|slot| !slot.invalidated)?.confirmed
     }
 
-    /// Looks for a gap. The server reports none of these when a stream starts at the wrong position.
+    /// Returns the most severe reason why events may be missing, if any. Capture must check this itself, because the
+    /// server raises no error when a stream starts at the wrong position.
     pub(super) fn gap(&self, sender: Option<&Sender>) -> Option<Gap> {
         let lsn = self.stored.position.lsn;
         let moved =
             sender.is_some_and(|sender| self.stored.system_identifier.as_ref() != Some(&sender.system_identifier));
-        // Slots are not transactional: another holder may have advanced the slot since the row's snapshot.
+        // Compare the slot with the stored position only if no other process holds the slot. Slots are not
+        // transactional, so another relay may have advanced it after the snapshot in which the position was read.
         let is_stable = |slot: Slot| slot.active_pid.is_none() || slot.active_pid == sender.map(|sender| sender.pid);
         Some(match self.slot {
             _ if moved => Gap::OtherServer,
@@ -238,7 +241,8 @@ impl Observed {
         })
     }
 
-    /// Combines the stored gap with the current evidence. All commits before `complete_until` are known to be copied.
+    /// Returns the text that explains a gap, combining the stored reason with the current state, or `None` without a
+    /// gap. `complete_until` is a server time before which all committed events are known to be copied.
     pub(super) fn gap_reason(&self, sender: Option<&Sender>, complete_until: Option<&str>) -> Option<String> {
         let gap = self.gap(sender);
         match self.stored.state {
@@ -262,7 +266,8 @@ impl Observed {
         self.gap_reason(sender, None).map_or(Ok(()), |reason| Err(CaptureError::gap(&reason)))
     }
 
-    /// Why the server holds back the stream. It reports this only in its own log.
+    /// Returns an explanation if the server is holding back the stream for a standby that is not connected. The server
+    /// itself reports this only in its log.
     pub(super) fn stall(&self) -> Option<String> {
         let slots = self.absent_standbys.as_ref()?;
         Some(format!(

@@ -1,4 +1,5 @@
-//! Reads the replication stream into one batch while the writer stores the other, and reports progress to the server.
+//! Reads the replication stream and reports progress to the server. Two batches alternate: the reader fills one while
+//! the writer stores the other.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -17,8 +18,9 @@ use super::protocol::pgoutput::{self, Record};
 /// The stream is abandoned after this long without a response to pings.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The server sends each record separately. With this many events waiting for the writer, a read smaller than
-/// `SMALL_READ_BYTES` is followed by `READ_PAUSE`, so that the relay is not woken once per record.
+/// The server sends each record separately, which would wake the relay once per record under load. Once this many
+/// events are waiting for the writer, a socket read of less than `SMALL_READ_BYTES` is therefore followed by a pause of
+/// `READ_PAUSE`, in which more input accumulates.
 const BUSY_EVENTS: usize = 16;
 const SMALL_READ_BYTES: usize = 4096;
 const READ_PAUSE: Duration = Duration::from_millis(1);
@@ -28,7 +30,7 @@ pub(super) struct Reader<'a> {
     config: &'a CaptureConfig,
     decoder: Decoder<'a>,
     filling: Batch,
-    /// The other batch, unless the writer has it.
+    /// The empty batch to fill next, or `None` while the writer is storing it.
     spare: Option<Batch>,
     /// The latest position handed to the writer.
     submitted: Position,
@@ -136,7 +138,9 @@ impl<'a> Reader<'a> {
         Ok(reply_requested)
     }
 
-    /// Without events, the position is stored only periodically: each write produces WAL that advances it again.
+    /// Returns the current batch if it should be handed to the writer now. An empty batch, which only stores the
+    /// position, is due only periodically: each write produces WAL that moves the position again, so the writes would
+    /// never stop.
     fn take_batch(&mut self) -> Option<Batch> {
         let now = Instant::now();
         let is_due = !self.filling.is_empty() || self.halt.is_some() || now >= self.next_checkpoint;
@@ -147,7 +151,8 @@ impl<'a> Reader<'a> {
         self.spare.take().map(|spare| std::mem::replace(&mut self.filling, spare))
     }
 
-    /// Also runs under backpressure, or the server would take the slot away.
+    /// Sends a status update to the server if one is due or was requested. Updates continue while reading is paused for
+    /// backpressure, or the server would time out the connection and free the slot.
     async fn report(&mut self, reply_requested: bool) -> Result<()> {
         let (now, received) = (Instant::now(), self.decoder.position().lsn);
         let (flushed, is_due) = (self.feedback.take(received), now >= self.next_ping);
@@ -162,14 +167,16 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The stored position that is next to be acknowledged.
+/// The next stored position to acknowledge to the server, which then advances the slot.
 ///
-/// With `synchronized_standby_slots`, the server streams only WAL that the standbys have. So once the stream passes the
-/// barrier they have the copied events, and the slot may advance.
+/// A position is acknowledged only once the stream has passed the commit that stored it (its `barrier`). With
+/// `synchronized_standby_slots`, the server streams only WAL that the standbys have received. They therefore have the
+/// copied events before the slot advances, and a failover cannot lose them.
 struct Feedback(Option<Checkpoint>);
 
 impl Feedback {
-    /// Keeps the older checkpoint. Under load the stream would never reach the newest barrier.
+    /// Records a stored position, unless an earlier one still awaits its acknowledgement. If each new one replaced it,
+    /// the stream would never catch up under load and the slot would never advance.
     fn stored(&mut self, checkpoint: Checkpoint) {
         self.0.get_or_insert(checkpoint);
     }

@@ -1,4 +1,4 @@
-//! Copies batches into `events` together with their position.
+//! Inserts batches of captured events into `events`, and stores the stream position in the same transaction.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,13 +20,14 @@ use super::source::Sender;
 use super::state::{Observed, begin_sql};
 use crate::db::schema::SchemaName;
 
-/// The publication and the settings are checked every `idle_checkpoint`, within these limits.
+/// The minimum and maximum interval between checks of the publication and the server settings. Within these limits, the
+/// interval is `idle_checkpoint`.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// The longest pause while waiting for a source transaction to become visible.
 const MAX_VISIBILITY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Extends the timeout of a large copy.
+/// The slowest expected write rate. The timeout for storing a batch is extended by its size divided by this rate.
 const MIN_BYTES_PER_SECOND: u64 = 1024 * 1024;
 
 pub(super) struct Writer<'a> {
@@ -77,7 +78,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Verifies that the stream continues the stored position. The first call is always due.
+    /// If a check is due, verifies that no other process has moved the stored position, that no events are missing, and
+    /// that the configuration is still valid. The first call always checks.
     pub(super) async fn check_if_due(&mut self) -> Result<()> {
         if Instant::now() < self.next_check {
             return Ok(());
@@ -117,7 +119,9 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// A commit is decoded before it is visible, indefinitely so while it waits for a synchronous standby.
+    /// Begins a transaction once all source transactions of the batch are visible to other sessions. The server can
+    /// stream a commit before it is visible, and the delay is unbounded while the commit waits for a synchronous
+    /// standby.
     async fn begin_when_visible(&mut self, batch: &Batch, timeout: Duration) -> Result<()> {
         let mut pause = Duration::ZERO;
         loop {
@@ -132,10 +136,10 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Inserts, commits, and returns the server's flush position.
+    /// Inserts the events in `range`, stores the position `to` and commits. Returns the server's WAL flush position.
     async fn copy(&mut self, batch: &Batch, range: Range<usize>, to: Position) -> Result<Lsn> {
         let from = self.stored.position;
-        // Binary payloads would double in size as text.
+        // Use `COPY` only for a large batch with little binary data, which would double in size in its text format.
         let is_bulk = range.len() >= bulk::MIN_EVENTS && batch.binary_bytes() <= batch.bytes() / 8;
         let inserted = if is_bulk { 0..0 } else { range.clone() };
         let query = batch
@@ -165,14 +169,16 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Prefixes `insert.sql` with a statement that defines its `permit`.
+/// Builds the insert statement from `insert.sql` and `permit`, a `WITH` clause that decides whether the insert happens.
 pub(super) fn insert_sql(schema: &SchemaName, permit: &str) -> Arc<str> {
     [schema.sql(permit), schema.sql(include_str!("sql/insert.sql"))].concat().into()
 }
 
-/// The parts of a batch that remain to be inserted, in order.
+/// Splits a batch into ranges to insert in order. Normally the whole batch is one range; after the server rejects a
+/// value, the ranges shrink to isolate that event.
 pub(super) struct Parts {
-    /// An empty batch has one empty part, which stores its position.
+    /// The events that remain to be inserted. An empty batch yields one empty range, so that its position is still
+    /// stored.
     rest: Option<Range<usize>>,
     size: Bisect,
 }
@@ -182,7 +188,7 @@ impl Parts {
         Self { rest: Some(0..batch.len()), size: Bisect::new(batch.len()) }
     }
 
-    /// The part counts as inserted unless it is passed to [`Parts::retry`].
+    /// Returns the next range to insert. It counts as inserted unless it is passed to [`Parts::retry`].
     pub(super) fn next(&mut self) -> Option<Range<usize>> {
         let Range { start, end } = self.rest.take()?;
         let split = end.min(start + self.size.size());
@@ -191,9 +197,11 @@ impl Parts {
         Some(start..split)
     }
 
-    /// Halves a part with a rejected value, or turns a single event into a defect. Returns any other error.
+    /// Prepares to retry a range after the server rejected one of its values. A range of several events is halved, and
+    /// a single event is replaced by an unpublishable row. Any other error is returned.
     pub(super) fn retry(&mut self, batch: &mut Batch, range: Range<usize>, error: CaptureError) -> Result<()> {
-        // Data exception, constraint violation, or a limit such as JSON nesting depth.
+        // These SQLSTATE classes indicate a bad value: a data exception, a constraint violation, or an exceeded limit
+        // such as JSON nesting depth.
         let rejected = matches!(error.sqlstate().and_then(|state| state.get(..2)), Some("22" | "23" | "54"));
         if !rejected || batch.defects(range.clone()) == range.len() {
             return Err(error);
@@ -216,9 +224,10 @@ fn superseded() -> CaptureError {
     CaptureError::unavailable("the capture position or the slot's holder changed")
 }
 
-/// Whether all transactions have finished in a snapshot of the form `xmin:xmax:running,…`.
+/// Whether all of the transactions `xids` have finished in a snapshot of the form `xmin:xmax:running,…`. Returns `None`
+/// if the snapshot is malformed.
 fn all_finished(snapshot: &str, mut xids: impl Iterator<Item = u32>) -> Option<bool> {
-    // The snapshot has 64-bit IDs, the stream only their low half.
+    // Compare only the low 32 bits: the snapshot has 64-bit transaction IDs, but the stream has 32-bit ones.
     let low_half = |id: &str| u32::try_from(id.parse::<u64>().ok()? & 0xFFFF_FFFF).ok();
     let ids: Vec<u32> = snapshot.split_terminator([':', ',']).map(low_half).collect::<Option<_>>()?;
     let [_, xmax, running @ ..] = &ids[..] else { return None };

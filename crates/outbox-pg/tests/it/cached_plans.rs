@@ -81,7 +81,8 @@ async fn prepared_and_unprepared_reads_return_identical_rows() {
     }
 }
 
-/// The commit rewinds the cursor, but a single-round-trip read chooses its start position before it can see the commit.
+/// The read must start below the long-running writer's event, but a prepared read chooses its start position before it
+/// can see that the writer has committed.
 #[tokio::test]
 async fn prepared_read_finds_commit_of_long_running_writer() {
     let Some(server) = dedicated_server(Options::default()) else { return };

@@ -56,7 +56,8 @@ async fn self_signed_certificate_is_trusted_or_rejected_with_working_fix() {
     server.psql("ALTER SYSTEM SET ssl = on").unwrap();
     let base = format!("{}?sslmode=require&sslrootcert={}", server.url(), data.display());
     let connect = async |root| PgConfig::new(format!("{base}/{root}")).connect().await;
-    // Reuse an existing file, because it has the owner and permissions that the server requires for a private key.
+    // Turn an existing file into the key file, because it already has the owner and permissions that the server
+    // requires for a private key.
     std::fs::rename(data.join("postmaster.opts"), data.join("server.key")).unwrap();
     let mut install = |is_ca| {
         let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
@@ -159,7 +160,8 @@ async fn rejected_password_is_replaced_from_the_callback() {
     config("dbname=postgres password=second-token").connect().await.unwrap();
 
     *token.lock().unwrap() = "second-token";
-    // Shorter than the cache's lifetime, so only the rejection can replace the password.
+    // The deadline is shorter than the password cache's lifetime, so connecting succeeds in time only if the server's
+    // rejection evicts the old password.
     let deadline = Instant::now() + Duration::from_secs(40);
     while let Err(error) = config("dbname=postgres").connect().await {
         assert!(Instant::now() < deadline, "{error}");

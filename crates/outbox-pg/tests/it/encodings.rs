@@ -49,7 +49,8 @@ async fn write_back_succeeds_with_error_text_outside_database_encoding() {
     }
 }
 
-/// Both IDs repeat if the sequence restarts and a producer that sets its own event IDs writes the same event again.
+/// The row ID and the event ID both repeat if the sequence restarts and a producer that sets its own event IDs writes
+/// the same event again.
 #[tokio::test]
 async fn dead_lettering_succeeds_when_older_dead_letter_has_same_ids() {
     let Some(database) = Database::migrated("same_letter").await else { return };

@@ -59,7 +59,7 @@ async fn enqueued_returns_event_contents_in_custom_schema() {
     assert_eq!(outbox.pending(&mut conn).await.unwrap(), []);
 }
 
-/// A transaction ID has 64 bits, but a row's `xmin` stores only the lower 32.
+/// `enqueued` must reconstruct each row's 64-bit transaction ID from `xmin`, which stores only the lower 32 bits.
 #[tokio::test]
 async fn enqueued_excludes_earlier_events_after_many_transactions() {
     let Some(database) = Database::migrated("enqueued_later").await else { return };

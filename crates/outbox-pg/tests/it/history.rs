@@ -76,7 +76,8 @@ async fn concurrent_settles_copy_each_event_to_history_once() {
     assert_eq!(number(&mut conn, kept).await, 4_000);
 }
 
-/// A unique key on a partitioned table applies only within a partition. Only the inbox guarantees unique event IDs.
+/// The history cannot enforce unique event IDs, because a unique key on a partitioned table applies only within a
+/// partition. Only the consumer's inbox detects the duplicate.
 #[tokio::test]
 async fn event_id_reused_month_later_is_republished_and_deduplicated_by_inbox() {
     let Some(database) = Database::migrated("history_same_id").await else { return };

@@ -46,8 +46,8 @@ async fn up_is_idempotent_and_down_removes_all_objects() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_runners_apply_migrations_once() {
     let Some(database) = Database::empty("migrations_twenty") else { return };
-    // At this isolation level, a runner's snapshot would predate its wait for the other runners unless it overrides the
-    // default.
+    // Under SERIALIZABLE, a runner would take its snapshot before waiting for the other runners and miss their
+    // migrations. It must therefore override this default.
     let default = format!("ALTER DATABASE \"{}\" SET default_transaction_isolation = 'serializable'", database.name());
     run(&mut database.connect().await, &default).await.unwrap();
     let start = std::sync::Arc::new(tokio::sync::Barrier::new(20));

@@ -8,7 +8,8 @@ use crate::lane::{Reader, forward};
 #[tokio::test]
 async fn rows_over_the_limit_are_returned_without_their_body() {
     let Some(database) = Database::migrated("oversized").await else { return };
-    // TOAST compresses all of these to far below the limit.
+    // TOAST compresses these events to far below the size limit, so the read must judge them by their uncompressed
+    // size.
     let events = "SELECT outbox.enqueue('a', '1', 'e', to_json(repeat('x', 2999998)));
         SELECT outbox.enqueue('a', '1', 'e', payload_bytes => repeat('x', 2000001)::bytea);
         SELECT outbox.enqueue('a', '1', 'e', '{}', json_build_object('h', repeat('x', 3000000)));

@@ -93,7 +93,8 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
         assert_by_index(&read, READS, state);
         let counts = read.split("actual rows=").skip(1).map(|node| node.split([' ', '.']).next().unwrap());
         let most = counts.map(|rows| rows.parse::<u32>().unwrap()).max();
-        // The merge join scans `retries` from the start, so it also passes the rows of the 2,000 known events.
+        // A read from ID zero may scan 2,000 more rows, because its merge join also passes the `retries` rows of the
+        // 2,000 excluded events.
         assert!(
             most.is_some_and(|most| most <= if from == 0 { 3000 } else { 1000 }),
             "{state}: rows beyond the limit were scanned\n{read}"
@@ -205,8 +206,8 @@ async fn reads_and_settles_use_expected_number_of_round_trips() {
     // A read takes three messages: the watermark sample together with `BEGIN`, the query, and `COMMIT`.
     assert_eq!((after_read - before, after_settle - after_read), (3, 1));
 
-    // The reader has caught up, and events now arrive one at a time. Initially it samples the watermark in a separate
-    // message to see whether there is a new event.
+    // The reader has caught up, and events now arrive one at a time. At first it uses a separate message to check the
+    // sequence for new events before each read.
     let mut trickle = Vec::new();
     for _ in 0..4 {
         insert(&mut conn, "a").await;

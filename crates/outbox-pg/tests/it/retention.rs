@@ -62,7 +62,7 @@ async fn retention_deletes_only_history_and_dead_letters() {
     }
 }
 
-/// The lock's holder may be the backend of a crashed relay, which will never finish the work.
+/// Retention must not assume that the lock's holder will do the work: it may be the backend of a crashed relay.
 #[tokio::test]
 async fn retention_retries_while_the_maintenance_lock_is_taken() {
     let Some(database) = Database::migrated("retention_busy").await else { return };
@@ -73,7 +73,7 @@ async fn retention_retries_while_the_maintenance_lock_is_taken() {
     let retention = Retention::new(&PgConfig::new(proxy.url_for(database.url()))).unwrap();
     let running = tokio::spawn(retention.with_history(Duration::from_secs(1), Partition::Day).run());
 
-    // Each attempt uses a new connection.
+    // Each attempt uses a new connection, so a second connection through the proxy shows that retention has retried.
     let second_attempt = async {
         let mut ticks = tokio::time::interval(Duration::from_millis(20));
         while proxy.accepted() < 2 {

@@ -189,7 +189,8 @@ async fn late_commit_is_found_across_backlog_of_other_route() {
         }
     }
     assert_eq!(found, expected);
-    // A full page rewinds the cursor, so the remaining events are above it and do not count as late.
+    // Only the first page is sure to count as late. A full page moves the cursor back to its last row, so the remaining
+    // events are above the cursor.
     assert!(late >= 1, "{late}");
     for _ in 0..3 {
         assert_eq!(read_all(&mut *lane).await.0, [0; 0], "an event was read twice");
@@ -226,7 +227,7 @@ async fn different_route_configurations_are_never_active_together() {
         let buckets: usize = owned.iter().map(|(_, owned)| owned.tokens.len()).sum();
         assert!([64, 128].contains(&buckets), "round {round}: {buckets} of two routes");
         rounds_of[usize::from(of_first == 0)] += 1;
-        // A relay that has just joined has not stored a condition yet, whereas a standby relay has.
+        // `condition IS NULL` selects the relays that have just joined. Standby relays already have a stored condition.
         let members = "SELECT DISTINCT config_fingerprint FROM outbox.relays WHERE condition IS NULL";
         let fingerprints = number(&mut conn, &format!("SELECT count(*) FROM ({members}) AS of_members")).await;
         assert_eq!(fingerprints, 1, "round {round}");

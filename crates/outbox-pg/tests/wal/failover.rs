@@ -33,7 +33,8 @@ async fn failover_between_source_commit_and_copy_loses_nothing() {
     primary.set("synchronized_standby_slots", "standby").await;
     primary.init().await;
 
-    // Use the sync worker, because only it keeps the standby's copy of a slot until the primary's slot has caught up.
+    // Use the slot sync worker rather than a one-off sync, because only the worker keeps the standby's temporary copy
+    // of the slot until the primary's slot has caught up.
     standby.set("sync_replication_slots", "on").await;
     let capture = primary.capture();
     eventually("a synchronized slot", async || {
@@ -46,7 +47,8 @@ async fn failover_between_source_commit_and_copy_loses_nothing() {
     drop(capture);
     primary.until_slot_is_free().await;
 
-    // The standby receives both source commits, then stalls before either copy.
+    // Block capture's inserts, so that the standby receives both source transactions but neither of the captured
+    // events.
     let lock = primary.session("BEGIN; LOCK outbox.events IN SHARE MODE").await;
     primary.sql(&insert("a")).await;
     primary.sql(&insert("b")).await;

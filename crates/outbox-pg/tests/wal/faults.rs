@@ -70,7 +70,7 @@ async fn replication_connection_to_wrong_server_does_not_record_gap() {
 async fn commit_awaiting_a_synchronous_standby_is_not_copied() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     pg.set("synchronous_standby_names", "absent").await;
-    // The checkpointer is the process that applies this setting.
+    // The checkpointer applies `synchronous_standby_names`. A restart and a checkpoint ensure that it has done so.
     pg.server.restart(Shutdown::Fast).unwrap();
     pg.sql("CHECKPOINT").await;
     pg.config.idle_checkpoint = NEVER;
@@ -104,7 +104,8 @@ async fn idle_capture_releases_wal_and_does_not_block_shutdown() {
     drop(capture);
     pg.until_slot_is_free().await;
 
-    // Without idle checkpoints, no failing write closes the stream during the shutdown.
+    // Disable idle checkpoints. Such a write would fail during the shutdown and close the stream, which would hide a
+    // stream that blocks the shutdown.
     (pg.config.idle_checkpoint, pg.config.lease) = (NEVER, Duration::from_secs(3));
     let _capture = pg.capture();
     pg.until("pg_stat_replication WHERE flush_lsn IS NULL AND reply_time > backend_start + interval '1 s'").await;

@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// An `idle_checkpoint` interval so long that capture writes only when it copies events.
+/// An `idle_checkpoint` interval so long that capture stores its position only when it copies events.
 pub(crate) const NEVER: Duration = Duration::from_hours(1);
 
 pub(crate) const TABLE: &str = "CREATE TABLE outboxevent (id uuid DEFAULT gen_random_uuid(), \

@@ -36,7 +36,7 @@ async fn transaction_timeout_does_not_end_a_backfill() {
     let (admin, operator) = (pg.admin(), Operator::default());
     let mut lock = pg.session("SET transaction_timeout = 0; BEGIN; LOCK outbox.events IN SHARE MODE").await;
 
-    // The lock keeps the transactions of both connections open beyond the timeout.
+    // The table lock makes the backfill wait, so its transactions on both connections outlast `transaction_timeout`.
     let start = Start::Backfill { order_by: "type".to_owned(), since: None };
     let (copied, ()) = tokio::join!(admin.init(&start, &operator, drop), async {
         pg.until("pg_stat_activity WHERE wait_event = 'relation' AND xact_start < now() - interval '2.5 s'").await;

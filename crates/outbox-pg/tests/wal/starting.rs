@@ -54,7 +54,7 @@ async fn interrupted_handover_starts_where_the_other_consumer_stopped() {
         pg.admin().init(&start, &operator, drop).await.unwrap_err().to_string().contains("not a valid logical slot")
     );
 
-    // The previous consumer is a capture into a second outbox.
+    // A second capture, which writes to another outbox schema, plays the consumer whose slot is taken over.
     let database = pg.database.clone().with_schema(SchemaName::new("previous").unwrap());
     migrate::up(&mut pg.session("").await, &database.schema).await.unwrap();
     let mut config = pg.config.clone();

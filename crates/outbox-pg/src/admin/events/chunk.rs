@@ -9,19 +9,20 @@ use crate::SchemaName;
 use crate::admin::operator::{Selector, system_time};
 use crate::db::schema::filled;
 
-/// A chunk has at least this many rows, however sparse the ids are.
+/// The minimum number of rows in a chunk, however sparse the ids are.
 const MIN_ROWS: i64 = 1_000;
 
-/// A chunk extends this many ids beyond its first [`MIN_ROWS`] rows.
+/// The size of the id range that a chunk covers in addition to its first [`MIN_ROWS`] rows.
 const IDS: i64 = 50_000;
 
 /// History pages per chunk: 2 MiB with the default page size.
 const PAGES: i64 = 256;
 
-/// Positions per history page; see `from_history.sql`.
+/// The multiplier in the position of a history row, which is `page * PAGE + item`; see `from_history.sql`.
 const PAGE: i64 = 1 << 16;
 
-/// The positions from `floor` (inclusive) up to `top` (exclusive).
+/// The part of a table that one statement searches: the positions from `floor` (inclusive) up to `top` (exclusive). A
+/// position is a row id, or a physical row location in the history.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Chunk {
     pub(super) top: Cursor,
@@ -108,7 +109,8 @@ pub(super) async fn starts(
         if let Some(cursor) = resume.take_if(|cursor| cursor.partition == top.partition) {
             top.position = top.position.min(cursor.position);
         }
-        // If the cursor's partition has been purged, so have all older ones, and only the default partition remains.
+        // When resuming, skip the dated partitions until the cursor's partition is reached. If that one has been
+        // purged, so have all older ones, and only the default partition remains to be searched.
         let is_done = resume.is_some() && begins.is_some();
         let since = selector.since.max(begins.map(system_time));
         let before = selector.before.into_iter().chain(ends.map(system_time)).min();

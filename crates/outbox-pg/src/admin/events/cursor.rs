@@ -70,7 +70,7 @@ impl FromStr for Cursor {
             let name = parts.next()?;
             let table = Table::ALL.into_iter().find(|table| table.name() == name)?;
             let partition = parts.next()?.parse().ok()?;
-            // A tuple identifier has 48 bits.
+            // A history position encodes a `ctid`, which has 48 bits.
             let max = if table == Table::History { (1 << 48) - 2 } else { i64::MAX };
             let position = parts.next()?.parse().ok().filter(|position| (0..=max).contains(position))?;
             Some(Self { table, partition, position })

@@ -37,7 +37,8 @@ pub struct Search {
     pub cursor: Option<Cursor>,
     /// The page size. Dead letters that share the last one's id are returned as well.
     pub limit: u32,
-    /// After this time, the search stops at the next chunk boundary. Tables that fit one chunk never stop it.
+    /// The time limit. Once it has passed, the search stops after the current chunk of rows. The first chunk of each
+    /// table is always searched, so a small table never ends the search.
     pub budget: Duration,
 }
 
@@ -93,7 +94,8 @@ pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Searc
         let mut has_scanned = false;
         for (mut top, selector) in chunk::starts(conn, schema, &search.selector, table, search.cursor).await? {
             while top.position > 0 {
-                // Each table gets one chunk regardless, so that every page makes progress.
+                // Search the first chunk of each table even if the time budget is used up, so that every call makes
+                // progress.
                 if std::mem::replace(&mut has_scanned, true) && started.elapsed() >= search.budget {
                     return Ok(Page { next: Some(top), cut_short: true, ..page });
                 }

@@ -1,6 +1,7 @@
--- Called by: routes::estimate_backlog. Estimates, by type, the pending events between the $1 / 2 oldest and newest ones,
--- which routes_backlog.sql counts. Reads a random sample of about $2 pages of schema $3's table. The last column is
--- whether that was the whole table.
+-- Called by: routes::estimate_backlog. Estimates the number of pending events of each type in the middle of the table,
+-- which routes_backlog.sql does not count. Reads a random sample of pages. The last column is whether the sample was
+-- the whole table.
+-- $1 the number of events that routes_backlog.sql counts, half at each end, $2 pages to sample, $3 schema.
 -- Index: events_pkey for the bounds. Locks: AccessShareLock.
 WITH sample AS MATERIALIZED (
   SELECT least(100, 100.0 * $2 * current_setting('block_size')::int / greatest(pg_relation_size(c.oid), 1))::real AS percent

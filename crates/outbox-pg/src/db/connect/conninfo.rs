@@ -44,7 +44,7 @@ fn url(text: &str) -> Result<Parameters, &'static str> {
     for (name, value) in parts.into_iter().filter(|(_, value)| !value.is_empty()) {
         parameters.push((name.to_owned(), decode(value)?));
     }
-    // Unlike libpq, sqlx reads `+` in a query as a space. Existing configurations depend on that.
+    // Read `+` in the query as a space, as sqlx does and libpq does not. Existing configurations depend on that.
     for pair in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or(("", pair));
         parameters.push((decode(name)?, decode(value)?));

@@ -18,7 +18,8 @@ use crate::db::error::{server_error, store_error};
 use crate::db::password::{Login, PasswordSource};
 use crate::db::sqlstate::LOGIN_REJECTED;
 
-/// Divided among the hosts when `connect_timeout` is not set. Also its maximum, because store calls have deadlines.
+/// The total timeout for connecting, which is divided among the hosts if `connect_timeout` is not set. It also caps
+/// `connect_timeout`, because store calls have their own deadlines.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection, and the options that open another one to the same host.
@@ -83,7 +84,8 @@ impl Connector {
     }
 }
 
-/// Moves on from an unresponsive host even if the caller's deadline cancels the attempt.
+/// Sets the host to try first when it is dropped. The next connection therefore skips an unresponsive host even if the
+/// caller's deadline cancelled the attempt to reach it.
 struct PreferOnDrop<'a> {
     preferred: &'a AtomicUsize,
     index: usize,

@@ -14,7 +14,7 @@ use super::conninfo::{self, MALFORMED, Parameters};
 /// Shown in `pg_stat_activity` unless the connection string sets a name.
 const APPLICATION_NAME: &str = "outbox-relay";
 
-/// Longer parameter names are not quoted in errors.
+/// The maximum length of a parameter name that an error may quote. A longer one could be part of a password.
 const MAX_NAME_BYTES: usize = 40;
 
 /// How a parameter is handled.
@@ -23,9 +23,10 @@ enum Support {
     Driver,
     /// Implemented in this module.
     Connector,
-    /// A transport hint that sqlx lacks and that does not affect security.
+    /// Accepted and ignored: a transport setting that sqlx lacks and that does not affect security.
     Hint,
-    /// Only these values match what sqlx does. Others are refused with the remedy.
+    /// Accepted only with one of the listed values, which match what sqlx does. Any other value is rejected with an
+    /// error that includes the second field as its fix.
     Only(&'static [&'static str], &'static str),
 }
 
@@ -83,7 +84,7 @@ const SSL_ROOT: &[&str] = &["sslrootcert", "ssl-root-cert", "ssl-ca"];
 
 /// A validated connection string. It has no `Debug`, because the driver's options print the password.
 pub(crate) struct Target {
-    /// Never empty.
+    /// The driver options of each host. There is always at least one.
     pub(crate) hosts: Vec<PgConnectOptions>,
     pub(super) connect_timeout: Option<Duration>,
     /// Whether to skip replicas and read-only servers.
@@ -94,10 +95,11 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Errors name parameters but never quote values.
+    /// Parses and validates a connection string. Errors name parameters but never quote their values.
     pub(crate) fn parse(text: &str, ca_file: Option<&Path>) -> Result<Self, String> {
         let parameters = conninfo::parse(text)?;
-        // After a wrong separator or an empty value, the password would become part of a name that errors quote.
+        // After a wrong separator or an empty value, `password=…` is parsed as part of the host, user or database name.
+        // Reject such a name, because connection errors would quote it and reveal the password.
         let swallows = |(name, value): &&(String, String)| match name.as_str() {
             "host" | "hostaddr" => value.contains('='),
             "user" | "dbname" => value.to_lowercase().contains("password="),
@@ -124,7 +126,8 @@ impl Target {
                 options = options
                     .application_name(last(&parameters, &["fallback_application_name"]).unwrap_or(APPLICATION_NAME));
             }
-            // Poolers reject `extra_float_digits` at startup; `read_begin.sql` sets it where it matters.
+            // Omit `extra_float_digits`, which poolers reject as a startup parameter. Reads set it in `read_begin.sql`
+            // instead.
             hosts.push(with_tls(options, &parameters, ca_file)?.extra_float_digits(None).disable_statement_logging());
         }
         let seconds = last(&parameters, &["connect_timeout"]).unwrap_or("0").trim().parse::<i32>();

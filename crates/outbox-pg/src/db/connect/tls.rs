@@ -61,7 +61,7 @@ pub(crate) fn explain(error: &str, mode: PgSslMode) -> String {
 
 /// As in libpq, `prefer` retries without TLS after a failed handshake. Only loopback hosts have this mode.
 pub(super) fn may_fall_back(error: &sqlx::Error, mode: PgSslMode) -> bool {
-    // rustls reports its errors as invalid data.
+    // A failed TLS handshake surfaces as an I/O error of kind `InvalidData`, which is how rustls reports errors.
     matches!(mode, PgSslMode::Prefer)
         && matches!(error, sqlx::Error::Io(cause) if cause.kind() == ErrorKind::InvalidData)
 }

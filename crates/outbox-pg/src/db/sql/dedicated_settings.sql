@@ -1,5 +1,6 @@
--- Called by: dedicated::configure. The server ends the session, and so releases its locks, within 25 s after the relay
--- becomes unreachable, but not for being idle. Index: none. Locks: none.
+-- Called by: dedicated::configure. Sets TCP timeouts, so that the server ends the session and releases its locks within
+-- 25 s after the relay becomes unreachable. Disables the timeout for idle sessions.
+-- Index: none. Locks: none.
 SET tcp_keepalives_idle = 10;
 SET tcp_keepalives_interval = 5;
 SET tcp_keepalives_count = 3;

@@ -47,7 +47,8 @@ struct World {
     visible: u8,
     read: u8,
     lock_owner: Option<usize>,
-    /// The number of fallback polls left. A poll may find an event by chance, but later events must still notify.
+    /// The number of fallback polls that may still fire. A poll may find an event by chance, but that must not cause a
+    /// later event's wakeup to be lost.
     fallbacks: u8,
 }
 

@@ -26,7 +26,8 @@ $roles$;
 GRANT USAGE ON SCHEMA {schema} TO {producer}, {relay}, {operator}, {reader};
 GRANT USAGE, CREATE ON SCHEMA {schema} TO {migrator};
 
--- These functions are SECURITY DEFINER. The migrations revoke them too, but a restore without privileges undoes that.
+-- These functions are SECURITY DEFINER, so they must not be executable by everyone. The migrations revoke that
+-- privilege too, but restoring a dump without privileges grants it again.
 REVOKE ALL
   ON FUNCTION {schema}.cancel(uuid), {schema}.extend_history(boolean), {schema}.purge_history(timestamptz, bigint) FROM PUBLIC;
 
@@ -38,13 +39,14 @@ GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, paylo
 REVOKE SELECT (event_id), DELETE ON {schema}.scheduled FROM {producer};
 GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, due_at)
   ON {schema}.scheduled TO {producer};
--- PUBLIC can execute functions by default, unless ALTER DEFAULT PRIVILEGES has changed that.
+-- This grant matters only if ALTER DEFAULT PRIVILEGES has removed the default right of PUBLIC to execute functions.
 GRANT EXECUTE ON FUNCTION {schema}.cancel(uuid), {schema}.enqueue_jsonb(text, text, text, jsonb, jsonb, uuid),
   {schema}.enqueue(text, text, text, json, json, uuid, bytea, text) TO {producer};
 
 -- Relays cannot modify events, or read the payloads of dead letters and history.
 GRANT SELECT, INSERT, DELETE ON {schema}.events, {schema}.scheduled TO {relay};
--- Locking rows requires UPDATE on some column. This one is generated, so its value cannot be chosen.
+-- Locking rows requires UPDATE on at least one column. The id column is safe to grant, because it is generated and its
+-- value cannot be chosen.
 GRANT UPDATE (id) ON {schema}.scheduled TO {relay}, {operator};
 GRANT UPDATE (id) ON {schema}.events TO {relay};
 GRANT SELECT ON SEQUENCE {schema}.events_id_seq TO {relay};

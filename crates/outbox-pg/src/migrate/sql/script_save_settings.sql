@@ -1,5 +1,6 @@
--- Caller: migrate::script, at the start of a script without its own transaction. Saves the settings that the script
--- changes. Index: none. Locks: none.
+-- Called by: migrate::script, at the start of a script without its own transaction. Saves the settings that the script
+-- changes.
+-- Index: none. Locks: none.
 DO $$
 BEGIN
   PERFORM pg_catalog.set_config('outbox.saved_search_path', pg_catalog.current_setting('search_path'), false);

@@ -22,7 +22,7 @@ enum Variant {
     HoldersFirst,
     /// Uses a snapshot's running transactions instead of the lock holders.
     HoldersFromSnapshot,
-    /// Does not look back when a long writer ends.
+    /// Does not look for the events of a long-running writer when that writer ends.
     IgnoresLongWriters,
     /// Takes the snapshot before the sample.
     SnapshotFirst,
@@ -32,7 +32,7 @@ enum Variant {
     ForgetsOnSettle,
     /// Treats the end of a filtered read's range as the end of the table.
     RangeLimitAsEndOfTable,
-    /// Does not move the cursor back when the range ends within the look-back.
+    /// Does not move the cursor back when a read's ID range ends below the cursor.
     KeepsCursorOnPartialLookBack,
     /// Skips a read whenever the sequence is unchanged since an empty read, even if writers are still open.
     SkipsWithOpenWriters,
@@ -80,7 +80,7 @@ struct Schedule {
     range: Option<i64>,
     /// The number of routes. An aggregate belongs to the route under test if it is a multiple of this number.
     routes: u64,
-    /// Disables rebalancing, whose rewinds could hide lost events.
+    /// Disables rebalancing, which resets the cursor to zero and could thereby hide events that reads have missed.
     single_relay: bool,
     /// The route's aggregates that the other relay currently owns. Each aggregate is its own bucket.
     released: BTreeSet<u64>,
@@ -184,7 +184,7 @@ impl Schedule {
             }
         }
         let mut quiet = 0;
-        // A read takes four steps, and with the smallest range it advances by one ID.
+        // Allow enough idle steps to scan every ID: a read takes four steps, and may advance by only one ID.
         let enough = if self.range.is_some() { 40 + 8 * self.server.sequence } else { 40 };
         while quiet < enough || !self.spilled.is_empty() {
             let before = (self.returned, self.delivered.len(), self.other_unsettled.len());

@@ -19,15 +19,16 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Pings detect a connection that was lost without a TCP reset.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The backoff grows tenfold, so two attempts fit into the grace period and a long outage causes few more.
+/// The first delay before trying to take the lock again. It grows tenfold, so that two attempts fit into the grace
+/// period before other relays evict this one, and a long outage causes few further attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// The first attempt is in progress.
+    /// The first attempt to take the lock is in progress.
     Starting,
-    /// `reconnected` is `None` if no attempt or connection has failed.
+    /// The lock is held. `reconnected` is when it was taken after a failure, or `None` if there has been no failure.
     Held {
         reconnected: Option<Instant>,
     },

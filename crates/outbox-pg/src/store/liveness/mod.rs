@@ -15,15 +15,17 @@ use self::suspects::Suspects;
 use crate::db::config::PgConfig;
 use crate::db::session::{Begin, CallError, Session};
 
-/// How long a renewal waits for the first attempt to lock. Well below a third of the shortest lease.
+/// How long a renewal waits for the first attempt to take the liveness lock. This is well below the renewal interval,
+/// which is a third of the lease.
 const STARTUP_WAIT: Duration = Duration::from_millis(500);
 
-/// Proof that a relay held its liveness lock since the server last started. Only relays with a marker can be evicted.
+/// A value that a relay stores with its lease, to show that it has held its liveness lock since the server last
+/// started. Only then does a missing lock indicate a crash, so only relays with a marker can be evicted.
 #[derive(Debug)]
 pub(super) struct Marker(String);
 
 impl Marker {
-    /// Adds the marker to the JSON object that a relay stores with each renewal.
+    /// Adds the marker to the condition JSON that a relay stores with each lease renewal.
     pub(super) fn added_to(&self, condition: &str) -> String {
         condition.replacen('{', &format!("{{\"liveness\":\"{}\",", self.0), 1)
     }
@@ -53,7 +55,7 @@ impl CrashDetector {
         }
     }
 
-    /// Waits briefly for the lock, so that the first renewal already has a marker.
+    /// Waits briefly for the liveness lock, so that the first lease renewal can already store a [`Marker`].
     pub(super) async fn started(&self) {
         let _ = timeout(STARTUP_WAIT, self.state().wait_for(|state| *state != State::Starting)).await; // on timeout, a later renewal adds the marker
     }
@@ -63,10 +65,11 @@ impl CrashDetector {
         self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    /// Evicts crashed relays and returns this relay's marker. Does neither unless this relay holds its lock.
+    /// Ends the leases of crashed relays and returns the [`Marker`] to store with this relay's lease. Does neither
+    /// unless this relay holds its own liveness lock.
     ///
-    /// Must come first in a transaction. An eviction is committed and a new transaction begun, so that the caller never
-    /// waits for a row while holding those of other relays.
+    /// Must be called first in a transaction. After an eviction it commits and begins a new transaction, so that the
+    /// caller never waits for a row lock while it holds locks on other relays' rows.
     pub(super) async fn check(
         &self,
         session: &mut Session<'_>,

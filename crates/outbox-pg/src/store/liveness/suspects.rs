@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a live relay has to take its lock again or renew its lease.
+/// The grace period in which a relay whose liveness lock is missing can take it again or renew its lease, before it
+/// counts as crashed.
 const GRACE: Duration = Duration::from_millis(1_500);
 
-/// How long a relay suspects no other after reconnecting, since the same outage may have hit them. Exceeds the lock's
-/// maximum backoff.
+/// After this relay has reconnected, it treats no other relay as crashed for this long, because the same outage may
+/// have hit them. This exceeds the maximum backoff with which they retake their locks.
 const AFTER_RECONNECT: Duration = Duration::from_secs(15);
 
 /// Maps each relay whose lock is missing, keyed by ID and renewal time, to the time when that was first observed.

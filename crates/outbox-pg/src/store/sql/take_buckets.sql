@@ -17,7 +17,8 @@ WITH free AS MATERIALIZED (
           OR owner = $2 AND bucket <> ALL ($3::smallint[])
           OR NOT EXISTS (SELECT FROM {schema}.relays AS r WHERE r.id = f.owner))
    ORDER BY owner IS DISTINCT FROM $2, bucket
-   -- Buckets from a lost response are returned even beyond the share, because no other relay can take them.
+   -- Buckets that this relay acquired in a call whose response was lost are returned even if they exceed its share,
+   -- because no other relay can take them.
    LIMIT greatest($4, (SELECT count(*) FROM {schema}.buckets
                         WHERE route = $1 AND owner = $2 AND bucket <> ALL ($3::smallint[])))
      FOR UPDATE SKIP LOCKED

@@ -17,7 +17,8 @@ use crate::db::row::SECONDS_1970_TO_2000;
 use crate::wal::error::{CaptureError, Result};
 use crate::wal::position::Lsn;
 
-/// Overrides role and database defaults that would change how values are printed, or interrupt a backfill.
+/// The startup parameters. They override role and database defaults that would change how values are printed or
+/// interrupt a backfill.
 const SETTINGS: [(&str, &str); 11] = [
     ("replication", "database"),
     ("client_encoding", "UTF8"),
@@ -48,7 +49,8 @@ const AUTH_SASL: u32 = 10;
 const AUTH_SASL_CONTINUE: u32 = 11;
 const AUTH_SASL_FINAL: u32 = 12;
 
-/// Must be dropped after an error or a cancelled call. Only [`Connection::fill`] is cancel safe.
+/// A replication connection. It must be dropped after an error or a cancelled call. Only [`Connection::fill`] is cancel
+/// safe.
 pub(in crate::wal) struct Connection {
     transport: Box<dyn Transport>,
     framer: Framer,
@@ -156,7 +158,8 @@ impl Connection {
         }
     }
 
-    /// Sends a standby status update. `flushed` advances the slot; `ping` requests a keepalive.
+    /// Sends a standby status update. If `flushed` is set, the server advances the slot to it. `ping` asks the server
+    /// to reply with a keepalive.
     pub(in crate::wal) async fn send_status(&mut self, received: Lsn, flushed: Option<Lsn>, ping: bool) -> Result<()> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH + Duration::from_secs(SECONDS_1970_TO_2000));
         let mut status = vec![b'r'];

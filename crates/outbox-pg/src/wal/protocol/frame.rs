@@ -5,13 +5,13 @@ use bytes::{Buf as _, BytesMut};
 use super::pgoutput;
 use crate::wal::error::{CaptureError, Result};
 
-/// A type byte and a length.
+/// The size of a message header: a type byte and a 32-bit length.
 const HEADER_BYTES: usize = 5;
 
 /// The server cannot build a larger message (`MaxAllocSize`).
 const MAX_BODY_BYTES: usize = 1 << 30;
 
-/// Free space offered to each socket read.
+/// The buffer space to reserve before each read from the socket.
 const READ_BYTES: usize = 256 * 1024;
 
 pub(in crate::wal) const COPY_DATA: u8 = b'd';
@@ -24,12 +24,13 @@ pub(in crate::wal) struct Frame {
 #[derive(Default)]
 pub(in crate::wal) struct Framer {
     buffer: BytesMut,
-    /// Bytes of a truncated frame that are still to be dropped.
+    /// The number of bytes to discard as they arrive, because they belong to a message that was returned truncated.
     discard: usize,
 }
 
 impl Framer {
-    /// Returns the buffer to append input to. It grows with the input, never with a length the peer claims.
+    /// Returns the buffer to append input to. It grows only as input arrives, so a false length field cannot cause a
+    /// large allocation.
     pub(in crate::wal) fn input(&mut self) -> &mut BytesMut {
         self.buffer.reserve(READ_BYTES);
         &mut self.buffer
@@ -37,7 +38,8 @@ impl Framer {
 
     /// Returns the next frame, or `None` if more input is needed.
     ///
-    /// Any database user can emit a 1 GB logical message, so one without `prefix` is truncated instead of buffered.
+    /// A logical message whose prefix is not `prefix` is returned truncated instead of being buffered in full, because
+    /// any database user can emit one of 1 GB.
     pub(in crate::wal) fn next(&mut self, prefix: Option<&str>) -> Result<Option<Frame>> {
         let dropped = self.discard.min(self.buffer.len());
         self.buffer.advance(dropped);
@@ -56,7 +58,8 @@ impl Framer {
         self.buffer.advance(HEADER_BYTES);
         let body = self.buffer.split_to(length - self.discard);
         if body.len() > 4 * READ_BYTES {
-            // Free the large allocation together with the frame.
+            // Copy the remaining input to a new buffer, so that the large allocation is freed when the frame is
+            // dropped.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
         Ok(Some(Frame { tag, body }))

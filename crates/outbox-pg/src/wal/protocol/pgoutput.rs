@@ -7,7 +7,7 @@ use super::response::Column;
 use crate::wal::error::{CaptureError, Result};
 use crate::wal::position::Lsn;
 
-/// `XLogData` starts with its tag, two LSNs and a timestamp.
+/// The size of the `XLogData` header: a tag, two LSNs and a timestamp.
 const XLOG_HEADER_BYTES: usize = 25;
 
 #[derive(Debug)]
@@ -40,12 +40,13 @@ pub(in crate::wal) enum Record<'a> {
         relation: u32,
         values: Vec<Option<&'a str>>,
     },
-    /// `content` is `None` if the message has another prefix.
+    /// A logical message from `pg_logical_emit_message`. `content` is `None` if its prefix is not the captured one.
     Message {
         transactional: bool,
         content: Option<&'a [u8]>,
     },
-    /// An origin, or an update, delete or truncate from a period in which the publication included them.
+    /// A record that capture does not use: a replication origin, an update, a delete or a truncate. The last three
+    /// appear only if the publication once included them.
     Ignored,
 }
 
@@ -66,7 +67,7 @@ pub(in crate::wal) fn parse<'a>(body: &'a [u8], prefix: Option<&str>) -> Result<
     }
 }
 
-/// Whether the start of a `CopyData` body already shows that it is a logical message without `prefix`.
+/// Whether the first bytes of a `CopyData` body already show that it is a logical message whose prefix is not `prefix`.
 pub(super) fn is_foreign_message(start: &[u8], prefix: Option<&str>) -> bool {
     start.get(XLOG_HEADER_BYTES) == Some(&b'M')
         && matches!(parse(start, prefix), Ok(Record::Message { content: None, .. }))
@@ -122,7 +123,8 @@ fn tuple<'a>(cursor: &mut Cursor<'a>) -> Result<Vec<Option<&'a str>>> {
     Ok(values)
 }
 
-/// Stops at the first byte that differs from `prefix`, so it also works on a truncated foreign message.
+/// Returns the content of a logical message, or `None` if its prefix is not `prefix`. Reading stops at the first byte
+/// that differs, so a message with another prefix may be truncated.
 fn content<'a>(cursor: &mut Cursor<'a>, prefix: Option<&str>) -> Result<Option<&'a [u8]>> {
     let Some(prefix) = prefix else { return Ok(None) };
     for expected in prefix.bytes().chain([0]) {

@@ -26,7 +26,8 @@ pub(super) trait Transport: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Transport for T {}
 
-/// Settings that sqlx resolves, also from `PG…` variables and the password file, but exposes only in a URL.
+/// The password and TLS files of a connection. sqlx resolves them, also from `PG…` variables and the password file, but
+/// exposes them only through the URL that it generates.
 pub(super) struct Credentials {
     pub(super) password: Vec<u8>,
     root: Option<String>,
@@ -36,7 +37,7 @@ pub(super) struct Credentials {
 
 impl Credentials {
     pub(super) fn of(options: &PgConnectOptions) -> Self {
-        // sqlx panics on a host or user that would need escaping.
+        // Substitute a plain host and user name, because sqlx panics when it builds a URL from ones that need escaping.
         let url = options.clone().host("localhost").username("user").to_url_lossy();
         let parameter = |name| url.query_pairs().find(|(key, _)| key == name).map(|(_, value)| value.into_owned());
         Self {
@@ -101,7 +102,8 @@ fn client_config(mode: PgSslMode, credentials: &Credentials) -> Result<ClientCon
     }
 }
 
-/// Reads a setting as sqlx prints it: `file: <path>`, or inline PEM. Parse errors can quote a key, so they are dropped.
+/// Loads the PEM objects of a TLS setting as sqlx prints it: `file: <path>`, or inline PEM. The parser's errors are not
+/// passed on, because they can quote a private key.
 fn pem<T: PemObject>(name: &str, setting: Option<&str>) -> Result<Vec<T>> {
     let setting = setting.unwrap_or_default();
     let objects = match setting.strip_prefix("file: ") {
@@ -115,7 +117,8 @@ fn tls_error(problem: impl Display) -> CaptureError {
     CaptureError::refused(format!("replication connection: TLS: {problem}"))
 }
 
-/// Verifies as much as `sslmode` requires. The connector has already raised the mode for remote servers.
+/// Verifies the server's certificate as far as `sslmode` requires. For a remote server, a weak mode has already been
+/// raised to `verify-full` when the connection string was parsed.
 #[derive(Debug)]
 struct Verifier {
     mode: PgSslMode,

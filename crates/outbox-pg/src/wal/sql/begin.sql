@@ -1,5 +1,7 @@
--- Called by: every capture write. Returns the current snapshot. The commit must be durable, because the slot advances
--- after it. A sequential scan would read every old version of the position row. Index: none. Locks: none.
+-- Called by: every capture write. Begins a transaction and returns the current snapshot. Synchronous commit is forced,
+-- because the slot advances after the commit. Sequential scans are disabled, because they would read every dead version
+-- of the capture_position row.
+-- Index: none. Locks: none.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SELECT pg_current_snapshot()::text,
        set_config('enable_seqscan', 'off', true),

@@ -1,7 +1,10 @@
--- Called by: checks::run. One row per finding. $1 outbox schema, $2 publication, $3 application name of the replication
--- connection, $4 whether messages must be restricted. Per mapped column: $5 table, $6 name, $7 whether it is created_at.
--- $8 its role: payload, headers or empty. Purpose::severity interprets the levels.
--- to_jsonb and pg_depend cover features that version 14 lacks. Index: catalogs only. Locks: none on source tables.
+-- Called by: checks::run. Checks the server, the publication and the table mappings. Returns a level and a message for
+-- each problem; Purpose::severity decides which levels are errors.
+-- $1 outbox schema, $2 publication, $3 application name of the replication connection, $4 whether PUBLIC must be unable
+-- to emit messages. $5 to $8 are arrays with one element per mapped column: $5 table, $6 column name, $7 whether it is
+-- mapped to created_at, $8 whether it is mapped to payload, headers or neither (empty).
+-- Catalog columns and tables that PostgreSQL 14 lacks are read through to_jsonb and pg_depend.
+-- Index: catalogs only. Locks: none on source tables.
 WITH RECURSIVE publication AS (
   SELECT * FROM pg_publication WHERE pubname = $2
 ), member AS (

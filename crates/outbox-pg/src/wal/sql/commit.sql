@@ -1,3 +1,4 @@
--- Called by: Writer::copy. Returns a WAL position at or after the commit. Index: none. Locks: none.
+-- Called by: Writer::copy. Commits, and returns a WAL position at or after that commit.
+-- Index: none. Locks: none.
 COMMIT;
 SELECT pg_current_wal_flush_lsn()::text

@@ -1,5 +1,6 @@
--- Called by: Writer::copy and Backfill::copy, after a WITH clause that defines permit. If permit has a row, inserts the
--- events in array order and returns that row. Index: none. Locks: RowExclusiveLock on events.
+-- Called by: Writer::copy and Backfill::copy, after advance.sql or backfill_permit.sql, which define the query named
+-- permit. If that query returns a row, inserts the events in array order and returns one row. Otherwise does nothing.
+-- Index: none. Locks: RowExclusiveLock on events.
 inserted AS (
   INSERT INTO {schema}.events
          (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at)

@@ -1,5 +1,6 @@
--- Called by: Source::lock, on the replication connection, which is never pooled.
--- Index: none. Locks: an advisory key until the session ends.
+-- Called by: Source::lock. Takes the lock that serializes changes to this outbox's replication slot. A session-level
+-- lock is safe here, because the replication connection is never pooled.
+-- Index: none. Locks: an advisory lock, until the session ends.
 BEGIN;
 SET LOCAL lock_timeout = '20s';
 SELECT pg_advisory_lock(hashtextextended('outbox capture ' || {name}, 0));

@@ -1,2 +1,3 @@
--- Called by: state::lock_row. Index: none. Locks: the position row.
+-- Called by: state::lock_row. Locks the single row of capture_position.
+-- Index: none. Locks: that row, FOR UPDATE.
 SELECT true FROM {schema}.capture_position FOR UPDATE

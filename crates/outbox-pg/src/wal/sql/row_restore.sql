@@ -1,2 +1,4 @@
--- Called by: state::lock_row, if a schema-only dump or TRUNCATE left the table empty. Index: none. Locks: the new row.
+-- Called by: state::lock_row. Recreates the single row of capture_position, if a schema-only dump or TRUNCATE left the
+-- table empty.
+-- Index: none. Locks: the new row.
 INSERT INTO {schema}.capture_position DEFAULT VALUES

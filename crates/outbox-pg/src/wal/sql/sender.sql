@@ -1,4 +1,6 @@
--- Called by: Source::open, on the replication connection. Index: none. Locks: none.
+-- Called by: Source::open, on the replication connection. Returns a JSON object that identifies this WAL sender and its
+-- server.
+-- Index: none. Locks: none.
 SELECT json_build_object(
   'pid', pg_backend_pid(),
   'server_started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,

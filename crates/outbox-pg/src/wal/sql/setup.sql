@@ -1,4 +1,6 @@
--- Called by: CaptureAdmin::setup_sql, for an administrator to review and run. Locks: ShareUpdateExclusiveLock on the tables.
+-- Called by: CaptureAdmin::setup_sql. A script for an administrator to review and run, which grants the privileges for
+-- capture and creates the publication.
+-- Locks: ShareUpdateExclusiveLock on the published tables.
 
 -- Run as an administrator, after `outbox-relay migrate up` and before `outbox-relay wal init`.
 -- The server needs wal_level = logical.
@@ -20,6 +22,7 @@ BEGIN
 END
 $setup$;
 {messages}
--- Last, so that the script can be repeated after an error. If the publication exists, keep it: dropping it loses events.
+-- The publication is created last, so that the script can be repeated after an error. If it already exists, keep it:
+-- dropping it loses events.
 CREATE PUBLICATION {publication}{for_tables}
   WITH (publish = 'insert', publish_via_partition_root = true);

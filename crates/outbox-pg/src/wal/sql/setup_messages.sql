@@ -1,4 +1,5 @@
--- Called by: CaptureAdmin::setup_sql, if messages are captured. The function's signature depends on the server version.
+-- Called by: CaptureAdmin::setup_sql, if messages are captured. Revokes pg_logical_emit_message from PUBLIC. The
+-- function is looked up by name, because its signature depends on the server version.
 
 -- By default every login can emit messages, and so write events. Grant EXECUTE to your producers after this.
 DO $$

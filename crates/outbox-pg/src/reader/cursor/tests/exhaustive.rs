@@ -38,7 +38,8 @@ struct State {
     read: Read,
     /// The number of reads that may still run while producers are active.
     reads: usize,
-    /// The number of faults left. A fault cancels the current read, or advances time until writers count as long.
+    /// The number of faults left to inject. A fault cancels the current read, or advances time until the open writers
+    /// count as long-running.
     faults: usize,
     now: Instant,
     delivered: Vec<(i64, u64)>,
@@ -64,7 +65,8 @@ impl State {
         Self { server, producers, cursor, read, reads, faults, now, delivered, unsettled, forget }
     }
 
-    /// Runs one step of a producer, together with a preceding step that readers cannot observe.
+    /// Runs a producer's next step. A step that readers cannot observe is merged with the following one, which reduces
+    /// the number of interleavings.
     fn produce(&mut self, producer: usize) {
         let Some(mut running) = self.producers[producer].take() else { return };
         if running.next_step_is_invisible() {
