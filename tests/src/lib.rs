@@ -1,2 +1,2 @@
-//! End-to-end tests of the outbox: relay processes, real servers, faults. The tests are in `it/`; here is what the
-//! tests and the benchmark share.
+//! End-to-end tests of the outbox, with relay processes, real servers and injected faults. This library is empty: the
+//! tests are in `it/` and the benchmarks in `src/bin/bench/`.

@@ -173,7 +173,7 @@ pub(crate) static BROKERS: &[Broker] = &[
     Broker {
         name: "webhook",
         package: "outbox-webhook",
-        // The AWS SDK uses the same HTTP library, so no client is specific to webhooks.
+        // Name the publisher crate itself, because its HTTP library cannot be forbidden: the AWS SDK uses it too.
         client: "outbox-webhook",
         demo_in_short_ci: false,
         chaos: Chaos::Unsupported,

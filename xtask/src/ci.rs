@@ -12,7 +12,7 @@ use crate::cargo::{bin_dir, cargo, execute, has_subcommand, share_lock};
 use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, scripts, test, tidy};
 
 /// Feature sets of `outbox-relay` that `--full` lints separately, in addition to each crate's default features. Each
-/// set needs a rebuild, so the short run relies on the dependency rules of `tidy` instead.
+/// set needs a rebuild, so without `--full`, `ci` relies on the dependency rules of `tidy` instead.
 const RELAY_FEATURES: [&str; 6] = ["", "postgres", "admin", "cli", "traces", "cli,traces"];
 
 /// Arguments for the end-to-end tests that must also pass with three relays.
@@ -31,7 +31,7 @@ const OPTIONAL_TOOLS: [(&str, &str); 4] = [
     ("semver-checks", "breaking changes to the public API"),
 ];
 
-/// Checks that no step performs. `--full` lists them at the end.
+/// The checks that `ci` cannot perform. `--full` lists them at the end, so that they are not assumed to have passed.
 const NEVER_CHECKED: [&str; 2] = [
     "the minimum Rust version in `rust-version`: only the installed compiler is used",
     "security advisories: their database would have to be downloaded",

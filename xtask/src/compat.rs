@@ -48,11 +48,13 @@ fn check_api(release: &Path) -> Outcome {
     }
     let mut check = cargo(&["semver-checks", "--all-features", "--release-type=minor", "--baseline-root"]);
     check.arg(release);
-    // Named one by one: `--workspace` skips the unpublished test crates and fails on crates added since the release.
+    // List the release's crates explicitly, because `--workspace` skips the unpublished test crates and fails on crates
+    // added since the release.
     let crates = fs::read_dir(release.join("crates")).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     for entry in crates.map_err(|error| format!("can't list the crates in {}: {error}", release.display()))? {
         check.arg("--package").arg(entry.file_name());
     }
-    // By default, each crate and each baseline compiles its dependencies separately.
+    // Share one build directory. By default, `cargo semver-checks` compiles the dependencies again for each crate and
+    // each released version.
     execute(check.env("CARGO_BUILD_BUILD_DIR", bin_dir().with_file_name("semver-checks-build")))
 }

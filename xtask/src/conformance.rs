@@ -45,7 +45,8 @@ used (`max_attempts = 1`). Duplicates are allowed. Network partitions and disk l
 
 ";
 
-/// Introduces the last table of the page, which depends on the machine and is not compared.
+/// The introduction to the page's table of server versions. That table depends on the machine, so it is ignored when
+/// the page is checked for changes.
 const SERVERS: &str = "
 ## Servers
 
@@ -135,7 +136,8 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
             [CHECK, package, variant, check, result, remarks] => {
                 let broker = package.strip_prefix("outbox-").unwrap_or(package);
                 let column = match broker {
-                    // The relay's built-in publishers have no broker name to add.
+                    // The relay's built-in publishers have no broker, so their column heading is only the variant's
+                    // name.
                     "relay" => variant.to_owned(),
                     _ if is_emulated(package) => format!("{broker} {variant} (emulator)"),
                     _ => format!("{broker} {variant}"),

@@ -13,7 +13,7 @@ pub(crate) static SERVICE: Service = Service {
     test_key: "pg",
     url_variable: URL_VARIABLE,
     management_url_variable: None,
-    // `SIGTERM` would wait for all clients to disconnect.
+    // `SIGINT` requests a fast shutdown, whereas `SIGTERM` would wait for all clients to disconnect.
     stop_signal: "INT",
 };
 
@@ -56,7 +56,7 @@ pub(crate) fn start_service(major: Option<u32>) -> Outcome<Started> {
     let server = start_postgres(major)?;
     let environment = vec![
         (URL_VARIABLE, server.url()),
-        // Tests that start a private server use the same version.
+        // Export the binaries' directory, so that tests that start a private server use the same version.
         (BIN_VARIABLE, server.binaries().dir.to_string_lossy().into_owned()),
     ];
     let major = Some(server.binaries().major);

@@ -22,7 +22,8 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
     } else {
         println!("== services");
         if arguments.iter().any(|argument| argument == "--capture") {
-            // The demo starts its own server, even if a URL names another.
+            // With `--capture`, the demo starts its own PostgreSQL even if a URL variable is set, so it needs the
+            // binaries.
             find_postgres(None)?;
         }
         Servers::acquire(Purpose::Demo, None, &servers(arguments))?
@@ -39,7 +40,7 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
 fn features(arguments: &[String]) -> String {
     let is_custom = arguments.iter().any(|argument| argument == "--custom-relay");
     let is_ui = arguments.iter().any(|argument| argument == "--ui");
-    // The custom relay example is a single file that uses every broker.
+    // `--custom-relay` needs the features of all brokers, because that example is a single file that uses every one.
     let chosen = brokers::names()
         .into_iter()
         .filter(|name| is_custom || is_named(arguments, name) || is_ui && *name == "webhook");

@@ -44,7 +44,8 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         println!("== {target}: {minutes} min");
         let (found, seeds) = (format!("fuzz/corpus/{target}"), format!("fuzz/seeds/{target}"));
         fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't create {found}: {error}"))?;
-        // Sanitizers need a nightly compiler and detect bugs in unsafe code, which this project forbids.
+        // Run without sanitizers: they need a nightly compiler and detect bugs in unsafe code, which this project
+        // forbids.
         let mut fuzz =
             cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", &target, &found, &seeds, "--", INPUT_TIMEOUT]);
         execute(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;

@@ -22,7 +22,8 @@ pub(crate) struct Service {
 pub(crate) struct Started {
     /// The variables that point tests to the server.
     pub(crate) environment: Environment,
-    /// Owns the launcher.
+    /// Leaves the server running and returns its entry for the state file. The closure owns the server's handle, so
+    /// dropping it without a call kills the server.
     detach: Box<dyn FnOnce() -> outbox_services::Result<Entry> + Send>,
 }
 

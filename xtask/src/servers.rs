@@ -90,7 +90,8 @@ fn acquire_postgres(major: Option<u32>) -> Outcome<Acquired> {
     database::start_service(major).map(Acquired::Started)
 }
 
-/// Returns the shared server and the first problem. Both are present if only the binaries of private servers are missing.
+/// Returns the broker's shared server, if available, and the first error. Both are returned if the shared server works
+/// but the binaries for the tests' private servers could not be installed.
 fn acquire_broker(broker: &Server, purpose: Purpose) -> (Option<Acquired>, Option<String>) {
     let problem = if purpose == Purpose::Tests { (broker.install_for_tests)().err() } else { None };
     match existing(&broker.service)

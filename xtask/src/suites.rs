@@ -14,7 +14,7 @@ struct Suite {
     programs: &'static [&'static str],
     needs: &'static str,
     install: fn() -> Result<()>,
-    /// The default run leaves out its tests; see `.config/nextest.toml`.
+    /// Whether the default test run leaves out this suite's tests; see `.config/nextest.toml`.
     is_extended: bool,
 }
 

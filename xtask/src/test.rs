@@ -63,7 +63,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         execute(command)
     };
     let selection: Vec<&str> = filter.iter().map(String::as_str).collect();
-    // A filter also finds the extended tests, which the default profile leaves out.
+    // When the user gives a test filter, also search the extended tests that nextest's default profile leaves out.
     let searches_all = !full && !selection.is_empty();
     let flags = [full.then_some("--run-ignored=all"), searches_all.then_some("--ignore-default-filter")];
     run_tests(nextest()?.args(flags.into_iter().flatten()).args(&selection))?;
@@ -155,8 +155,8 @@ fn remove(path: &Path) {
     }
 }
 
-/// Reports how many tests used each service. It is a problem if a test skipped a service that is not `missing`, or if an
-/// unfiltered run left one unused.
+/// Returns a summary of how many tests used each service, and a list of problems: tests that skipped a service that is
+/// not listed in `missing`, and services that an unfiltered run never used.
 fn summarize_services(ledger: &str, all_ran: bool, missing: &[Missing]) -> (String, Vec<String>) {
     let lines: BTreeSet<(&str, &str, &str)> = ledger
         .lines()

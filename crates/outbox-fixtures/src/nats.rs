@@ -23,7 +23,7 @@ pub fn own_server_with(version: Version, extra: &str) -> Option<Nats> {
     own_server(version, Options { extra: extra.to_owned(), ..Options::default() })
 }
 
-/// Returns the configuration of a stream that captures all subjects whose first token is its name.
+/// Returns the configuration of a stream called `name` that captures the subjects starting with `name` and a dot.
 pub fn stream_config(name: &str) -> Config {
     Config { name: name.to_owned(), subjects: vec![format!("{name}.>")], ..Config::default() }
 }

@@ -22,8 +22,8 @@ use crate::tls::{TLS_RELOAD_INTERVAL, with_client_certificate_hint};
 
 /// Holds the current session and opens a new one when necessary.
 pub(crate) struct ConnectionManager {
-    /// The client that the application supplied, if any. The publisher shares its connections and owns only the
-    /// producers that it creates.
+    /// The client that the application supplied, if any. The publisher uses that client's connections but does not own
+    /// them; it owns only the producers that it creates.
     client: Option<Kafka>,
     /// Holds the caller's AWS credentials provider.
     msk_iam: Option<AuthConfig>,
@@ -84,7 +84,8 @@ impl ConnectionManager {
             .await
             .map_err(|error| with_client_certificate_hint(error, config))?;
         let remaining = limit.saturating_sub(started.elapsed());
-        // Time out before the relay's probe timeout, which equals `limit` by default and would hide the cause.
+        // Allow at most three quarters of `limit`. The relay's health check timeout equals `limit` by default, and if
+        // it expired first, the operator would see a generic timeout instead of the connection error.
         Session::open(kafka, config, remaining.min(limit * 3 / 4)).await
     }
 

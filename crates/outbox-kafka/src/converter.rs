@@ -8,7 +8,8 @@ use bytes::Bytes;
 use outbox_core::Payload;
 use serde::Deserialize;
 
-// Debezium's default outbox table has a NOT NULL aggregate ID and a nullable payload.
+// The key schema is required and the value schemas are optional, because Debezium's default outbox table has a NOT NULL
+// aggregate ID and a nullable payload.
 const KEY_SCHEMA: &str = r#"{"type":"string","optional":false}"#;
 const JSON_SCHEMA: &str = r#"{"type":"string","optional":true,"name":"io.debezium.data.Json","version":1}"#;
 const TEXT_SCHEMA: &str = r#"{"type":"string","optional":true}"#;

@@ -27,7 +27,8 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
     let topic = topic::render(template, event, &config.format)?;
     let mut message = config.format.render(event, ATTRIBUTE_PREFIX);
     let (max, max_payload) = (config.max_message_bytes, config.max_payload_bytes());
-    // Conversion only adds bytes, so an oversized payload is rejected without copying it.
+    // Skip the conversion of an oversized payload, which avoids copying it. Conversion only adds bytes, so the check
+    // below would reject it anyway.
     if message.body.len() <= max_payload
         && let Some(value) = config.value_converter.value(&event.payload)
     {

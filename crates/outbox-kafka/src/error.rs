@@ -47,7 +47,8 @@ pub(crate) fn classify(error: &KrafkaError, stage: Stage) -> Classification {
         KrafkaError::Broker { code, .. } => classify_code(*code, stage),
         KrafkaError::UnknownTopic { .. } => Classification::TOPIC,
         KrafkaError::DeliveryTimeout { possibly_written, message } => match (last_code(message), possibly_written) {
-            // The leader checks its in-sync replicas before it appends, and it rejected the retries for this reason.
+            // The last retry failed because the partition has too few in-sync replicas. The leader checks that before
+            // it appends a record, so report missing replicas rather than a lost acknowledgement.
             (Some("NotEnoughReplicas"), _) => Classification::UNDER_REPLICATED,
             (Some("ThrottlingQuotaExceeded"), _) => Classification::of(ErrorKind::Throttled),
             (_, true) => Classification::of(ErrorKind::Unconfirmed),
@@ -91,7 +92,8 @@ pub(crate) fn with_remedy(mut error: KrafkaError) -> KrafkaError {
 
 const fn remedy(code: ErrorCode) -> Option<&'static str> {
     Some(match code {
-        // Kafka issues a producer ID only to a principal that may write to at least one topic.
+        // The broker returns this code when it denies a producer ID, which it issues only to a principal that may write
+        // to at least one topic.
         ErrorCode::ClusterAuthorizationFailed => {
             "grant WRITE on the topics (MSK IAM: WriteDataIdempotently on the cluster)"
         }

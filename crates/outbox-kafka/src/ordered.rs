@@ -3,15 +3,17 @@
 //! Kafka stores a record batch entirely or not at all, but after a failed batch the client sends the partition's next
 //! one. A record may therefore follow its predecessor only within the same batch.
 //!
-//! The client also halves a batch that the broker finds too large, twice at most, and sends the pieces independently. A
-//! batch is kept within the topic's limit so that this does not happen. In case the limit has just been lowered, each
-//! quarter is also kept within [`MAX_PIECE_BYTES`], so that every piece is accepted.
+//! If the broker finds a batch too large, the client splits it in half, at most twice, and sends the pieces
+//! independently, which could reorder them. Batches are therefore kept within the topic's size limit. That limit may
+//! have just been lowered, so each quarter of a batch is also kept within [`MAX_PIECE_BYTES`], small enough for the
+//! broker to accept every piece.
 
 pub(crate) mod limits;
 
 use foldhash::HashMap;
 
-/// The size limit for each quarter of a batch. With framing and incompressible data, a quarter stays under 128 KiB.
+/// The size limit for each of the up to four pieces into which the client may split a batch. Even with framing and
+/// incompressible data, a piece stays under 128 KiB.
 pub(crate) const MAX_PIECE_BYTES: usize = 120 * 1024;
 
 /// A topic and a partition.
@@ -29,13 +31,13 @@ struct Batch {
 }
 
 impl<'a> Batches<'a> {
-    /// Adds a record to its partition's batch and returns `true`, unless the batch would exceed `limit` or a quarter of
-    /// it could exceed [`MAX_PIECE_BYTES`].
+    /// Adds a record to its partition's batch and returns `true`. Returns `false` if the batch would exceed `limit`, or
+    /// if splitting it into four could yield a piece above [`MAX_PIECE_BYTES`].
     pub(crate) fn add(&mut self, partition: Partition<'a>, bytes: usize, limit: usize) -> bool {
         let batch = self.0.entry(partition).or_default();
         let grown = Batch { records: batch.records + 1, bytes: batch.bytes + bytes, largest: batch.largest.max(bytes) };
         let largest_piece = (grown.records.div_ceil(4) * grown.largest).min(grown.bytes);
-        // Compression adds up to 1% to data that it cannot shrink.
+        // Stay 2% below the limit, because compression adds up to 1% to data that it cannot shrink.
         let fits = grown.bytes <= limit - limit / 50 && largest_piece <= MAX_PIECE_BYTES;
         if fits {
             *batch = grown;

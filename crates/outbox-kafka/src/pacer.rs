@@ -1,8 +1,9 @@
 //! Limits the bytes handed to the client, so that records do not time out behind a quota.
 //!
-//! A broker that enforces a quota accepts a request and then stops reading from the connection. A record that is
-//! written when its delivery timeout expires becomes a duplicate. Records therefore wait here, where they can be
-//! returned unsent.
+//! A broker that enforces a quota accepts a request and then stops reading from the connection. If a record's delivery
+//! timeout expires after it was written to that connection, the relay retries it and creates a duplicate. Records
+//! therefore wait here instead, where they can still fail as unsent. The *send window* is the number of unacknowledged
+//! bytes that the client may hold.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,21 +14,22 @@ use tokio::time::{Instant, timeout_at};
 /// The approximate period over which Kafka measures quotas. An idle client may use a whole period's allowance at once.
 const QUOTA_PERIOD: Duration = Duration::from_secs(10);
 
-/// The window is the number of bytes acknowledged in the last period divided by this value. At any quota, sending a
-/// full window takes a little over a second.
+/// The send window is the number of bytes acknowledged in the last [`QUOTA_PERIOD`] divided by this value. Whatever the
+/// quota, the broker then needs a little over a second to accept a full send window.
 const WINDOW_DIVISOR: usize = 8;
 
-/// The smallest window. Sending it takes 10 s at a quota of 50 KiB/s.
+/// The minimum size of the send window. Sending this much takes 10 s at a quota of 50 KiB/s.
 const MIN_WINDOW_BYTES: usize = 512 * 1024;
 
-/// Without throttling, a record waits only this long. The window may be held by a partition whose leader is down.
+/// How long a record waits for space in the send window if the broker is not throttling. It is then sent anyway,
+/// because the space may be held by records for a partition whose leader is down.
 const UNTHROTTLED_WAIT: Duration = Duration::from_secs(1);
 
 /// How long the client is considered throttled after the last observed throttle delay.
 const THROTTLE_EXPIRY: Duration = Duration::from_secs(30);
 
-/// The delay within one [`QUOTA_PERIOD`] that counts as throttling. The client also reports a delay of a few
-/// milliseconds when its thread is preempted just before a write.
+/// The total delay within one [`QUOTA_PERIOD`] above which the client counts as throttled. Shorter delays are ignored,
+/// because the client also reports a few milliseconds when its thread is preempted just before a write.
 const MIN_THROTTLE_DELAY_MS: u64 = 500;
 
 #[derive(Debug)]
@@ -36,8 +38,8 @@ struct State {
     /// Acknowledged bytes, decaying over [`QUOTA_PERIOD`].
     recent: usize,
     decayed: Instant,
-    /// The client's cumulative throttle delay in milliseconds when the current period began, and the time at which it
-    /// began.
+    /// The start of the current measurement period: the client's cumulative throttle delay in milliseconds at that
+    /// moment, and the time.
     baseline: (u64, Instant),
     /// When the broker was last seen throttling.
     throttled: Option<Instant>,
@@ -63,7 +65,8 @@ pub(crate) struct Pacer {
     released: Notify,
 }
 
-/// Space in the window for the first `records` of the offered records. Dropping the reservation releases the space.
+/// Space in the send window for the first `records` of the records passed to [`Pacer::reserve`]. Dropping the
+/// reservation releases the space.
 #[derive(Debug)]
 pub(crate) struct Reservation<'a> {
     pacer: &'a Pacer,
@@ -82,8 +85,8 @@ impl Pacer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the client's total throttle delay, and returns whether the broker is throttling. Call it at least once per
-    /// publish, so that unrelated short delays do not add up.
+    /// Records the client's cumulative throttle delay, and returns whether the broker is throttling. Call it at least
+    /// once per publish; otherwise short delays from different periods add up and look like throttling.
     pub(crate) fn observe(&self, delay_ms: u64) -> bool {
         let (mut state, now) = (self.state(), Instant::now());
         let is_delayed = delay_ms.saturating_sub(state.baseline.0) >= MIN_THROTTLE_DELAY_MS;
@@ -99,8 +102,8 @@ impl Pacer {
         state.is_throttled(now)
     }
 
-    /// Waits until the window has space for at least the first of the records with these sizes. Returns `None` at
-    /// `deadline`.
+    /// Waits until the send window has space for at least the first record, and reserves space for as many as fit.
+    /// `sizes` holds the record sizes. Returns `None` if there is still no space at `deadline`.
     pub(crate) async fn reserve(
         &self,
         sizes: &[usize],

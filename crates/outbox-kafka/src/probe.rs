@@ -24,7 +24,8 @@ pub(crate) async fn probe(session: &Session, topic: Option<&str>, config: &Kafka
             let options = DescribeClusterOptions::default().timeout(config.connect_timeout);
             let request = async {
                 match session.admin.describe_cluster(options).await {
-                    // Publishing does not need this permission, and the denial proves that the cluster responds.
+                    // A denied `DescribeCluster` counts as success: publishing does not need that permission, and the
+                    // denial proves that the cluster responds.
                     Ok(_) | Err(KrafkaError::Broker { code: ErrorCode::ClusterAuthorizationFailed, .. }) => Ok(()),
                     Err(error) => {
                         session.record_error(&error);
@@ -45,7 +46,8 @@ pub(crate) async fn probe(session: &Session, topic: Option<&str>, config: &Kafka
 /// Checks that the cluster responds, without requiring any permission or topic.
 pub(crate) async fn check_cluster(session: &Session, config: &KafkaConfig) -> Result<(), PublishError> {
     match probe(session, None, config).await {
-        // The client detects an unsupported API without a round trip, so this error does not prove liveness.
+        // The broker may not support `DescribeCluster`. The client detects that without sending a request, so look up a
+        // topic instead to find out whether the cluster responds.
         Err(error) if error.kind() == ErrorKind::Misconfigured => match probe(session, Some(PROBE_TOPIC), config).await
         {
             Err(error) if error.topic().is_some() => Ok(()),

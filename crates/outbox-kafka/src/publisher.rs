@@ -154,7 +154,8 @@ impl KafkaPublisher {
     async fn call(&self, events: &[Envelope], in_order: bool) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         let (mut indices, mut items) = (Vec::with_capacity(events.len()), Vec::with_capacity(events.len()));
-        // For each aggregate, its last item, or `None` once one of its events has failed.
+        // For each aggregate, the index of its latest record in `items`. It is `None` once one of its events could not
+        // be encoded, which defers its later events.
         let mut last = HashMap::default();
         for (index, event) in events.iter().enumerate() {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
@@ -179,7 +180,7 @@ impl KafkaPublisher {
         }
         let deadline = Instant::now() + self.max_publish_time();
         let sending = self.on_worker(|shared| async move { shared.send(items, deadline).await });
-        // The task ends by the deadline itself; this is a backstop for an overloaded runtime.
+        // The sending task enforces `deadline` itself. This later timeout expires only if the runtime is overloaded.
         let outcomes = match timeout_at(deadline + self.shared.config.connect_timeout, sending).await {
             Ok(Ok(outcomes)) => outcomes,
             Ok(Err(error)) => vec![Err(error); indices.len()],

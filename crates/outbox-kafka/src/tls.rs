@@ -9,8 +9,9 @@ use outbox_core::PublishError;
 use crate::config::KafkaConfig;
 use crate::error::unavailable;
 
-/// The interval at which certificate and CA files are reloaded. A broker's rejection of an outdated certificate looks
-/// like a lost connection, so it would never cause the session to be replaced.
+/// The interval at which certificate and CA files are reloaded. Reloading cannot wait for an error: a broker's
+/// rejection of an outdated certificate looks like a lost connection, which does not make the publisher open a new
+/// session.
 pub(crate) const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Trusts the system's CA certificates and `ca_file`. The client reads the files when it connects.

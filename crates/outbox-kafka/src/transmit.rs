@@ -1,7 +1,7 @@
 //! Sends the records of one call and waits for their acknowledgements.
 //!
-//! Records are sent in *waves*: groups of consecutive records that fit into the pacer's window. If the broker rejects a
-//! batch, its records are resent one at a time.
+//! Records are sent in *waves*: groups of consecutive records that fit into the pacer's limit on unacknowledged bytes.
+//! If the broker rejects a batch, its records are resent one at a time.
 
 use std::error::Error as _;
 use std::ops::Range;
@@ -22,7 +22,8 @@ use crate::ordered::limits::Limits;
 use crate::ordered::{Batches, Partition};
 use crate::probe::probe;
 
-/// The client's send loop handles 4,096 commands per iteration, and may seal a batch between iterations.
+/// The maximum number of records queued for ordered batches at once. The client's send loop handles 4,096 commands per
+/// iteration and may send an incomplete batch between iterations, so all records must fit into one iteration.
 const MAX_ORDERED_RECORDS: usize = 4_000;
 
 /// An encoded event.
@@ -43,7 +44,7 @@ pub(crate) async fn transmit(
     config: &KafkaConfig,
 ) -> Vec<Outcome> {
     let all = |error: &PublishError| vec![Err(error.clone()); items.len()];
-    // Check only that the cluster responds. Each wave looks up its own topics.
+    // Check only that the cluster responds. Topics are looked up later, just before their records are sent.
     if session.needs_probe()
         && let Err(error) = probe(session, None, config).await
         && error.kind() == ErrorKind::Unavailable
@@ -52,7 +53,8 @@ pub(crate) async fn transmit(
     }
     let call = Call { session, limits, items, deadline, config };
     let sizes: Vec<usize> = items.iter().map(|item| batch_bytes(&item.record)).collect();
-    // A wave needs its whole `confirm_timeout`, and then time to diagnose missing acknowledgements.
+    // Start sending a group of records only if its whole `confirm_timeout` fits before the deadline, followed by a
+    // health check that diagnoses missing acknowledgements.
     let start_by = deadline - config.confirm_timeout - config.connect_timeout;
     let (mut outcomes, mut unusable) = (Vec::with_capacity(items.len()), HashMap::default());
     while outcomes.len() < items.len() {
@@ -126,7 +128,8 @@ impl Call<'_> {
             if was_rejected && is_first(item) {
                 suspects.push(at);
             }
-            // Only an aggregate's first record can be resent alone. The rejected batch stored none of the others.
+            // Of a rejected batch, only each aggregate's first record is resent alone. Its later records were not
+            // stored either, so they are deferred for the relay to send again in order.
             outcomes.push(if was_rejected && !is_first(item) { Err(PublishError::deferred()) } else { outcome });
         }
         if !suspects.is_empty() {
@@ -198,8 +201,8 @@ impl Call<'_> {
             if let Err(error) = &outcome {
                 match error.kind() {
                     ErrorKind::Rejected => {}
-                    // The error applies to all records of this topic. Waiting for it again for each would take too
-                    // long.
+                    // The error applies to every record of this topic, so fail the remaining ones immediately instead
+                    // of waiting for the same error again.
                     ErrorKind::Misconfigured if error.topic().is_some() => {
                         unusable.insert(record.topic.clone(), error.clone());
                     }
@@ -235,7 +238,7 @@ impl Call<'_> {
             Ok(handle) => handle,
             Err(error) => return (Err(error), false),
         };
-        // A batch's records complete together, so all but the first need no timer.
+        // Poll once before starting a timer. The records of a batch complete together, so only the first has to wait.
         let result = match unconstrained(&mut handle).now_or_never() {
             Some(result) => Ok(result),
             None => timeout_at(self.deadline, handle).await,
@@ -267,8 +270,8 @@ impl Call<'_> {
         }
     }
 
-    /// Restricts delivery timeouts to their topics if the cluster still responds. An unreachable or unresponsive
-    /// partition leader is not caused by an event and must not block other topics.
+    /// If the cluster still responds, marks each delivery timeout as affecting only its topic. The cause is then an
+    /// unreachable or unresponsive partition leader, which is no event's fault and must not pause other topics.
     async fn scope_timeouts_to_topics(&self, outcomes: &mut [Outcome]) {
         let timed_out: Vec<usize> = (0..outcomes.len()).filter(|at| is_delivery_timeout(&outcomes[*at])).collect();
         if timed_out.is_empty() {
@@ -312,7 +315,8 @@ impl Call<'_> {
             _ => format!("topic `{topic}` did not accept the event"),
         };
         let publish_error = PublishError::new(classification.kind, detail).with_source(with_remedy(error));
-        // The broker may return an unknown error code for every record, so it does not prove that this one is at fault.
+        // `Failed` means an unknown error code. Mark it as ambiguous, because the broker might return that code for
+        // every record.
         let publish_error =
             if classification.kind == ErrorKind::Failed { publish_error.ambiguous() } else { publish_error };
         if classification.only_topic { publish_error.with_topic(topic) } else { publish_error }

@@ -16,7 +16,8 @@ use crate::error::unavailable;
 #[derive(Debug, Default)]
 pub(crate) struct Worker(OnceLock<io::Result<(Handle, oneshot::Sender<()>)>>);
 
-/// The worker for clients that the application supplies. Their connections must outlive the publisher that opened them.
+/// The worker thread for all clients that the application supplies. It never stops, because the connections that a
+/// publisher opens through such a client must remain usable after the publisher is dropped.
 pub(crate) static SHARED: Worker = Worker(OnceLock::new());
 
 impl Worker {

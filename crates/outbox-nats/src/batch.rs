@@ -1,4 +1,5 @@
-//! JetStream's fast batch protocol with gap mode `fail`, in which a stream stores a prefix of a batch. Performs no I/O.
+//! Implements JetStream's fast batch protocol. Its gap mode `fail` ends a batch at the first missing or rejected
+//! message, so a stream always stores a prefix of the batch. Performs no I/O.
 //!
 //! The protocol is specified in ADR-50 of the NATS architecture repository, and needs nats-server 2.14.
 
@@ -12,8 +13,8 @@ pub(crate) const SUFFIX: &str = "$FI";
 /// The JetStream error code for a stream that does not have `allow_batched`.
 const NOT_ENABLED: u64 = 10205;
 
-/// Messages per flow control reply. The replies are ignored, because `max_in_flight` bounds the unacknowledged
-/// messages.
+/// The number of messages after which the server sends a flow control reply. The publisher ignores these replies,
+/// because `max_in_flight` already bounds the unacknowledged messages.
 const FLOW: u16 = 1_000;
 
 /// Returns the part of a reply subject that follows the batch ID. Positions start at 1.
@@ -96,15 +97,17 @@ impl Progress {
             (Some(NOT_ENABLED), _) => self.record_error(position, Support::Missing),
             (Some(_), _) => self.record_error(position, Support::Unknown),
             (None, _) if stream.is_empty() => None,
-            // A batch skips a duplicate even if its original is not replicated yet. Only a message that the batch
-            // stored itself, which gives it a sequence, proves that everything before it in the log is committed.
+            // Without a sequence number, the batch stored nothing itself, so report no message as stored. A batch skips
+            // a duplicate even if its original is not replicated yet. Only a message that the batch did store proves
+            // that everything before it in the stream's log is committed.
             (None, Some(_)) if seq == 0 => Some(BatchResult::unacknowledged(Support::Stream(stream))),
             (None, Some(count)) => Some(BatchResult {
                 stored: count.min(self.before_first_error),
                 duplicate,
                 support: Support::Stream(stream),
             }),
-            // An older server treats each message as an ordinary one.
+            // A server without batch support acknowledges each message separately and sends no count. Only the first
+            // message's acknowledgement proves a stored prefix.
             (None, None) => (seq > 0).then(|| BatchResult {
                 stored: usize::from(position == 1),
                 duplicate,
@@ -113,8 +116,9 @@ impl Progress {
         }
     }
 
-    /// Records a rejected message. The next message ends the batch with an acknowledgement unless it is rejected too,
-    /// so an error ends the batch only at the last position.
+    /// Records that the message at `position` was rejected, and ends the batch if it was the last message. Otherwise a
+    /// later reply ends the batch: the server acknowledges the stored prefix when the next message arrives, unless it
+    /// rejects that one too.
     fn record_error(&mut self, position: usize, support: Support) -> Option<BatchResult> {
         self.before_first_error = self.before_first_error.min(position.saturating_sub(1));
         (position == self.length).then(|| BatchResult::unacknowledged(support))

@@ -37,7 +37,8 @@ pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
 ///
 /// With the longest subject, the reply subject must still fit into the server's control line of 4,096 bytes.
 const MAX_INBOX_PREFIX_BYTES: usize = 40;
-/// The number of messages that the client library buffers for a subscription, such as the reply inbox.
+/// The upper limit of `max_in_flight`. The client library buffers this many messages per subscription, including the
+/// acknowledgements in the reply inbox.
 const MAX_IN_FLIGHT: usize = 65_536;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The largest `max_payload` that a server accepts.
@@ -394,7 +395,7 @@ impl NatsConfig {
         match given.as_slice() {
             [] => Ok(Credentials::Anonymous),
             [_] => Ok(given.remove(0).1),
-            // The URL's credentials are listed last, so the first of several entries is always a field name.
+            // `first` is the field that the error names. It is never the URL, whose credentials are listed last.
             [(first, _), others @ ..] => {
                 let others: Vec<_> = others.iter().map(|(name, _)| *name).collect();
                 Err((first, format!("conflicts with {}; use one authentication method", others.join(" and "))))

@@ -78,7 +78,8 @@ impl ConnectionManager {
                 return Ok(session);
             }
             if session.alive() {
-                // A supplied client keeps reconnecting. The publisher's own client is replaced by the next call.
+                // The client did not reconnect in time. If the publisher owns it, end the session so that the next call
+                // opens a new one. A client that the application supplied keeps reconnecting by itself.
                 if self.params.is_some() {
                     session.abandon();
                 }
@@ -99,8 +100,8 @@ impl ConnectionManager {
 
     /// Drops the current session, if any. A client that the application supplied stays open.
     pub(crate) async fn close(&self, config: &NatsConfig) {
-        // If the lock times out, a call is still connecting. The publisher is closed, so no later call uses that
-        // session.
+        // If waiting for the lock times out, another call is still connecting. Its session can be left alone, because a
+        // closed publisher accepts no further calls.
         if let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await
             && let Some(session) = state.session.take()
         {

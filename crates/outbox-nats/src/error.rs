@@ -57,8 +57,8 @@ pub(crate) fn classify(fault: Fault<'_>) -> Classification {
             10056 | 10059 | 10060 | 10109 | 10118 | 10169 | 10185 | 10194 => topic,
             // An account or server limit was reached, or JetStream as a whole is unavailable.
             10002 | 10008 | 10023 | 10028 | 10047 => all(ErrorKind::Throttled),
-            // A message with this ID is still being replicated. Server 2.11 also returns this error, for the whole
-            // duplicate window, for an ID that a full stream rejected.
+            // A message with this ID is still being replicated, so its outcome is unknown. Server 2.11 also returns
+            // this error after a full stream has rejected the ID, until the stream's duplicate window has passed.
             10158 => Classification { kind: ErrorKind::Unconfirmed, ..topic },
             _ => match api_error.code {
                 401 | 403 | 404 => topic,

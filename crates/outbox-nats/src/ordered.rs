@@ -43,7 +43,8 @@ impl BatchState {
         self.aggregates.remove(events);
     }
 
-    /// Makes an aggregate eligible for batching if all of its results report a newly stored event.
+    /// Makes an aggregate eligible for batching if the stream stored all of its events in this call and reported none
+    /// as a duplicate.
     pub(crate) fn after_send(&self, events: &[Envelope], results: &[(usize, SendResult)]) {
         if !self.batch_streams.are_unsupported() {
             let events_where = |is_new: bool| {
@@ -105,7 +106,8 @@ impl OrderedCall<'_> {
     fn plan(self, report: &mut PublishReport) -> Plan {
         let Self { config, encoder, state, session, events, .. } = self;
         let mut plan = Plan::default();
-        // For each aggregate, the stream whose batch its next event may join.
+        // For each aggregate, the stream whose batch holds its previous event. `None` means that the previous event is
+        // not in a batch, so later events are deferred.
         let mut streams: HashMap<_, Option<Arc<str>>> = HashMap::new();
         for (index, event) in events.iter().enumerate() {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
@@ -145,7 +147,8 @@ impl OrderedCall<'_> {
         let result = self.send_batch(&mut items).await;
         let BatchResult { stored, duplicate, support } =
             result.clone().unwrap_or(BatchResult::unacknowledged(Support::Unknown));
-        // A batch may end early because a subject has moved to another stream, so forget that subject's stream.
+        // Update the cache of which subjects accept batches. If a batch ended early, the first unstored message's
+        // subject may have moved to another stream, so remove that subject from the cache.
         if items.len() == 1 || !matches!(support, Support::Stream(_)) {
             items.iter().for_each(|item| state.batch_streams.record(&item.message.subject, &support));
         } else if let Some(item) = items.get(stored).filter(|_| stored > 0) {
@@ -159,7 +162,7 @@ impl OrderedCall<'_> {
                 Err(Fault::TimedOut) => SendResult::TimedOut(message),
                 Err(fault) => transmitter.failure(fault, &message, session),
                 Ok(_) if !is_first => SendResult::Completed(Err(PublishError::deferred())),
-                // Resending the event would exceed the time limit of the call.
+                // No time is left in this call to resend the event as a single message, so report a timeout.
                 Ok(_) if Instant::now() > send_by => SendResult::TimedOut(message),
                 Ok(_) => {
                     resend.extend(encoder.encode(&events[index]).map(|message| (index, message)));

@@ -44,8 +44,8 @@ pub(crate) async fn probe(session: &Session, subject: Option<&str>, config: &Nat
     };
     match request(session, api_call.0, Bytes::from(api_call.1), halfway).await? {
         Some(reply) => check_stream_names(reply, subject, session, config),
-        // The JetStream API does not respond during a leader election, although streams may be healthy. An echo through
-        // the inbox shows whether the connection works.
+        // The JetStream API does not respond during a leader election, although streams may be healthy. Send a message
+        // to the session's own inbox to find out whether the connection still works.
         None => match echo(session, deadline).await? {
             Some(_) => Ok(()),
             None => {
@@ -112,7 +112,8 @@ async fn request(
 async fn echo(session: &Session, deadline: Instant) -> Result<Option<Reply>, PublishError> {
     let mut waiter = session.register("", Expected::AnyMessage);
     let inbox = session.reply_subject(&waiter);
-    // A permission error names the inbox subject, so a second waiter is registered under that subject.
+    // If publishing to the inbox is denied, the server sends an error that names the inbox subject instead of a reply.
+    // Register a second waiter under that subject to receive the error.
     let mut denied = session.register(&inbox, Expected::AnyMessage);
     match timeout_at(deadline, session.send_request(&inbox, Bytes::new(), &denied)).await {
         Ok(Ok(())) => {}

@@ -21,8 +21,8 @@ use crate::response::Response;
 /// unacknowledged events. A healthy server responds within milliseconds.
 #[doc(alias = "stream_lookup_timeout")]
 pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of subjects that one publish looks up. Events on other subjects are retried, eventually one at a
-/// time.
+/// The maximum number of subjects whose streams one publish call looks up after acknowledgement timeouts. Events on
+/// further subjects are diagnosed on a retry, because the relay eventually sends them one at a time.
 const MAX_STREAM_LOOKUPS: usize = 32;
 
 /// The result of sending one message.
@@ -146,7 +146,8 @@ impl Transmitter {
                 Err(classified_error(Fault::PublishDenied, &message, detail))
             }
             Reply::RepliesDenied(_) => Err(self.error_for(Fault::RepliesDenied, &message, session)),
-            // A waiter for a single event never receives these replies.
+            // These reply kinds never reach a waiter for a single event. If one did, it would not be an
+            // acknowledgement.
             Reply::Raw { .. } | Reply::Batch(_) => Err(self.error_for(Fault::TimedOut, &message, session)),
         };
         SendResult::Completed(outcome)
@@ -168,7 +169,8 @@ impl Transmitter {
         };
         let diagnoses: HashMap<_, _> =
             subjects.into_iter().map(diagnose).collect::<FuturesUnordered<_>>().collect().await;
-        // If the server responded to a lookup, assume the same diagnosis for subjects that were not looked up.
+        // A subject beyond the lookup limit has no diagnosis. If another subject's stream was found to be unresponsive
+        // while the server responded, assume the same for it.
         let fallback = diagnoses.values().find(|diagnosis| matches!(diagnosis, Diagnosis::StreamUnresponsive(_)));
         for (index, message) in timed_out {
             let mut error = self.error_for(Fault::TimedOut, &message, session);
@@ -232,7 +234,8 @@ impl Transmitter {
 fn classified_error(fault: Fault<'_>, message: &Message, detail: String) -> PublishError {
     let classification = classify(fault);
     let error = PublishError::new(classification.kind, detail);
-    // `Failed` stands for an unknown error code, which JetStream may return for every event.
+    // `Failed` means an unknown error code. Mark it as ambiguous, because JetStream might return that code for every
+    // event.
     let error = if classification.kind == ErrorKind::Failed { error.ambiguous() } else { error };
     if classification.only_topic { error.with_topic(message.subject.as_str()) } else { error }
 }

@@ -31,7 +31,7 @@ pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 
 const MAX_CHANNELS: u16 = 64;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// RabbitMQ refuses a larger `max_message_size`.
+/// The upper limit of `max_message_bytes`, equal to the largest `max_message_size` that RabbitMQ accepts.
 const MAX_MESSAGE_BYTES: usize = 512 * 1024 * 1024;
 
 const ROUTING_KEY: TopicSyntax =
@@ -315,7 +315,8 @@ fn parse_urls(list: &str) -> Option<Vec<AMQPUri>> {
         |at: &usize| ["amqp://", "amqps://"].iter().any(|scheme| list[at + 1..].trim_start().starts_with(scheme));
     let (mut uris, mut start) = (Vec::new(), 0);
     for end in list.match_indices(',').map(|(at, _)| at).filter(starts_url).chain([list.len()]) {
-        // With any other separator, the second URL and its password would be sent as the virtual host.
+        // Reject an entry that contains two URLs. If they are separated by anything but a comma, the second URL and its
+        // password would be sent to the broker as the virtual host.
         let url = Some(list[start..end].trim()).filter(|url| url.matches("://").count() == 1)?;
         uris.push(url.parse::<AMQPUri>().ok().filter(|uri| !uri.authority.host.contains(','))?);
         start = end + 1;

@@ -45,7 +45,8 @@ pub(crate) struct Session {
     confirms: AtomicUsize,
 }
 
-/// Counts one message as unsent, for both the session and the message's group, until dropped.
+/// Counts one message as not yet written to the socket, until the guard is dropped. It updates two counters: the
+/// session's, and that of the group of messages sent together on one channel.
 pub(crate) struct UnsentGuard<'a>([&'a AtomicUsize; 2]);
 
 impl Drop for UnsentGuard<'_> {
@@ -56,8 +57,9 @@ impl Drop for UnsentGuard<'_> {
     }
 }
 
-/// The session's traffic at the start of a request, used to distinguish a busy connection from a dead one. On a slow
-/// link, a request can time out while queued behind messages; their confirms will show whether the connection works.
+/// A snapshot of the session's traffic at the start of a request, to distinguish a busy connection from a dead one if
+/// the request times out. On a slow link, a request can time out while it is queued behind published messages. The
+/// confirms of those messages then show whether the connection works.
 #[derive(Clone, Copy)]
 struct TrafficSnapshot {
     /// Whether other callers had unsent messages.
@@ -80,7 +82,8 @@ impl Session {
         self.connection.status().connected() && !self.abandoned.load(Ordering::Relaxed)
     }
 
-    /// Counts a message as unsent, for the session and its group, until the returned guard is dropped.
+    /// Counts a message as not yet written to the socket, in the session's counter and in `group_unsent`, until the
+    /// returned guard is dropped.
     pub(crate) fn unsent<'a>(&'a self, group_unsent: &'a AtomicUsize) -> UnsentGuard<'a> {
         let counts = [&self.unsent, group_unsent];
         for count in counts {
@@ -89,7 +92,8 @@ impl Session {
         UnsentGuard(counts)
     }
 
-    /// Takes a traffic snapshot. The caller's `own_unsent` messages do not count as a backlog.
+    /// Takes a traffic snapshot. `own_unsent` is the number of the caller's own unwritten messages, which are excluded
+    /// from `has_backlog`.
     fn traffic(&self, own_unsent: usize) -> TrafficSnapshot {
         let has_backlog = self.unsent.load(Ordering::Relaxed) > own_unsent;
         TrafficSnapshot { has_backlog, confirms: self.confirms.load(Ordering::Relaxed) }
@@ -132,9 +136,9 @@ impl Session {
         self.with_deadline(open, config, until, traffic, Stage::Opening, NO_CHANNEL).await
     }
 
-    /// Abandons the connection after a failure to open a channel. lapin's channel IDs wrap around after `channel_max`,
-    /// and it cannot reuse the ID of a channel that the broker closed, for example because the exchange was missing.
-    /// Later requests get a new connection; requests in flight may finish on this one.
+    /// Marks the connection for replacement after a channel could not be opened. lapin's channel IDs wrap around after
+    /// `channel_max`, and it cannot reuse the ID of a channel that the broker closed, for example because the exchange
+    /// was missing, so further attempts could fail too. Requests in flight may still finish on this connection.
     fn on_channel_open_error(&self, error: &lapin::Error) {
         let is_owned = self.socket.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         if is_owned && !is_channel_limit(error) {
@@ -172,8 +176,9 @@ impl Session {
             let context = format!("the exchange `{}` can't be used", config.exchange);
             self.with_deadline(declare, config, until, traffic, Stage::Checking, &context).await?;
         }
-        // Do not pool a newly opened channel. On a slow link, a publish would take and fill that single channel, and
-        // the request to open the next one would queue behind its messages.
+        // Return the channel to the pool only if it came from there. With a single new channel in the pool, a publish
+        // on a slow link would start sending at once, and requests to open more channels would queue behind its
+        // messages.
         if was_idle {
             self.release_channel(channel);
         }

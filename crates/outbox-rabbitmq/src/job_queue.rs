@@ -8,13 +8,15 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::encode::Message;
 
-/// The maximum number of messages that a worker sends as one group. The pipeline is already full at this size.
+/// The maximum number of messages that a worker sends together on one channel, as one *group*. Larger groups would not
+/// increase throughput.
 const MAX_GROUP_EVENTS: usize = 1000;
 /// The maximum size of a group, which bounds memory: lapin holds a copy of each message until it is written to the
 /// socket. A job that exceeds the limit is sent alone.
 const MAX_GROUP_BYTES: usize = 8 * 1024 * 1024;
 
-/// The maximum number of isolated topics. At the limit the set is cleared; topics that fail again are added back.
+/// The maximum number of failed topics whose next job is sent separately (see [`JobQueue::isolate`]). At the limit the
+/// set is cleared; topics that fail again are added back.
 const MAX_ISOLATED_TOPICS: usize = 1000;
 
 /// A subset of the events of one publish call.
@@ -38,7 +40,8 @@ struct State {
     workers: usize,
     next_ticket: u64,
     closed: bool,
-    /// Topics with a topic-specific failure. A topic is removed when the next job for it is sent.
+    /// Topics whose next job is sent separately from other jobs, because their last publish had a topic-specific
+    /// failure. A topic is removed when that job is sent.
     isolated: HashSet<String>,
 }
 
@@ -47,8 +50,8 @@ impl JobQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a job and returns its ticket and whether the caller must start a worker. Returns `None` after
-    /// [`JobQueue::close`].
+    /// Adds a job. Returns its ticket, which identifies it for [`JobQueue::withdraw`], and whether the caller must
+    /// start a worker. Returns `None` after [`JobQueue::close`].
     pub(crate) fn push(
         &self,
         messages: Vec<Message>,

@@ -190,7 +190,8 @@ impl Publisher for RabbitMqPublisher {
 
     async fn close(&self) {
         self.shared.queue.close();
-        // Every step of a worker has a timeout, so this one expires only if the runtime is overloaded.
+        // Wait for the workers to exit. Each of their steps has its own timeout, so this one expires only if the
+        // runtime is overloaded.
         if timeout(self.max_publish_time(), self.shared.queue.drained()).await.is_err() {
             tracing::warn!("closing the connection to rabbitmq while confirms are outstanding");
         }

@@ -73,7 +73,8 @@ pub(crate) struct Responses {
 #[derive(Debug)]
 struct Slot {
     sent: bool,
-    /// Whether all pending confirms were polled again after this response arrived.
+    /// Whether all pending confirms were polled again after this response arrived. Until then, a confirm that has not
+    /// been seen yet could still carry this message's return, so an ack does not prove that it was routed.
     trusted: bool,
     response: Response,
 }
@@ -92,7 +93,8 @@ impl Responses {
         self.slots[index].response = response.into();
     }
 
-    /// Marks the responses recorded so far as trusted. The caller must then poll every pending confirm once more.
+    /// Marks the responses recorded so far as trusted. The caller must then poll every pending confirm once more, to
+    /// collect any return that belongs to one of these messages.
     pub(crate) fn mark_trusted(&mut self) {
         self.slots.iter_mut().for_each(|slot| slot.trusted = !matches!(slot.response, Response::None));
     }
@@ -115,7 +117,8 @@ impl Responses {
         let returned: HashSet<_> = returns.iter().map(|r| (r.message_id.as_str(), r.routing_key.as_str())).collect();
         let known: HashSet<_> = messages.iter().map(key).collect();
         let group = GroupContext {
-            // If a return matches no message of this group, no confirm that carries a return can be trusted.
+            // A return that matches no message of this group cannot be attributed. In that case an ack that carries a
+            // return does not count as success.
             all_returns_known: self.complete() && returned.is_subset(&known),
             cause: self.cause(),
             reason: returns.first().map_or("", |r| r.reason.as_str()),
@@ -174,7 +177,8 @@ impl GroupContext<'_> {
     fn no_response(&self, message: &Message, stage: Stage) -> PublishError {
         if let Some(error) = self.cause {
             let cause = Fault::of(error);
-            // If the broker closed the channel, its reason also applies to the messages that were not sent yet.
+            // If the broker closed the channel, classify the unsent messages by its reason too, as if they had been
+            // sent.
             let stage = if matches!(cause, Fault::Closed(..)) { Stage::Sent } else { stage };
             return fault(message, cause, stage, "the channel failed before the confirm arrived")
                 .with_source(error.clone());

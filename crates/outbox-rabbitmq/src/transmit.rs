@@ -72,8 +72,8 @@ pub(crate) async fn transmit(
             }
         }
     };
-    // Check whether the broker itself still responds. On a slow link, the check queues behind this group's messages,
-    // and their confirms may arrive in the meantime.
+    // After a timeout, check whether the broker still responds; if so, only a queue is unresponsive. On a slow link,
+    // the check waits behind the messages just sent, so their confirms may arrive in the meantime and are polled below.
     if end == WaitEnd::TimedOut && session.check_exchange(config, unsent.load(Ordering::Relaxed)).await.is_ok() {
         end = WaitEnd::QueueUnresponsive;
     }

@@ -59,7 +59,8 @@ pub(crate) fn command(home: &Path, dir: &Path, profile: &Profile, main_class: &s
     if let Profile::RecordClasses(file) = profile {
         command.arg(format!("-XX:ArchiveClassesAtExit={}", file.display()));
     } else if archive.is_file() {
-        // The JVM ignores an archive recorded by another Java version.
+        // The class archive is safe to pass after a Java upgrade, because the JVM ignores one recorded by another
+        // version.
         command.arg(format!("-XX:SharedArchiveFile={}", archive.display()));
     }
     command

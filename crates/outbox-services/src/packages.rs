@@ -15,7 +15,8 @@ use crate::{Result, ServiceError};
 /// Fails if `micromamba` is not installed or the packages are unavailable for this platform.
 pub(crate) fn conda(packages: &[&str], target: &Path) -> Result<()> {
     let client = on_path("micromamba").ok_or_else(|| ServiceError::new("`micromamba` is not on the PATH"))?;
-    // Installed files embed their absolute path and cannot be moved, so a symlink publishes them atomically.
+    // Installed files embed their absolute path and cannot be moved. Install into a private directory, then atomically
+    // create `target` as a symlink to it.
     let (home, link) = (target.with_extension(format!("home-{}", std::process::id())), staging_path(target));
     remove(&home)?;
     run(Command::new(client)

@@ -17,7 +17,7 @@ fn ping(port: u16, login: &str, within: Duration) -> Option<String> {
         let mut next = || lines.next().unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into()));
         next()?;
         (&socket).write_all(format!("CONNECT {{\"verbose\":false{login}}}\r\nPING\r\n").as_bytes())?;
-        // The server may send `INFO` again.
+        // Skip further `INFO` lines, which the server may send at any time.
         loop {
             let line = next()?;
             if !line.starts_with("INFO ") {

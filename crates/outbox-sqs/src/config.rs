@@ -278,7 +278,7 @@ impl SqsConfig {
                 reject("region", format!("must match the region in queue_url, `{found}`, got `{given}`"));
                 None
             }
-            // `check_publishing` reports an invalid URL.
+            // Add no region error for an invalid queue URL, which `check_publishing` already reports.
             (None, None) if queue.as_ref().is_none_or(|url| url.last_segment.is_empty()) => None,
             (None, None) => {
                 reject("region", "must be set because queue_url contains no region".to_owned());

@@ -188,7 +188,7 @@ impl Publisher for SqsPublisher {
         // Acquiring every permit waits for the requests in flight. Queued batches get their permits first, see that the
         // publisher is closed and release them.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
-        // Every request has a timeout, so this one expires only if the runtime is overloaded.
+        // Every request has its own timeout, so this wait times out only if the runtime is overloaded.
         if timeout(self.max_publish_time(), self.slots.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the sqs publisher with requests still in flight");
         }

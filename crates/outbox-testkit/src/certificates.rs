@@ -132,7 +132,8 @@ impl Identity {
     pub fn install(&self, server: &mut Postgres) {
         let data = PathBuf::from(server.psql("SHOW data_directory").expect("reading data_directory failed").trim());
         server.psql("ALTER SYSTEM SET ssl = on").expect("enabling TLS failed");
-        // `postmaster.opts` has the owner and mode that the server requires for a key, and is recreated on each start.
+        // Reuse `postmaster.opts` as the key file, because it has the owner and mode that the server requires for a
+        // key. The server recreates that file on each start.
         fs::rename(data.join("postmaster.opts"), data.join("server.key")).expect("creating server.key failed");
         fs::write(data.join("server.key"), &self.key_pem).expect("writing the key failed");
         fs::write(data.join("server.crt"), &self.cert_pem).expect("writing the certificate failed");

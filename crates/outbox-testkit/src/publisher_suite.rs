@@ -179,7 +179,8 @@ macro_rules! publisher_suite {
             }
         }
     };
-    // Each entry is `test name => check function`. The function names are public API, so they are listed separately.
+    // Each entry is `test name => check function`. The two names differ because the functions are public API and cannot
+    // be renamed.
     (@tests $setup:path; $($module:ident { $($test:ident => $check:ident,)+ })+) => {
         $($(
             #[::tokio::test(flavor = "multi_thread", worker_threads = 2)]

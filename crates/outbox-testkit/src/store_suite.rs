@@ -40,7 +40,7 @@ pub trait StoreHarness: Send + Sync {
     /// Opens a transaction that locks the event and its retry row, if any, against deletes and updates until it ends.
     async fn lock(&self, id: i64) -> Box<dyn OpenTransaction>;
 
-    /// Makes every relay of the route count towards bucket shares, as if it had been running long enough.
+    /// Makes every relay of the route eligible for its share of the buckets, as if it had been running long enough.
     async fn age_relays(&self, route: &str);
 
     /// Expires every lease on the route, by the database clock.
@@ -227,7 +227,8 @@ macro_rules! store_suite {
             }
         }
     };
-    // Each entry is `test name => check function`. The function names are public API, so they are listed separately.
+    // Each entry is `test name => check function`. The two names differ because the functions are public API and cannot
+    // be renamed.
     (@tests $setup:path; $($module:ident { $($test:ident => $check:ident,)+ })+) => {
         $($(
             #[::tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -22,7 +22,8 @@ use crate::connection::Connector;
 /// The maximum wait for a token. It counts toward the 8 s wait for a request slot, so OAuth does not lengthen a
 /// publish.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// The delay before the next refresh, after one failed while the old token was valid or the new token also got a 401.
+/// The minimum delay before the token is refreshed again, in two cases: a refresh failed while the old token was still
+/// valid, or a token was fetched because the endpoint answered its predecessor with 401.
 const REFRESH_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
@@ -43,7 +44,8 @@ impl Token {
         Ok(Self { secret, header, rejected: AtomicBool::new(false) })
     }
 
-    /// Records a 401. A late 401 for an old token does not affect its successor.
+    /// Marks this token as rejected with status 401. The mark is per token, so a late 401 for an old token does not
+    /// invalidate the current one.
     pub(crate) fn reject(&self) {
         self.rejected.store(true, Ordering::Relaxed);
     }
@@ -75,7 +77,8 @@ impl Cache {
 
     fn store(&mut self, token: Token, lifetime: Duration, requested: Instant) -> Arc<Token> {
         let token = Arc::new(token);
-        // A URL that always returns 401 must not exhaust the token endpoint's quota.
+        // If this token replaces one that got a 401, delay the next refresh. Otherwise a URL that always returns 401
+        // would exhaust the token endpoint's quota.
         let follows_rejection = self.0.as_ref().is_some_and(|entry| entry.token.is_rejected());
         self.0 = Some(Entry {
             token: Arc::clone(&token),
@@ -116,7 +119,8 @@ impl Tokens {
     /// # Errors
     /// `Unavailable`, if the token endpoint fails and no valid token is cached.
     pub(crate) async fn get(&self) -> Result<Arc<Token>, PublishError> {
-        // The lock is fair and earlier callers have earlier deadlines, so this also bounds the wait for it.
+        // Start the deadline before waiting for the cache lock. That wait needs no timeout of its own, because the lock
+        // is fair and the callers ahead have earlier deadlines.
         let deadline = Instant::now() + self.timeout;
         let mut cache = self.cache.lock().await;
         let now = Instant::now();

@@ -334,7 +334,7 @@ impl WebhookConfig {
         let mut errors = Vec::new();
         let (proxy, grant) = (self.proxy(&mut errors), self.grant(&mut errors));
         let mut policy = AddressPolicy::Anywhere;
-        // `check_requests` reports an invalid URL.
+        // Skip these checks for an invalid URL, which `check_requests` already reports.
         if let Ok(endpoint) = Endpoint::parse(&self.url) {
             let has_files = [&self.ca_file, &self.cert_file, &self.key_file].iter().any(|file| file.is_some());
             let uses_files = endpoint.is_https()
@@ -460,7 +460,8 @@ impl WebhookConfig {
             if is_set_by_publisher(parsed.as_str()) {
                 return Err(format!("`{name}` is set by the publisher"));
             }
-            // CGI and WSGI gateways map `_` and `-` in header names to the same variable.
+            // Compare the name with `_` replaced by `-`, because CGI and WSGI gateways treat both spellings as the same
+            // header.
             let dashed = parsed.as_str().replace('_', "-");
             if dashed == "authorization" || is_set_by_publisher(&dashed) {
                 return Err(format!("many receivers treat `{name}` as `{dashed}`, which the publisher sets"));

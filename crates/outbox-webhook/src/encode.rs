@@ -122,7 +122,8 @@ pub(crate) fn encode(event: &Envelope, rules: &Rules) -> Result<Outgoing, Publis
     let mut own_headers = HeaderMap::new();
     for (own, text) in &message.own {
         let own = name(own)?;
-        // CGI and WSGI gateways map `_` and `-` in header names to the same variable.
+        // Also check the name with `_` replaced by `-`, because CGI and WSGI gateways treat both spellings as the same
+        // header.
         let dashed = own.as_str().replace('_', "-");
         if !is_control(&dashed) && !headers.contains_key(&own) && !headers.contains_key(&*dashed) {
             own_headers.append(own, value(&encode_header(&dashed, text, is_plain_in_http))?);

@@ -24,7 +24,7 @@ pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
     /// Whether the error is limited to this URL; other URLs of the endpoint may still work.
     pub(crate) only_url: bool,
-    /// Whether the response leaves open if the event, the URL or the whole endpoint is at fault.
+    /// Whether the response does not show which is at fault: the event, the URL or the whole endpoint.
     pub(crate) is_ambiguous: bool,
 }
 
@@ -48,7 +48,8 @@ pub(crate) fn classify(end: RequestEnd, is_template: bool) -> Option<Classificat
         0..=199 | 300..=399 | 401 | 402 | 405 | 407 | 421 | 426 | 501 | 505 | 511 => {
             Classification { only_url: true, ..proven(Misconfigured) }
         }
-        // `Retry-After` makes a size limit temporary.
+        // The request is too large. With `Retry-After` the limit is temporary, so the event is not rejected
+        // permanently.
         413 | 431 if !retry_after => proven(Rejected),
         // 509 and 529 are not standard, but commonly mean overload.
         425 | 429 | 503 | 507 | 509 | 529 if is_template => Classification { only_url: true, ..ambiguous(Throttled) },

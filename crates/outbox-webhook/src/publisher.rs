@@ -146,7 +146,7 @@ impl WebhookPublisher {
             Ok(socket) => {
                 verify_http(socket, &format!("{}:{}", endpoint.host(), endpoint.port()), &endpoint.origin()).await
             }
-            // The health check has just connected, so this failure is intermittent.
+            // The health check above has just connected, so treat this connection failure as temporary.
             Err(error) => {
                 Err(RequestResult::connect_error(error).into_error(ErrorKind::Unavailable, &endpoint.origin(), None))
             }
@@ -226,7 +226,8 @@ impl WebhookPublisher {
 /// State shared by the events of one publish call.
 struct Batch {
     start_by: Instant,
-    /// Whether the call has a single event. The relay may count a failure of such a call against the event.
+    /// Whether the publish call has a single event. The relay sends an event alone to find out whether it is at fault,
+    /// so a failure of such a call may use one of the event's attempts.
     is_isolated: bool,
     token: Option<Arc<Token>>,
     connect_error: Mutex<Option<PublishError>>,
@@ -275,7 +276,7 @@ impl Publisher for WebhookPublisher {
         let mut report = PublishReport::unfilled(events.len());
         let mut batch = Batch::of(events);
         if !events.is_empty() {
-            // The batch's deadline is already running, so this wait is part of `TURN_PATIENCE`.
+            // The deadline for starting requests was set above, so the wait for a token counts toward `TURN_PATIENCE`.
             match self.token().await {
                 Ok(token) => batch.token = token,
                 Err(error) => return PublishReport::all_failed(events.len(), &error),

@@ -31,11 +31,11 @@ const READ_FOR_EXCERPT_BYTES: usize = 2 * MAX_EXCERPT_BYTES;
 /// The maximum wait for the response body. It is short, because the status already determines the outcome and the
 /// request still holds its slot.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How soon a reused connection must close for the request to be resent. A close that raced with the request is seen
-/// within one round trip; a later one is treated as the endpoint's reaction to the request.
+/// A request is resent only if its reused connection closes within this time. An idle close that raced with the request
+/// is seen within one round trip; a later close is treated as the endpoint's reaction to the request.
 const STALE_CONNECTION_WINDOW: Duration = Duration::from_secs(1);
-/// Added to the connect timeout, so that the connector's own timeout expires first. The longer timeout covers a
-/// supplied client that has none.
+/// Added to `connect_timeout` for the outer wait for a connection, so that the connector's own timeout expires first.
+/// The outer timeout is needed for a client supplied by the application, which may have no connect timeout.
 const CONNECT_MARGIN: Duration = Duration::from_millis(500);
 
 type Send = dyn Fn(Request<Full<Bytes>>) -> ResponseFuture + std::marker::Send + Sync;
@@ -77,7 +77,8 @@ impl Transmitter {
     }
 
     /// Signs and posts one event. The values of `event_headers` are redacted from errors. `is_isolated` means that the
-    /// event is sent alone, so a connection that closes without a response could count against it.
+    /// event is sent alone, so a failure could use one of its attempts; it is then resent if a reused connection
+    /// closes.
     pub(crate) async fn post(
         &self,
         outgoing: Outgoing,

@@ -70,7 +70,8 @@ async fn partition_increase_quota_and_password_rotation_keep_order_without_dupli
     succeeds(&["routes", "resume", "orders"]);
     delivers().await;
 
-    // The broker allows a burst of about ten seconds' worth. The rest takes longer than `confirm_timeout`.
+    // The broker allows an initial burst of about ten seconds' worth of the quota. The remaining events take longer
+    // than `confirm_timeout` to send at the quota's rate.
     topic.set_quota(&client_id, QUOTA_BYTES_PER_SECOND).await;
     let large = if is_full() { 6_000 } else { 2_000 };
     db.psql(&format!(

@@ -68,7 +68,7 @@ async fn delivers_through_a_host_list_a_full_stream_and_rotated_secrets() {
     };
     write_secrets(1);
     let config = keys.iter().fold(config, |config, key| config.with_file(key, &directory.join(key)));
-    // With one attempt, any failure counted against an event would leave a dead letter.
+    // With `max_attempts = 1`, any failure that used an attempt would leave a dead letter, which makes it detectable.
     let config = config.with("relay.max_attempts", "1").with("relay.lease", "30s").with("log.level", "trace");
     let relay = config.start_with(&[]).await;
     load::fill_types(&db, 400, &["full", "ok"]).await;

@@ -35,7 +35,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delivery timeout when no fault is active. It allows for the two-second poll interval and a busy machine.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Creates a role for which `pg_lock_status()` is empty. A relay with this role mistakes uncommitted IDs for gaps.
+/// Creates a role for which `pg_lock_status()` is empty. A relay with this role sees no open writers, so it treats
+/// uncommitted row IDs as rolled back and misses their events.
 const BLIND: &str = "
     CREATE SCHEMA blind;
     CREATE FUNCTION blind.pg_lock_status() RETURNS SETOF pg_catalog.pg_locks LANGUAGE sql
@@ -90,7 +91,8 @@ struct Member {
     config: RelayConfig,
     to_database: FaultProxy,
     to_broker: FaultProxy,
-    /// Keeps a Kafka client on the proxy after it has bootstrapped.
+    /// Rewrites the address that a Kafka broker advertises, so that the client keeps using the proxy after
+    /// bootstrapping.
     _gateway: Option<Gateway>,
     relay: Option<Relay>,
 }
@@ -241,8 +243,8 @@ impl<D: Proxyable> Scenario<D> {
         .await;
     }
 
-    /// Commits an event after a later one was delivered, with nothing that could reveal it by chance: no other writer,
-    /// full sweep, relay start or rebalance.
+    /// Commits an event after one with a higher row ID was delivered. No other writer, full sweep, relay start or
+    /// rebalance occurs meanwhile, because any of them could make the relay find the event by chance.
     async fn quiet(&mut self, length: Duration) {
         self.all_delivered(RECOVERY_TIMEOUT, "the outbox is empty before the quiet phase").await;
         // Drain the destination, because a broker that holds ten minutes of events restarts increasingly slowly.

@@ -73,7 +73,8 @@ impl Fault {
         }
     }
 
-    /// Returns the number of relays that this fault may leave with a window of unacknowledged events.
+    /// Returns how many windows of duplicates this fault may cause: one for each relay that it can leave with
+    /// unacknowledged events.
     pub(crate) const fn duplicate_windows(self, relays: usize) -> usize {
         match self {
             Self::Kill(_) | Self::Freeze(..) | Self::Cut(..) | Self::Silence(..) | Self::LoseReplies(..) => 1,
@@ -127,7 +128,7 @@ impl Schedule {
         &self.0
     }
 
-    /// Returns the maximum number of windows that the schedule can duplicate.
+    /// Returns the maximum number of duplicates that the schedule may cause, in multiples of the in-flight window.
     pub(crate) fn duplicate_windows(&self, relays: usize) -> usize {
         self.0.iter().map(|(_, fault)| fault.duplicate_windows(relays)).sum()
     }

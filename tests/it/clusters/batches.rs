@@ -1,6 +1,8 @@
-//! In a replicated destination, no event passes a failed event of its ordered batch.
+//! On a replicated destination, no event is stored after an earlier event of its aggregate failed in the same ordered
+//! batch.
 //!
-//! Each case also runs with plain pipelining, which must break the order. That shows that the case detects a violation.
+//! As a control, each case also sends the events as an ordinary, unordered batch. That must break the order, which
+//! shows that the case can detect a violation.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -115,7 +117,7 @@ async fn insert(db: &Database, topic: &str, count: i32, failing: i32, bytes: i32
     ids.into_iter().map(EventId::from_uuid).collect()
 }
 
-/// Records outcomes, and optionally replaces ordered batches with plain pipelining.
+/// Wraps a publisher and records its outcomes. If `pipelines` is set, it sends ordered batches as ordinary ones.
 #[derive(Debug)]
 struct Observed {
     inner: Box<dyn Publisher>,

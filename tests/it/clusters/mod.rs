@@ -20,7 +20,7 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 const NODES: usize = 3;
 const STEP_LIMIT: Duration = seconds(90);
 const CONFIRM_TIMEOUT: &str = "5s";
-/// Long enough for a publish and its retry to time out.
+/// How long two of the three nodes stay down: long enough for a publish and its retry to time out.
 const MAJORITY_OUTAGE: Duration = seconds(12);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,7 +90,7 @@ async fn survives_node_failures<C: Cluster>() {
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(cluster) = C::start().await else { return };
     load::prepare(&db).await;
-    // With one attempt, any failure that counts against an event dead-letters it.
+    // With `max_attempts = 1`, any failure that used an attempt would leave a dead letter, which makes it detectable.
     let relay = cluster.configure(config).with("relay.max_attempts", "1").with("relay.lease", "30s").start().await;
     let writer = load::trickle(&db.url(), Duration::from_millis(20), 20);
 

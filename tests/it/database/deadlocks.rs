@@ -122,7 +122,7 @@ async fn operate(url: String, end: Instant, done: Arc<AtomicU64>) {
                 let long_ago = SystemTime::now() - seconds(86_400);
                 match retention::purge(&mut conn, &schema, long_ago, &operator, 0).await {
                     Ok(purged) => purged.events,
-                    // `purge` fails instead of waiting for a lock.
+                    // Tolerate `lock_not_available` (55P03), because `purge` fails instead of waiting for a lock.
                     Err(error)
                         if error.as_database_error().is_some_and(|error| error.code().as_deref() == Some("55P03")) =>
                     {
@@ -147,8 +147,8 @@ async fn operate(url: String, end: Instant, done: Arc<AtomicU64>) {
     }
 }
 
-/// Inserts blocked events and settles them concurrently in different orders, as former bucket owners with late
-/// acknowledgements would. The test does not expect these events to be delivered.
+/// Inserts blocked events and deletes them from two stores at once, in different orders. This simulates former bucket
+/// owners that receive late acknowledgements. The test does not expect these events to be delivered.
 async fn confirm_late(url: String, end: Instant) {
     const BLOCKED: &str = "
         WITH written AS (
@@ -171,8 +171,8 @@ async fn confirm_late(url: String, end: Instant) {
     }
 }
 
-/// Retries the settle, as a relay does. Creating a history partition rejects rows that are concurrently being inserted
-/// into the default partition, and the next attempt succeeds.
+/// Settles the events, retrying as a relay does. While a history partition is being created, PostgreSQL rejects
+/// concurrent inserts into the default partition; the next attempt succeeds.
 async fn settle(store: &PgStore, confirmed: &[Confirmed]) {
     while let Err(error) = store.settle("orders", confirmed).await {
         let is_moved = format!("{error:?}").contains("violates partition constraint");
@@ -227,7 +227,8 @@ async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
         let verdict = load::history(&db).await.judge(recorder.arrivals());
         println!("{verdict}; operators changed {}", done.load(Relaxed));
         assert!(verdict.lost == 0 && verdict.committed > 100 && done.load(Relaxed) > 100, "{verdict}");
-        // A session may not report its statistics until it ends.
+        // Wait for all sessions to end before reading the deadlock count, because a session may not report its
+        // statistics until then.
         let sessions = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database()";
         until(seconds(20), "all sessions have ended", || async { db.number(sessions).await == 0 }).await;
         let deadlocks = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()";

@@ -169,13 +169,13 @@ async fn fail_over_with_reused_ids(owner: Owner) {
         drop(writers);
         let mut old = scenario.db.replace_server(standby);
         block_in_place(|| scenario.db.server().promote()).unwrap();
-        // These events were delivered, but their deletion was not replicated.
+        // Events still in the new primary's outbox were already delivered, but their deletion was not replicated.
         let back = usize::try_from(scenario.db.count("events").await).unwrap();
         assert_eq!(back, if owner == Owner::Replicated { 0 } else { 500 });
         let first = scenario.db.number("SELECT nextval('outbox.events_id_seq')").await;
 
-        // Advance the new primary's sequence past the old one before the relay connects, so that only the server's
-        // identity reveals the failover.
+        // Advance the new primary's ID sequence beyond the old primary's before the relay connects. The relay then
+        // cannot notice the failover by a lower sequence value, only by the server's identity.
         load::finish(load::spawn(&scenario.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
         let port = scenario.db.server().port();
         scenario.redirect_to(port);

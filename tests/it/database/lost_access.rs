@@ -24,7 +24,8 @@ async fn assert_recovers(
     let proxy = FaultProxy::start(db.authority()).await.unwrap();
     let url = proxy.url_for(&db.url()).replace("postgres@", &format!("{role}@"));
     let Some(config) = RelayConfig::new(&url) else { return };
-    // Use the default lease, because a failed renewal is retried ten times per lease period.
+    // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would add
+    // connection attempts to the count.
     let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
     relay.wait_owner(seconds(20)).await;
     let delivers = async || {
@@ -44,7 +45,7 @@ async fn assert_recovers(
     pass(length).await;
     let (attempts, cpu_used, took) = (proxy.accepted() - attempts, relay.cpu_time() - cpu_used, begun.elapsed());
     relay.wait_idle().await;
-    // If the outage began with a different error, the new cause is logged only after 20 s.
+    // Allow 40 s: during an outage the relay logs only every 20 s, and its first line may have shown a different error.
     until(seconds(40), "the log reports the cause", || std::future::ready(relay.logged(line) > 0)).await;
     restore().await;
     let restored = Instant::now();
@@ -55,8 +56,8 @@ async fn assert_recovers(
         restored.elapsed()
     );
     delivers().await;
-    // After a few fast retries, reads and settles reconnect at most once per second, as does the lease. The doorbell
-    // reconnects less often.
+    // Allow three connection attempts per second, plus a few fast initial retries. The connections for reads, settles
+    // and the lease each reconnect at most once per second, and the doorbell's less often.
     assert!(attempts < 10 + 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
     assert!(relay.logged("") < if is_full() { 60 } else { 30 }, "{:?}", relay.log());
     assert_eq!(relay.stop().await, Some(0));

@@ -133,7 +133,8 @@ async fn relay_and_commands_work_through_transaction_pooler() {
         until(seconds(30), "the event is delivered", || async { second.output().contains(written.trim()) }).await;
         assert_eq!(second.stop().await, Some(0));
 
-        // Concurrent checks can rotate through the pooler's sessions in lockstep, so try several levels of concurrency.
+        // The doorbell check must always detect the pooler. The server sessions that a check gets depend on how many
+        // checks run at once, so try several levels of concurrency.
         let doorbell = Doorbell::new(&PgConfig::new(&pooled.url), seconds(60)).unwrap();
         for together in [1, 2, 3, 4].repeat(10) {
             for checked in join_all((0..together).map(|_| doorbell.check())).await {

@@ -64,7 +64,8 @@ async fn exercise(db: Database, name: &str) {
     until(seconds(20), name, || async { db.try_psql(enqueue).is_ok() }).await;
     until(seconds(20), name, || async { db.count("events").await == 0 }).await;
     let verdict = load::history(&db).await.judge(recorder.arrivals());
-    // The event from `psql` is not in the ledger, so the checker counts it as invented.
+    // The event from `psql` is not in the `ledger` table of committed events, so the history checker counts one
+    // `invented` event.
     let wrong = (verdict.lost, verdict.duplicates, verdict.order_violations, verdict.contradictory);
     assert!(wrong == (0, 0, 0, 0) && verdict.invented == 1, "{name}: {verdict}");
 
@@ -109,7 +110,8 @@ async fn non_default_server_settings_do_not_affect_delivery() {
     within(seconds(120), join_all(working)).await;
 }
 
-/// Separate from the other settings, whose blocking calls would stall this case inside a transaction.
+/// This case does not run concurrently with the other settings. Their blocking calls would pause it inside a
+/// transaction for longer than its short timeouts allow.
 #[tokio::test(flavor = "multi_thread")]
 async fn short_server_timeouts_do_not_affect_delivery() {
     let Some(db) = database_with("timeouts", &SHORT_TIMEOUTS).await else { return };
@@ -154,8 +156,9 @@ async fn idle_session_timeout_is_not_reported_as_outage() {
     let Some(db) = Database::shared("settings_rest").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(60), async {
-        // An idle relay only renews its lease, every five seconds, and finds its sessions closed. It skips the health
-        // check for sessions idle for under a second, so the server's timeout must be well above that.
+        // While idle, the relay only renews its lease, every five seconds, so the 4 s timeout closes its sessions in
+        // between. The relay pings a session before use only if it was idle for a second, so the timeout must be well
+        // above that.
         let config = config.with("relay.lease", "15s").with("relay.poll_interval", "60s");
         let set = "ALTER DATABASE %I SET idle_session_timeout = ''4s''";
         db.psql(&format!("DO $$ BEGIN EXECUTE format('{set}', current_database()); END $$"));
@@ -166,7 +169,8 @@ async fn idle_session_timeout_is_not_reported_as_outage() {
             db.psql("SELECT outbox.enqueue('order', n::text, 'x', '1') FROM generate_series(1, 100) AS n");
             until(seconds(30), "all events arrive", || async { relay.output().lines().count() == round * 100 }).await;
         }
-        // The gauges refresh every 15 s, so their second query has run after this wait.
+        // The gauges refresh every 15 s. After this wait they have refreshed again, on a session that the server had
+        // closed.
         pass(seconds(2)).await;
         assert!(relay.scrape().await.contains("\noutbox_events_pending{"));
         let warnings = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));

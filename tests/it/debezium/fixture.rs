@@ -20,7 +20,8 @@ pub(super) const TIMEOUT: Duration = seconds(240);
 pub(super) struct Fixture {
     pub(super) db: Database,
     pub(super) relay: RelayConfig,
-    /// Neither publisher is told the topic; both must derive it from this value.
+    /// The aggregate type of all events. Debezium and the relay must both derive the topic from it, as neither has the
+    /// topic configured.
     pub(super) aggregate_type: String,
     topic: KafkaTopic,
     brokers: String,

@@ -31,7 +31,8 @@ async fn write(mut conn: PgConnection, kind: String, aggregate: i32, stop: Cance
         let mut transaction = conn.begin().await.unwrap();
         let insert = sqlx::query(INSERT).bind(&kind).bind(aggregate).bind(count).bind(EVENTS_PER_TRANSACTION);
         insert.execute(&mut *transaction).await.unwrap();
-        // Overlapping transactions straddle any handover position.
+        // Keep the transaction open for a while, so that some transaction is in progress at whichever WAL position the
+        // relay takes over.
         pass(Duration::from_millis(fastrand::u64(20..100))).await;
         transaction.commit().await.unwrap();
         count += EVENTS_PER_TRANSACTION;
@@ -82,7 +83,8 @@ async fn hand_over(crash: bool) {
     let mut records: Vec<_> = debezium.iter().chain(&relay).collect();
     records.sort_by_key(|record| record.offset);
     let (mut seen, mut first_deliveries) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
-    // As in a consumer, a duplicate is recognized only by the same ID in the same partition.
+    // Deduplicate as a consumer would: a record is a duplicate only if the same ID occurred earlier in the same
+    // partition.
     for record in records.into_iter().filter(|record| seen.insert((record.partition, header(record, "id")))) {
         let [aggregate, payload] = event(record);
         first_deliveries.entry(aggregate).or_default().push(payload);

@@ -113,7 +113,8 @@ async fn compare(converter: &str, connect_class: &str, schemas: &str) {
     let (schema, mappings) = (TABLES.map(|table| table.create()), TABLES.map(|table| table.mapping()));
     let Some(mut fixture) = Fixture::new(&schema.concat(), &mappings.concat()).await else { return };
     let connectors = TABLES.map(|table| {
-        // StringConverter would print the Java object that holds a binary payload.
+        // Binary payloads need `BinaryDataConverter`, because `StringConverter` would print the Java object instead of
+        // its bytes.
         let is_binary = connect_class == STRING_CONVERTER && table.payload_type == "bytea";
         let placement = "type:header:eventType,tenant_id:header:tenant,version:header,urgent:header,note:header";
         fixture

@@ -18,8 +18,8 @@ const EVENTS: &str = "
            CASE WHEN n % 2 = 0 THEN '{\"tenant\":  \"a\"}'::json END
       FROM generate_series(1, 300) AS n";
 
-/// Inserts 1,000 history rows each into an expired partition, the default partition with an expired date, and the
-/// default partition with today's date.
+/// Inserts 3,000 history rows: 1,000 into an expired partition, 1,000 with an expired date into the default partition,
+/// and 1,000 with today's date into the default partition.
 const OLD: &str = "
     CREATE TABLE outbox.history_20200101 PARTITION OF outbox.history
       FOR VALUES FROM ('2020-01-01 00:00+00') TO ('2020-01-02 00:00+00');
@@ -217,7 +217,8 @@ async fn long_history_query_does_not_delay_delivery() {
         assert_eq!((relay.output().lines().count(), relay.stop().await), (300, Some(0)));
         run(&mut of_all, "COMMIT").await;
         run(&mut of_old, "COMMIT").await;
-        // The relay's backends keep their locks until they exit, and `purge` does not wait for a lock.
+        // Wait for the relay's backends to exit. They keep their locks until then, and `purge` does not wait for a
+        // lock.
         let backends = "SELECT count(*) FROM pg_stat_activity \
                         WHERE datname = current_database() AND application_name LIKE 'outbox-relay%'";
         until(seconds(20), "the relay's sessions have ended", || async { db.number(backends).await == 0 }).await;

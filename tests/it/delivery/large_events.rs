@@ -13,8 +13,8 @@ use crate::fixtures::relay::RelayConfig;
 
 const SIZE: usize = 10_000_000;
 
-/// The memory limit, far below the total payload size of the long form. It allows for the relay's baseline, transient
-/// copies, and the default `window_bytes`, `queue_bytes` and batch size.
+/// The limit on the relay's resident memory, far below the 1 GB of payloads written with `--full`. It allows for the
+/// relay's idle memory, transient copies, and the default `window_bytes`, `queue_bytes` and batch size.
 const MAX_RESIDENT: u64 = 400 * 1024 * 1024;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -81,13 +81,15 @@ async fn committed_late(open: Duration) {
     scenario.end(2, 1).await;
 }
 
-/// Three seconds is long enough for the reader to track the transaction as a long-running writer.
+/// After 2 s the reader tracks an open transaction separately from the low watermark, so three seconds exercise that
+/// path.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_commit_is_delivered_after_three_seconds() {
     within(seconds(60), committed_late(seconds(3))).await;
 }
 
-/// The low watermark advances far past the late event while its transaction is tracked as a long-running writer.
+/// The reader tracks a long-running transaction separately, so the low watermark advances far past its uncommitted
+/// event.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_commit_is_delivered_after_thousands_of_later_events() {
     within(seconds(60), async {
@@ -139,8 +141,9 @@ async fn insert_paused_in_before_trigger_is_delivered() {
     .await;
 }
 
-/// T2 writes its business row, T1 writes its row and event, and T2 writes its event and commits. T1 commits `open`
-/// later, so it has the higher transaction ID but the lower row ID.
+/// Transaction IDs and row IDs are allocated in opposite orders. T2 writes its business row, T1 writes its row and
+/// event, and T2 writes its event and commits. T1, with the higher transaction ID but the lower row ID, commits after a
+/// delay of `open`.
 async fn overtaken_by_an_older_transaction(open: Duration) {
     let Some(scenario) = Scenario::start().await else { return };
     run(&mut scenario.db.connect().await, "CREATE TABLE business (row integer)").await;

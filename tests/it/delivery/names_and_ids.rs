@@ -24,7 +24,8 @@ async fn row_ids_up_to_i64_max_are_delivered() {
         let mut expected = 0;
         for first in [1_i64, 3_000_000_000, (1 << 53) + 1, i64::MAX - 807] {
             run(&mut db.connect().await, &format!("ALTER SEQUENCE outbox.events_id_seq RESTART {first}")).await;
-            // Test each range with a relay that was running before the jump, and with one that starts afterwards.
+            // Test each ID range with a relay that was running when the sequence was restarted, and with one started
+            // afterwards.
             for started_here in [false, true] {
                 if started_here {
                     assert_eq!(relay.stop().await, Some(0));

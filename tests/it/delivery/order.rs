@@ -14,7 +14,7 @@ use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::recorder::Recorder;
 
-/// The long form takes about four minutes on two busy CPUs.
+/// The timeout for one test. With `--full`, a test takes about four minutes on two busy CPUs.
 fn limit() -> Duration {
     seconds(if is_full() { 880 } else { 280 })
 }

@@ -21,7 +21,8 @@ async fn left(db: &Database, aggregate_type: &str) -> i64 {
     db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{aggregate_type}'")).await
 }
 
-/// Routes the aggregate type `takes` to NATS and all others to RabbitMQ. The queue is too small for a whole round.
+/// Routes the aggregate type `takes` to NATS and all others to RabbitMQ. The relay's in-memory queue holds fewer than
+/// [`ROUND`] events.
 fn two_brokers(config: RelayConfig, stream: &NatsStream, takes: &str, url: &str, exchange: &str) -> RelayConfig {
     let config = stream.configure(config).with("route.0.name", takes).with("route.0.match.aggregate_type", takes);
     let config = config.with("route.1.name", "rest");

@@ -117,8 +117,8 @@ async fn cancel_racing_with_promotion_has_one_winner() {
         relay.wait_owner(seconds(20)).await;
         let (outbox, mut conn) = (Outbox::default(), db.connect().await);
         let (mut cancelled, mut sent) = (Vec::new(), Vec::new());
-        // Converge on the moment of promotion: wait longer after a successful cancellation, and less after a failed
-        // one.
+        // Make the cancellation race with the promotion: wait longer after a cancellation that succeeded, and less
+        // after one that came too late.
         let mut pause = Duration::from_millis(30);
         for _ in 0..50 {
             let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();

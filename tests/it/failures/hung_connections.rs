@@ -74,7 +74,8 @@ async fn hung_broker_and_database_calls_time_out() {
         until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
-        // Each of the three blackholes can cause two resends, one for each timeout on the connection.
+        // Allow six windows of duplicates: each of the three blackholes can cause two resends, one for each timeout on
+        // the connection.
         assert_eq!((verdict.lost, verdict.order_violations), (0, 0), "{verdict}");
         assert!(verdict.duplicates <= 6 * WINDOW, "{verdict}");
     })

@@ -67,7 +67,7 @@ async fn survives_long_outage(mut destination: impl Restartable) {
         let waited = db.count("events").await;
         let newest = db.number("SELECT max(id) FROM outbox.events").await;
         destination.restart_server().await;
-        // The restart returns only once the broker accepts clients.
+        // Measure recovery from here: `restart_server` returns only once the broker accepts clients.
         let back = Instant::now();
         let waiting = format!("SELECT count(*) FROM outbox.events WHERE id <= {newest}");
         until(seconds(60), "delivery resumes", || async { db.number(&waiting).await < waited }).await;
@@ -105,7 +105,8 @@ async fn long_database_outage_limits_reconnects_and_logging() {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         load::prepare(&db).await;
-        // Use the default lease, because a failed renewal is retried ten times per lease period.
+        // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would add
+        // connection attempts to the count.
         let relay = config.with_rabbitmq(&url, &queue.name).with("relay.lease", "15s").start().await;
         relay.wait_owner(seconds(20)).await;
         let writer = load::trickle(&db.url(), GAP, 100);
@@ -126,7 +127,8 @@ async fn long_database_outage_limits_reconnects_and_logging() {
             "{attempts} connections in {took:?}, {cpu_used:?} of CPU time, {logged} lines; resumed after {:?}",
             back.elapsed()
         );
-        // Reads and settles reconnect at most once per second, as does the lease. The doorbell reconnects less often.
+        // Allow three connection attempts per second. The connections for reads, settles and the lease each reconnect
+        // at most once per second, and the doorbell's less often.
         assert!(attempts < 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
         assert!(logged <= 20, "{logged} lines");
 

@@ -75,7 +75,7 @@ async fn survives_repeated_kills(mut destination: impl Restartable) {
     let part = if is_full() { 5_000 } else { 1_250 };
     let Some(db) = Database::shared(&format!("outage_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
-    // On a busy machine, an SQS emulator accepts only tens of events per second.
+    // The timeout is generous, because on a busy machine an SQS emulator accepts only tens of events per second.
     let limit = seconds(if is_full() { 240 } else { 60 });
     within(limit * 4 + seconds(40), async {
         load::prepare(&db).await;
@@ -105,7 +105,7 @@ async fn survives_repeated_kills(mut destination: impl Restartable) {
             );
         }
         load::finish(load::spawn(&db.url(), &load)).await;
-        // The long form needs extra time to drain its backlog through an emulator.
+        // With `--full`, the larger backlog needs extra time to drain through an SQS emulator.
         let drains = if is_full() { limit * 2 } else { limit };
         until(drains, "the outbox is empty", || async { db.count("events").await == 0 }).await;
         until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;

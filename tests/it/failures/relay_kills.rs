@@ -35,8 +35,8 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
             // Wait until delivery is under way, so that the kill happens with events in flight.
             consumer.wait_for(before + events / (2 * kills), seconds(120)).await;
             assert!(db.count("events").await > 0, "kill {kill} came too late");
-            // These duplicates stem from the previous kill, because a relay first resends its predecessor's unsettled
-            // events.
+            // The duplicates caused by the previous kill have all arrived by now, because a new relay first resends the
+            // events that its predecessor had not settled.
             let so_far = consumer.duplicates();
             assert!(so_far - duplicates <= WINDOW * relays(), "{} duplicates before kill {kill}", so_far - duplicates);
             duplicates = so_far;

@@ -26,7 +26,8 @@ const OTHER_STATES: &str = "
     INSERT INTO outbox.scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, due_at)
     SELECT event_id, 'order', 'scheduled', 'order.changed', '1', now() + interval '2 seconds' FROM made";
 
-/// Advances the transaction ID far beyond that of a new cluster, which would break a cursor based on transaction IDs.
+/// Advances the transaction ID far beyond that of a new cluster. A relay that tracked its position by transaction ID
+/// would then miss events after the restore.
 const ADVANCE_TRANSACTION_ID: &str =
     "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
 

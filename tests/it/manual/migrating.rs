@@ -117,7 +117,8 @@ fn inserted(messages: &[Vec<u8>], table: &str) -> Vec<Uuid> {
                     relation = Some(&message[1..5]);
                 }
             }
-            // The first column's text follows `N`, the column count, `t` and the value's length.
+            // An `Insert` message. The first column, the event ID, starts at byte 13: after the type, the relation ID,
+            // `N`, the column count, `t` and the value's length.
             b'I' if relation == Some(&message[1..5]) => {
                 let id = std::str::from_utf8(&message[13..49]).unwrap();
                 events.push(id.parse().unwrap());
@@ -243,7 +244,8 @@ async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, d
         }
         until(seconds(20), "the old relay publishes", async || seen.lock().await.len() >= 200).await;
 
-        // Stall the old relay and keep a service's transaction open. The cut-over must wait for it and time out.
+        // Stall the old relay and keep a service's transaction open. The cut-over script must wait for that transaction
+        // and hit its lock timeout.
         let behind = seen.lock().await;
         let mut slow = PgConnection::connect(&url).await.unwrap();
         let mut tx = slow.begin().await.unwrap();

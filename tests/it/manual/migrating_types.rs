@@ -163,7 +163,8 @@ async fn cut_over_rollback_and_requeue_convert_column_types() {
                 migration.run(&[BEFORE_ROLLBACK, rollback, "RESET ROLE"]).await;
                 migration.assert_rows(1, RESTORED).await;
 
-                // The table now has a row, which the second cut-over tests but must not enqueue.
+                // The old table now has a row. The second cut-over uses it to test the conversion, but must not enqueue
+                // it.
                 migration.run(&[FAIL, cut_over, "RESET ROLE"]).await;
                 migration.assert_rows(0, "outbox.events").await;
                 if recipe[1] != "outboxevent" {

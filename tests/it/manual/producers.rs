@@ -39,8 +39,8 @@ fn printed(command: &mut Command) -> String {
     format!("{}{errors}", String::from_utf8_lossy(&output.stdout))
 }
 
-/// Returns the event ID in a program's output, after checking that it named the constraint that its invalid event
-/// violated.
+/// Returns the event ID that an example program printed. Also asserts that the program reported its deliberately
+/// invalid event with the name of the violated constraint.
 fn enqueued_id(output: &str) -> EventId {
     let refused =
         output.lines().find(|line| line.starts_with("refused: ")).expect("the program reports the invalid event");
@@ -66,7 +66,8 @@ async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str) -> Even
         run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, state text NOT NULL)").await;
         let theirs = produce(&db.url()).await;
         assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "one order was rolled back");
-        // The bulk insert keeps its order, with more events than one bind parameter per value would allow.
+        // The bulk insert preserves the order of its 20,000 events, which would exceed PostgreSQL's parameter limit if
+        // each value were bound separately.
         let in_order = "SELECT count(*) FROM (SELECT aggregate_id::bigint - lag(aggregate_id::bigint, 1, -1::bigint)
                           OVER (ORDER BY id) AS step FROM outbox.events WHERE event_type = 'order.imported') AS e WHERE step = 1";
         assert_eq!(number(&mut conn, in_order).await, 20_000);

@@ -79,7 +79,8 @@ async fn saga_keeps_balance_and_stock_consistent() {
         };
         let concluded = "SELECT count(*) FROM orders WHERE state <> 'placed'";
 
-        // Each service starts its relay only after declaring its queue.
+        // A row in `relays` shows that a service is ready, because each starts its relay only after declaring its
+        // queue.
         let ready = async |db: &Database| {
             until(seconds(30), "the service is consuming", async || db.count("relays").await == 1).await
         };

@@ -129,7 +129,7 @@ impl Session {
         for (number, step) in steps.iter().enumerate() {
             let printed = self.read(&format!("{number}.out"));
             let Some(expected) = step.prints else { continue };
-            // The page uses batches of 100 events, whereas the long form uses 1,000.
+            // The page shows batches of 100 events, but with `--full` the test uses 1,000.
             let expected = if is_full() { expected.replace("100", "1000") } else { expected.to_owned() };
             assert!(
                 matches_expected(&printed, &expected),
@@ -191,7 +191,7 @@ async fn walkthrough_commands_print_documented_output() {
                 ("FIRST", &probes[0]),
                 ("SECOND", &probes[1]),
                 ("BATCH", if is_full() { "1000" } else { "100" }),
-                // With the page's default lease, a new relay would wait five seconds for its share.
+                // Shorten the lease: with the default, a new relay would wait five seconds before it receives buckets.
                 ("OUTBOX__RELAY__LEASE", "3s"),
             ],
         );

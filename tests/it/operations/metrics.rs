@@ -83,7 +83,8 @@ fn global_value(samples: &Samples, name: &str) -> Option<f64> {
     value(samples, name, &[("route", "*")])
 }
 
-/// A scrape that queried the locked table would block or omit the gauge.
+/// Asserts that `/metrics` reports the backlog gauge while `events` is locked. A scrape that queried the table would
+/// block or omit the gauge.
 async fn assert_scrape_is_cached(db: &Database, relay: &Relay) {
     let mut conn = db.connect().await;
     run(&mut conn, "BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await;
@@ -222,7 +223,7 @@ async fn alert_rules_pass_promtool_tests() {
     assert!(String::from_utf8_lossy(&output.stdout).contains("SUCCESS"), "{output:?}");
 }
 
-/// Grafana's variables are replaced before a query reaches Prometheus.
+/// The test substitutes Grafana's variables, as Grafana does before a query reaches Prometheus.
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_queries_are_valid_promql() {
     let Some(mut tool) = promtool() else { return };

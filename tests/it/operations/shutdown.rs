@@ -36,7 +36,8 @@ impl Scenario {
         let config = RelayConfig::new(&to_database.url_for(&db.url()))?;
         let config = config.with_rabbitmq(&to_broker.url_for(&url), &queue.name);
         let config = config.with("relay.window", &WINDOW.to_string()).with("relay.shutdown_grace", "3s");
-        // These tests count one relay's window, so they ignore `--relays`: no companions and no short lease.
+        // These tests count the events in one relay's window, so they ignore `--relays`: they start a single relay and
+        // keep the default lease.
         let config = config.with("relay.lease", "15s");
         let consumer = queue.consume().await;
         load::prepare(&db).await;
@@ -55,7 +56,8 @@ impl Scenario {
 
     /// Starts a relay and returns once the broker has a full window of events, whose confirms the proxy holds back.
     async fn relay_awaiting_confirms(&self) -> Relay {
-        // A second channel could not be opened while replies are held.
+        // Use one channel, because the relay could not open a second one while the proxy holds back the broker's
+        // replies.
         let config = self.config.clone().with("route.0.rabbitmq.channels", "1");
         let config = config.with("route.0.rabbitmq.confirm_timeout", "1h").with("route.0.publish_timeout", "4h");
         let relay = self.relay(&config).await;

@@ -79,7 +79,7 @@ async fn status_explains_why_events_wait() {
         for part in ["scheduled       3\n", "breaker ", "1 paused, including topic `no-queue.cart`", "standby"] {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
-        // After taking over, the second relay has a single row and is no longer listed as a standby.
+        // After taking over, the second relay has a single row in `relays` and is no longer listed as a standby.
         assert_eq!(first.stop().await, Some(0));
         until(seconds(30), "the second relay has taken over", async || {
             last = status(&second);
@@ -100,7 +100,8 @@ async fn rows_read(db: &Database) -> i64 {
     db.number(rows).await
 }
 
-/// The command reads a bounded number of rows, and the API and the gauges report estimates too.
+/// Asserts that `status` estimates the backlog from a bounded number of rows, and that the API and the gauges also
+/// report estimates.
 async fn assert_backlog_is_estimated(db: &Database, config: &RelayConfig, when: &str) {
     let before = rows_read(db).await;
     assert_eq!(status(config)["pending"]["exact"], false, "{when}");

@@ -74,7 +74,8 @@ impl Member {
     }
 }
 
-/// Crashes one more relay and waits for its eviction. Any existing relay that looked crashed would be evicted by then.
+/// Asserts that crash detection evicts none of the existing relays. It crashes an additional relay and waits for its
+/// eviction, by which time any other relay that looked crashed would have been evicted too.
 async fn assert_no_member_is_evicted(db: &Database, url: &str) {
     let (config, members) = (PgConfig::new(url), db.count("relays").await);
     let observer = Member::with_marker(db, &config).await;
@@ -94,7 +95,8 @@ async fn delivery_resumes_after_kill_without_lease_expiry() {
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let config = config.with("route.0.stdout", "{}").with("relay.lease", "1h");
     let mut relay = config.start_with(&[]).await;
-    // The second successor has other routes, so it starts on standby.
+    // Replace the killed relay twice. The second replacement has a different route configuration, so it starts on
+    // standby.
     for successor in [config.clone(), config.with("route.0.name", "renamed")] {
         wait_for(&db, MARKERS, 1).await;
         relay.kill9().await;
@@ -141,12 +143,13 @@ async fn database_restart_is_not_a_relay_crash() {
     db.psql("CREATE ROLE unprivileged LOGIN IN ROLE outbox_relay");
     let url = db.url().replace("postgres@", "unprivileged@");
 
-    // Each dropped member stands for a relay that has not reconnected yet.
+    // A dropped `Member` simulates a live relay that lost its connections in the restart and has not reconnected yet.
     drop(Member::with_marker(&db, &PgConfig::new(&url)).await);
     block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
     assert_no_member_is_evicted(&db, &url).await;
 
-    // After a backend crash, the server ends all sessions but keeps its start time.
+    // After a backend crash, the server ends all sessions but keeps its start time. That must not cause evictions
+    // either.
     drop(Member::with_marker(&db, &PgConfig::new(&url)).await);
     let (mut victim, mut bystander) = (db.connect().await, db.connect().await);
     let backend = number(&mut victim, "SELECT pg_backend_pid()::bigint").await;
@@ -171,7 +174,7 @@ async fn transaction_pooler_falls_back_to_the_lease() {
     assert_eq!(db.number(&format!("SELECT count(*) FROM {LOCKS}")).await, 0);
     relay.kill9().await;
 
-    // A direct `listen_url` restores detection.
+    // Crash detection works again if `listen_url` bypasses the pooler.
     let _direct = Member::with_marker(&db, &PgConfig::new(url).with_listen_url(db.url())).await;
     assert_no_member_is_evicted(&db, &db.url()).await;
 }

@@ -95,7 +95,8 @@ async fn crash_looping_relay_receives_no_buckets() {
         // A relay becomes eligible for a share after running for a third of its lease.
         let shares = "SELECT count(*) FROM outbox.relays WHERE shares_until IS NOT NULL";
         until(seconds(15), "the relay is eligible for a share", || async { db.number(shares).await == 1 }).await;
-        // The row count cannot show a join, because a joining relay also removes the rows of long-expired relays.
+        // Detect a join by the newest start time. The row count may not grow, because a joining relay also removes the
+        // rows of long-expired relays.
         let newest = "SELECT coalesce((extract(epoch FROM max(started_at)) * 1000000)::bigint, 0) FROM outbox.relays";
         for dead in 1..=12 {
             let before = db.number(newest).await;

@@ -17,8 +17,8 @@ use crate::fixtures::tap::Tap;
 /// The backlog is large enough that the few round trips at shutdown are negligible.
 const EVENTS: usize = 50_000;
 
-/// The limit on round trips per 1,000 events, excluding watermark queries. A read takes three and returns up to 5,000
-/// events, a settle takes one, and startup and shutdown add a few.
+/// The limit on round trips per 1,000 events, excluding the queries for the low watermark. A read takes three round
+/// trips and returns up to 5,000 events, a settle takes one, and startup and shutdown add a few.
 const MAX_ROUND_TRIPS: f64 = 3.0;
 
 /// The limit on WAL bytes per event. A `DELETE` record has 54 bytes and is aligned to 8 bytes. The remainder covers WAL
@@ -57,7 +57,8 @@ fn per_thousand(trips: &[String]) -> f64 {
     counted
 }
 
-/// Waits for the statistics first, because a session may report its row counts only when it ends.
+/// Asserts that no row was updated. It first waits until the statistics include all deletions, because a session may
+/// report its row counts only when it ends.
 async fn assert_nothing_was_updated(conn: &mut PgConnection) {
     let counted =
         |what| format!("SELECT {what} FROM pg_stat_user_tables WHERE schemaname = 'outbox' AND relname = 'events'");

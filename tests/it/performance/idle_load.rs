@@ -56,7 +56,8 @@ async fn idle_relays_keep_transaction_rate_low() {
         let active = rate(&db, watched).await;
         drop(trickle);
         println!("{count} relays: {idle:.1} transactions a second, {active:.1} with one event a second");
-        // Each relay renews its lease more often when there are fewer relays.
+        // The idle limit per relay is higher for 10 relays than for 50, because each renews its lease more often in a
+        // smaller group.
         let (max_idle, max_active) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
         assert!(idle < max_idle, "{idle} a second");
         assert!(active < max_active, "{active} a second with one event a second");

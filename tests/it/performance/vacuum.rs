@@ -1,5 +1,5 @@
 //! Autovacuum reclaims the space of deleted events, so the `events` table stays small under constant load. The figures
-//! in `docs/performance.md` come from the long form of this test.
+//! in `docs/performance.md` come from running this test with `--full`.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ const WRITTEN: &str = "SELECT last_value FROM outbox.events_id_seq";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_table_stays_small_under_load() {
-    // Autovacuum checks tables once per minute by default. The short form lowers that interval.
+    // Autovacuum checks tables once per minute by default. Without `--full`, the test lowers that interval.
     let (length, naptime) = if is_full() { (150, "1min") } else { (2, "1s") };
     within(seconds(2 * length + 120), async {
         println!("{}", busy("with PostgreSQL's options", "", seconds(length), naptime).await);

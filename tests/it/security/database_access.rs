@@ -62,7 +62,7 @@ async fn every_connection_follows_a_rotating_password_command() {
     assert!(!report.contains("password authentication"), "{report}");
 
     let relay = config.start_with(&[]).await;
-    // The doorbell and the liveness lock each hold one of these connections.
+    // Counts the connections opened with `listen_url`: one for the doorbell and one for the crash detection lock.
     let listening = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'database.listen_url'";
     for (event_type, next) in [("before.rotation", Some("planted-second")), ("after.rotation", None)] {
         db.psql(&format!("INSERT INTO outboxevent (aggregateid, type) VALUES (1, '{event_type}')"));
@@ -146,7 +146,8 @@ async fn verify_ca_warns_and_replication_trusts_only_the_ca_file() {
     let refused = call(INIT, &system_store);
     assert!(refused.contains("replication connection") && refused.contains("UnknownIssuer"), "{refused}");
     assert!(call(&["check"], &system_store).contains(warning));
-    // The warning's remedy excludes the system store for the other connections too.
+    // Pointing `SSL_CERT_FILE` at the CA file, as the warning advises, makes the other connections distrust the
+    // system's CAs too.
     let strict = call(&["check", "--connect"], &ca_file);
     assert!(strict.contains("cannot connect") && strict.contains("UnknownIssuer"), "{strict}");
     assert!(!strict.contains(warning), "{strict}");

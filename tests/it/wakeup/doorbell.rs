@@ -284,7 +284,8 @@ async fn sleeping_relay_detects_dropped_or_recreated_trigger() {
     .await;
 }
 
-/// The trigger from the first migrations uses a different lock key, so a relay must not sleep while it is installed.
+/// The doorbell trigger of earlier schema versions uses a different advisory lock key, so it would not wake a relay. A
+/// relay must therefore not sleep while that trigger is installed.
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_replaces_old_trigger_and_keeps_its_enabled_state() {
     const BEFORE: i64 = 20_261_218_000_001;

@@ -10,8 +10,9 @@ use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::doorbell::{DOORBELL_LOCKS, DoorbellRelay, enqueue, wait_asleep};
 use crate::fixtures::recorder::Recorder;
 
-/// Commits that call `NOTIFY` are serialized across the server. At 10 ms each, a relay that kept the doorbell lock
-/// would limit producers to 100 commits per second and mistake that rate for the full load.
+/// Commits that call `NOTIFY` are serialized across the server, so at 10 ms each, producers are limited to 100 commits
+/// per second. The relay must not mistake that rate for a light load; it must release the doorbell lock so that
+/// producers stop notifying.
 #[tokio::test(flavor = "multi_thread")]
 async fn doorbell_does_not_serialize_slow_commits() {
     const WRITERS: usize = 16;
@@ -61,7 +62,8 @@ async fn awake_relay_drains_the_notification_queue() {
         )
         .await;
         until(seconds(60), "the queue is empty", || async { db.number(USED).await == 0 }).await;
-        // Disconnecting a listener that does not read would also empty the queue.
+        // Check that the listener is still connected, because disconnecting it would also have emptied the notification
+        // queue.
         let survivors = format!(
             "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND backend_start < '{listening}'"
         );
@@ -89,9 +91,10 @@ async fn hung_listener_keepalive_does_not_delay_events() {
         let idle = "state = 'idle' AND state_change < now() - interval '3 s'";
         until(seconds(30), "the listener is idle", async || listener_is(idle).await).await;
         listener_proxy.set_mode(Mode::CutReplies);
-        // The keepalive check starts with BEGIN, whose reply is lost.
+        // The keepalive check starts with `BEGIN`. The proxy drops the reply, which leaves the session idle in a
+        // transaction.
         until(seconds(60), "the check is pending", async || listener_is("state = 'idle in transaction'").await).await;
-        // One event might be found by a read that was already under way.
+        // Deliver two events, because a read that was already under way might find the first by chance.
         for _ in 0..2 {
             recorder.wait_for(enqueue(&mut conn).await, seconds(30)).await;
         }

@@ -20,8 +20,8 @@ const OBSERVED_SECONDS: u64 = 8;
 
 /// A fragment that appears only in the first statement of each read.
 const READ: &str = "'{}'::int[] AS processes";
-/// The first statement of a listener session, which runs once per connection. The relay subscribes to the real channel
-/// only after this echo test succeeds.
+/// The first statement of a listener session, which runs once per connection. It subscribes to a test channel, on which
+/// the relay verifies that notifications arrive before it subscribes to the real one.
 const LISTEN: &str = ": LISTEN \"outbox_echo_";
 
 /// The server log from a given offset. Each server start creates a new log.
@@ -56,7 +56,7 @@ impl Log {
     }
 }
 
-/// Returns the size of the fullest time slot.
+/// Returns the highest number of occurrences of any one time slot.
 fn fullest_slot(slots: impl Iterator<Item = u64>) -> usize {
     let mut counts = BTreeMap::new();
     slots.for_each(|slot| *counts.entry(slot).or_insert(0) += 1);
@@ -109,7 +109,8 @@ async fn idle_relays_spread_out_polls_and_reconnects() {
         pass(Duration::from_millis(500)).await;
         let (wakeup_reads, took) = (log.times(READ).len(), written.elapsed());
         println!("one event: {wakeup_reads} reads in {took:?}");
-        // The notification wakes every relay, and each reads at least every 50 ms until it sleeps again.
+        // The notification wakes every relay, and each polls until it sleeps again. Allow each relay one read per 25
+        // ms, plus 20.
         let each = 20 + usize::try_from(took.as_millis() / 25).unwrap();
         assert!(wakeup_reads < count * each, "{wakeup_reads} reads for one event");
 

@@ -6,9 +6,10 @@ pub(super) type Path<'a> = Vec<&'a str>;
 /// The paths that one file refers to, excluding its `#[cfg(test)]` items.
 #[derive(Default)]
 pub(super) struct Outline<'a> {
-    /// Every imported or qualified path. Paths of other crates appear as if below the current module.
+    /// Every imported or qualified path. A path into another crate is not recognized as such, and is recorded as if it
+    /// were relative to the current module.
     pub(super) references: Vec<Path<'a>>,
-    /// The path that each `use` introduces, and its target.
+    /// For each `use`, the path of the name that it introduces and the path that it refers to.
     pub(super) imports: Vec<(Path<'a>, Path<'a>)>,
     /// The types with an inherent `impl` block.
     pub(super) impls: Vec<Path<'a>>,

@@ -15,7 +15,7 @@ pub(super) struct Line<'a> {
     pub(super) number: usize,
     pub(super) text: &'a str,
     pub(super) in_tests: bool,
-    /// Whether this line or the previous one has a comment, which counts as a justification.
+    /// Whether this line or the previous one has a comment. Rules that require a justification accept any such comment.
     pub(super) explained: bool,
     /// Whether a `// tidy: <reason>` comment on this line or shortly before it exempts it from the rules.
     pub(super) exempt: bool,

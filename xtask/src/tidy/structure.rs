@@ -44,7 +44,8 @@ fn locate(path: &str) -> Option<(&str, Path<'_>)> {
 
 fn check_crate(files: &[File<'_>], is_published: bool, findings: &mut Vec<Finding>) {
     let is_module = |path: &Path<'_>| files.iter().any(|file| file.module == *path);
-    // A re-exported function may share the name of its module.
+    // Ignore imports whose name is also a module's name. A re-exported function may share its module's name, and paths
+    // through the module must not resolve to that function.
     let imports = files.iter().flat_map(|file| file.outline.imports.clone()).filter(|(name, _)| !is_module(name));
     let imports: BTreeMap<_, _> = imports.collect();
     let (mut graph, mut impls) = (Graph::new(), BTreeMap::new());
@@ -82,7 +83,7 @@ fn aliases<'a>(imports: &BTreeMap<Path<'a>, Path<'a>>, path: &[&'a str]) -> Vec<
     let follow = |path: &Path<'a>| {
         (1..=path.len()).find_map(|len| Some([imports.get(&path[..len])?.as_slice(), &path[len..]].concat()))
     };
-    // `use async_trait::async_trait` appears to refer to itself.
+    // Stop after eight steps, because an import such as `use async_trait::async_trait` appears to refer to itself.
     std::iter::successors(Some(path.to_vec()), follow).take(8).collect()
 }
 

@@ -9,12 +9,13 @@ use tokio::sync::OnceCell;
 use crate::config::{Compression, KafkaConfig, Partitioner};
 use crate::ordered::MAX_PIECE_BYTES;
 
-/// Keeps a batch open while a call queues its records. The call then flushes, so a record waits this long only if the
-/// buffer is full.
+/// How long the client waits for more records before it sends a batch. It is long so that a batch stays open while a
+/// publish call queues its records. The call then flushes, so a record waits this long only if the buffer is full.
 const MAX_LINGER: Duration = Duration::from_secs(1);
-/// The size of the largest ordered batch. Two fit into a request.
+/// The maximum size of an ordered batch, chosen so that two batches fit within [`MAX_REQUEST_BYTES`].
 const MAX_BATCH_BYTES: usize = 4 * MAX_PIECE_BYTES;
-/// Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
+/// The size limit of a normal produce request. Azure Event Hubs closes the connection on a request above 1,046,528
+/// bytes.
 const MAX_REQUEST_BYTES: usize = 1_000_000;
 /// An allowance for the framing of a request.
 const REQUEST_OVERHEAD_BYTES: usize = 16 * 1024;
@@ -25,9 +26,10 @@ const MIN_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProducerKind {
     Batched,
-    /// One record per batch, to find the record for which the broker rejected a batch.
+    /// Sends one record per batch. After the broker rejects a batch, this producer resends its records to find the bad
+    /// one.
     Single,
-    /// One record per batch, in requests that may exceed [`MAX_REQUEST_BYTES`].
+    /// Sends one record per batch, for records so large that their request may exceed [`MAX_REQUEST_BYTES`].
     Large,
 }
 
@@ -65,7 +67,7 @@ impl Producers {
             Compression::Lz4 => krafka::Compression::Lz4,
             Compression::Zstd => krafka::Compression::Zstd,
         };
-        // Compression adds up to 1% to data that it cannot shrink.
+        // Leave room for compression, which adds up to 1% to data that it cannot shrink.
         let largest_request = config.max_message_bytes + config.max_message_bytes / 100 + REQUEST_OVERHEAD_BYTES;
         let (linger, batch_bytes, request_bytes) = match kind {
             ProducerKind::Batched => {
@@ -99,7 +101,7 @@ impl Producers {
     }
 }
 
-/// The size at which the client seals a batch.
+/// The size at which the client stops adding records to a batch and sends it.
 pub(crate) fn max_batch_bytes(config: &KafkaConfig) -> usize {
     MAX_BATCH_BYTES.min(config.max_message_bytes)
 }

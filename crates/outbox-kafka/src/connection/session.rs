@@ -17,7 +17,8 @@ use crate::config::KafkaConfig;
 use crate::error::{Stage, classify, unavailable, with_remedy};
 use crate::pacer::Pacer;
 
-/// The age at which a topic's partition count is refreshed, so that no record is partitioned by a count older than 5 s.
+/// The age at which a topic's cached partition count is refreshed. It stays below 5 s, the documented time within which
+/// the publisher starts using added partitions.
 const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
 
 pub(crate) const QUOTA_EXCEEDED: &str =
@@ -33,7 +34,7 @@ pub(crate) struct Session {
     pub(crate) admin: AdminClient,
     producers: Producers,
     pub(crate) pacer: Pacer,
-    /// When each usable topic was last described.
+    /// For each usable topic, the time at which its metadata was last fetched.
     described_topics: Mutex<HashMap<String, Instant>>,
     /// Set after a request got no response. A health check must then run before more records are queued. Otherwise they
     /// would wait in the client for an unavailable broker, and it would be unknown whether they were sent.
@@ -45,7 +46,8 @@ pub(crate) struct Session {
 impl Session {
     pub(super) async fn open(kafka: Kafka, config: &KafkaConfig, limit: Duration) -> Result<Self, PublishError> {
         let producers = Producers::new(kafka.clone());
-        // The request for a producer ID is the first one that goes to an advertised address.
+        // Creating the producer requests a producer ID. That is the first request to an address that the cluster
+        // advertises, rather than to the bootstrap server, so a failure here lists the advertised addresses.
         if let Err(error) = with_timeout(producers.get(ProducerKind::Batched, config), limit, NO_CONNECTION).await {
             return Err(with_advertised_addresses(error, &kafka).await);
         }
@@ -106,7 +108,8 @@ impl Session {
         unusable
     }
 
-    /// Makes the client partition by the topic's current count. On its own, it never refreshes a cached count.
+    /// Refreshes the client's cached partition count of `topic` if it differs from `count`. The client never does this
+    /// by itself, so it would keep assigning keys to partitions by the old count.
     async fn sync_partition_count(&self, topic: &str, count: usize, config: &KafkaConfig) -> Result<(), PublishError> {
         let producer = self.producer(ProducerKind::Batched, config).await?;
         let refreshed = async {
@@ -114,7 +117,8 @@ impl Session {
             if cached == count {
                 return Ok(count);
             }
-            // This is the only public call that forces a refresh without reading from a partition.
+            // `list_topics` is the client's only public call that refreshes its metadata without reading from a
+            // partition.
             self.admin.list_topics(ListTopicsOptions::default().timeout(config.connect_timeout)).await?;
             tracing::warn!(
                 topic,
@@ -155,7 +159,8 @@ impl Session {
         Ok(found.into_iter().map(partition_count).collect())
     }
 
-    /// A broker that enforces a quota also delays metadata requests on the same connection.
+    /// Reports `Unavailable` as `Throttled` while the broker enforces a quota. Such a broker also delays metadata
+    /// requests on the same connection, so their timeouts do not indicate an outage.
     fn attribute_to_quota(&self, error: PublishError) -> PublishError {
         if error.kind() == ErrorKind::Unavailable && self.is_throttled() {
             PublishError::new(ErrorKind::Throttled, format!("{QUOTA_EXCEEDED}; {}", error.report()))
@@ -230,12 +235,14 @@ impl fmt::Debug for Session {
     }
 }
 
-/// The bootstrap server has responded, so a connection failure concerns the addresses that it advertises.
+/// Adds the cluster's advertised addresses to a connection error. The bootstrap server has already responded, so the
+/// likely cause is that these addresses are unreachable.
 async fn with_advertised_addresses(error: PublishError, kafka: &Kafka) -> PublishError {
     if error.kind() != ErrorKind::Unavailable {
         return error;
     }
-    // Only a consumer exposes the cached broker list. Neither call sends a request.
+    // A temporary consumer is the only way to read the client's cached broker list. Building it and reading the list
+    // send no request.
     let Ok(consumer) = kafka.consumer_without_group().metrics_push(false).build().await else { return error };
     let brokers = consumer.fetch_metadata(None).await.map(|metadata| metadata.brokers).unwrap_or_default();
     if let Err(error) = consumer.close().await {

@@ -88,7 +88,8 @@ fn batch_size_matches_the_wire_format() {
     // 61 bytes of batch header, 1 of length, 3 of attributes and deltas, 2 of key, 2 of value and 1 of header count.
     check(1, 1, &[], 70);
     check(1, 1, &[(1, 1)], 74);
-    // 63 is the largest length that fits into a one-byte varint. These cases cross it for the record and for the value.
+    // 63 is the largest length that fits into a one-byte varint. In these cases first the record's length and then the
+    // value's length grow from 63 to 64.
     check(0, 57, &[], 125);
     check(0, 58, &[], 127);
     check(0, 63, &[], 132);

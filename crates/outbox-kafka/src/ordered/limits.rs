@@ -9,7 +9,7 @@ use krafka::admin::{AdminClient, ConfigEntry, ConfigResource, DescribeConfigsOpt
 
 use crate::config::KafkaConfig;
 
-/// A broker rejects a batch that exceeds either setting.
+/// The topic settings that limit the size of a batch. A broker rejects a batch that exceeds either one.
 const SETTINGS: [&str; 2] = ["max.message.bytes", "segment.bytes"];
 
 /// The age at which a cached limit is refreshed.

@@ -14,7 +14,8 @@ async fn invalid_event_is_rejected_without_affecting_its_batch() {
     };
     let publisher = connect(config.with_topic(format!("{{header:prefix}}{}", &topic.name[2..])));
     let long = |bytes: usize| "x".repeat(bytes);
-    // The client opens one connection to find the cluster, and one to each broker that it sends to.
+    // Publish one event before counting connections. The client opens one to find the cluster and one to each broker
+    // that it sends to.
     let mut delivered = events(1);
     delivered[0].headers = Headers::from([("prefix".into(), "t-".into())]);
     assert!(publish(&publisher, &delivered).await[0].is_ok());

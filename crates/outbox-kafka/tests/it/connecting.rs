@@ -23,7 +23,7 @@ async fn error_names_the_unreachable_advertised_address() {
     let closed = format!("127.0.0.1:{}", free_port().unwrap());
     let gateway = Gateway::start(&address, &closed).await.unwrap();
     let publisher = connect(KafkaConfig::new(&gateway.address).with_connect_timeout(Duration::from_secs(1)));
-    // On a busy machine, the short timeout may end an attempt before the bootstrap server responds.
+    // Retry, because on a busy machine the short connect timeout may expire before the bootstrap server responds.
     until(|| async {
         let error = publisher.check().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);

@@ -90,8 +90,8 @@ impl Topic {
         }
         let consumer = reader.consumer.as_ref().unwrap();
         let deadline = tokio::time::Instant::now() + PATIENCE;
-        // Count again after each poll. Otherwise new records could be mistaken for the unread records of another
-        // partition.
+        // Fetch the topic's record count again after each poll. With a stale count, newly written records could make up
+        // the total while another partition still has unread records.
         while reader.records.len() < tokio::task::block_in_place(count).unwrap() {
             assert!(tokio::time::Instant::now() < deadline, "read only {} records", reader.records.len());
             reader.records.extend(consumer.poll(Duration::from_secs(1)).await.unwrap());

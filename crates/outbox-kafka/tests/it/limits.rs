@@ -74,12 +74,13 @@ async fn largest_default_payload_fits_the_default_broker_limit() {
     topic.verify();
 }
 
-/// Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
+/// The limit matters because Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_stay_under_one_megabyte() {
     let Some(proxied) = crate::conformance::proxied(Compression::None).await else { return };
     let publisher = connect(proxied.config.clone());
-    // The window grows with the acknowledged bytes, until it holds more than one request.
+    // Publish several rounds. The publisher's limit on unacknowledged bytes grows with each, until it has more than one
+    // request's worth of data to send at once.
     for bytes in [450_000, 450_000, 990_000] {
         let outcomes = publish(&publisher, &sized_events(20, bytes)).await;
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");

@@ -32,7 +32,8 @@ fn prefix(outcomes: &[Outcome]) -> usize {
     length
 }
 
-/// Publishes as the relay does until an event fails. Returns the number of events before it.
+/// Publishes ordered batches and resends deferred events, as the relay does, until an event fails. Returns the number
+/// of events acknowledged before it, and its error.
 async fn drain(publisher: &dyn Publisher, events: &[Envelope]) -> (usize, Option<PublishError>) {
     let mut done = 0;
     while done < events.len() {
@@ -77,7 +78,7 @@ async fn later_events_do_not_overtake_an_oversized_event() {
     assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events overtake");
 }
 
-/// The publisher still has the old limit, so the broker rejects its batches and the client splits them.
+/// The publisher has cached the topic's old size limit, so the broker rejects its batches and the client splits them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowered() {
     let Some(address) = address() else { return };
@@ -95,7 +96,8 @@ async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowe
     assert_stored(&topic, &events[..1_000]).await;
 }
 
-/// The fake broker has no `DescribeConfigs`, like a cluster that denies it.
+/// The fake broker does not implement `DescribeConfigs`, so the topic's size limit is as unreadable as on a cluster
+/// that denies that permission.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_topic_limit_disables_batching_unless_configured() {
     let broker = FakeBroker::start().await.unwrap();

@@ -146,7 +146,7 @@ async fn mutual_tls_requires_a_trusted_client_certificate() {
         let cert = server.file("client.pem", &identity.cert_pem);
         server.trusting(&authority).with_client_certificate(cert, server.file("client.key", &identity.key_pem))
     };
-    // The client library sometimes loses the TLS alert.
+    // Also accept this generic hint, because the client library sometimes loses the specific TLS alert.
     let lost = "the client certificate may be missing or rejected";
     let required = ["CertificateRequired", lost];
     server.assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &required).await;

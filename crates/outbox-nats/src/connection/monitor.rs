@@ -17,7 +17,8 @@ pub(super) struct Monitor {
     ended: AtomicBool,
     /// Set when the server has denied the subscription to the reply inbox.
     replies_denied: AtomicBool,
-    /// Set when the server has denied the subscription to batch replies, whose subjects have more tokens.
+    /// Set when the server has denied the subscription to batch replies. Their subjects have more tokens than those of
+    /// ordinary replies, so permissions may allow only the latter.
     batch_replies_denied: AtomicBool,
     /// The most recent server error, which may explain a later failure.
     last_server_error: Mutex<Option<String>>,

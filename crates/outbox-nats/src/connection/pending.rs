@@ -113,8 +113,8 @@ impl PendingReplies {
         }
     }
 
-    /// Fails all entries for a subject on which the server has denied publishing. The error does not identify a
-    /// message, and no later message on that subject can have been accepted.
+    /// Fails every pending reply for a subject on which the server has denied publishing. The server's error names only
+    /// the subject, not a message, and the server cannot have accepted a later message on that subject.
     pub(crate) fn deny_publish(&self, subject: &str, server_error: &str) {
         let mut state = self.lock();
         let on_subject = |(token, entry): (&u64, &Entry)| (entry.subject == subject).then_some(*token);

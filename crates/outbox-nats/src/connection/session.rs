@@ -100,7 +100,8 @@ impl Session {
         position: usize,
         length: usize,
     ) -> Result<(), Fault<'static>> {
-        // The inbox's random token makes the batch ID unique among a stream's publishers.
+        // Include the inbox's random token in the batch ID, so that it differs from those of other publishers to the
+        // stream.
         let (inbox, unique) = (&self.inbox, self.inbox.rsplit('.').next().unwrap_or_default());
         let reply = format!("{inbox}.{}-{unique}.{}", waiter.token(), batch::reply_suffix(position, length));
         self.send_with_reply(message, reply).await
@@ -150,7 +151,8 @@ impl Session {
     fn not_sent(&self, error: &async_nats::PublishError) -> Fault<'static> {
         match error.kind() {
             PublishErrorKind::MaxPayloadExceeded => Fault::TooLarge,
-            // The client's task has ended, for example because its runtime shut down. Subjects are always valid here.
+            // `Send` means that the client's task has ended, for example because its runtime shut down.
+            // `InvalidSubject` does not occur, because subjects are validated earlier.
             PublishErrorKind::Send | PublishErrorKind::InvalidSubject => {
                 self.abandon();
                 Fault::Unreachable
@@ -161,7 +163,8 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // The reader holds the last other handle to the publisher's own client, so aborting it closes the connection.
+        // Aborting the reader task drops the only other handle to the client. That closes the connection, unless the
+        // application supplied the client.
         self.reader.abort();
         self.monitor.end();
     }

@@ -1,8 +1,9 @@
-//! Tracks the aggregates whose next events have not been sent before. Only those may be batched.
+//! Tracks which aggregates may be batched: those whose next events are known not to have been sent before.
 //!
-//! A batch silently skips a message whose ID the stream's leader remembers, and after a leader change a server can
-//! remember the IDs of messages that were never committed. A single-message publish reports that as an error. Events
-//! are sent in order, so once one is stored for the first time, its successors are new too.
+//! Batching a resent event could lose it. A batch silently skips a message whose ID the stream's leader has seen, and
+//! after a leader change that includes IDs of messages that were never committed. A single-message publish reports an
+//! error in that case. Events are sent in order, so once an aggregate's event is stored for the first time, its later
+//! events have not been sent before either.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -11,10 +12,12 @@ use std::time::{Duration, Instant};
 
 use outbox_core::Envelope;
 
-/// The age at which an entry expires, because another relay may have sent the aggregate's events by then.
+/// How long an aggregate stays eligible for batching. After that, another relay may have taken it over and sent its
+/// next events.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// The set is cleared at this size, which costs each aggregate one extra round trip.
+/// The maximum number of tracked aggregates. At this size all are forgotten, so each sends its next event alone, which
+/// costs one extra round trip.
 const MAX_AGGREGATES: usize = 50_000;
 
 #[derive(Debug, Default)]
@@ -37,7 +40,8 @@ impl BatchableAggregates {
         self.stored().get(&self.key(event)).is_some_and(|at| at.elapsed() < MAX_AGE)
     }
 
-    /// Call this before sending, so that a cancelled call also counts as a failure.
+    /// Makes the events' aggregates ineligible for batching. Call this before sending, so that they stay ineligible if
+    /// the call is cancelled.
     pub(crate) fn remove<'a>(&self, events: impl IntoIterator<Item = &'a Envelope>) {
         let mut stored = self.stored();
         if !stored.is_empty() {

@@ -29,7 +29,8 @@ struct State {
     /// For each subject, its stream or the time at which to try batching again.
     subjects: HashMap<String, Result<Arc<str>, Instant>>,
     has_stream: bool,
-    /// If no stream has accepted a batch yet, one rejection disables batching for all subjects until this time.
+    /// Until this time, batching is disabled for all subjects. This applies when a stream has refused batches and no
+    /// stream has accepted one yet.
     retry_at: Option<Instant>,
 }
 

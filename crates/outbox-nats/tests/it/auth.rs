@@ -101,8 +101,8 @@ async fn expired_credentials_are_replaced_without_a_restart() {
         let publisher = NatsPublisher::connect(config).unwrap();
         assert_all_ok(&publish(&publisher, &events(5)).await);
 
-        // The server disconnects the client when its credentials expire. Until that second ends, it still accepts
-        // reconnections and then closes them.
+        // The server disconnects the client when its credentials expire. For the rest of that second it still accepts
+        // and then closes new connections, so poll until it reports an authorization error.
         let refused = |report: &str| report.contains("authorization violation");
         until(|| async { publisher.check().await.is_err_and(|error| refused(&error.report())) }).await;
         let wrong = [None, Some("nonsense".to_owned()), Some(Operator::new().creds(day))];

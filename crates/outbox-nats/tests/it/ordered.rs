@@ -36,7 +36,8 @@ async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome
     publisher.publish_in_order(events).await.into_outcomes(events.len())
 }
 
-/// Publishes as the relay does until an event fails. Returns the number of calls, and the failure with its index.
+/// Publishes ordered batches and resends deferred events, as the relay does, until an event fails. Returns the number
+/// of calls, and the failed event's index and error kind.
 async fn drain(publisher: &dyn Publisher, events: &[Envelope]) -> (usize, Option<(usize, ErrorKind)>) {
     let (mut calls, mut done) = (0, 0);
     while done < events.len() {

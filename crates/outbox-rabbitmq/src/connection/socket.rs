@@ -127,8 +127,9 @@ impl AddressHistory {
             self.addresses.retain(|known| *known != address);
             reached = with_timeout(share, connect(address)).await;
             if reached.is_ok() {
-                // Rank this address before those that just failed. They used part of this attempt's time, and its
-                // handshake may succeed when it has the whole timeout.
+                // If the handshake fails, the next attempt retries this address before those that just refused or timed
+                // out. They used up part of this attempt's timeout, and the handshake may succeed when it has all of
+                // it.
                 self.addresses.insert(self.addresses.len().saturating_sub(failed), address);
                 self.reached = Some(address);
                 break;

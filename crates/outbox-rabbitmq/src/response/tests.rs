@@ -68,7 +68,8 @@ fn incomplete_group_succeeds_only_for_trusted_acks_without_returns() {
     assert_eq!(kinds(&responses, WaitEnd::TimedOut), [UNKNOWN, Ok(()), UNKNOWN, UNROUTED]);
 
     let mut late = with_responses(vec![Response::None, Response::None]);
-    // This ack arrives in the final scan, so a confirm that was polled earlier may still carry its return.
+    // This ack arrives during the last poll of the confirms. Its message may have been returned with another confirm
+    // that was not seen, so its outcome is unknown.
     late.record(1, Response::Ack(None));
     assert_eq!(kinds(&late, WaitEnd::TimedOut), [UNKNOWN, UNKNOWN]);
 }

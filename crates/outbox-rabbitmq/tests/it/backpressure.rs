@@ -133,8 +133,8 @@ async fn blocked_connection_throttles_immediately_and_resumes_when_unblocked() {
     new_publisher.close().await;
 }
 
-/// When a group is abandoned on a blocked connection, lapin still buffers its unwritten messages. That must not close
-/// the connection, on which other groups may be waiting for confirms.
+/// When the publisher stops waiting for messages on a blocked connection, lapin still buffers those it has not written.
+/// That must not close the connection, on which other channels may be waiting for confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
 async fn own_broker_blocked_connection_survives_abandoned_messages() {

@@ -22,7 +22,8 @@ use tokio::time::{Instant, interval, sleep_until};
 
 use crate::fixture::{Broker, Kind, events, publish};
 
-/// These three limits match the relay's engine.
+/// `MAX_CALLS`, `BATCH` and `WINDOW` equal the relay's limits on concurrent publish calls, events per call and events
+/// in flight.
 const MAX_CALLS: usize = 16;
 const BATCH: usize = 1000;
 const WINDOW: usize = 2000;

@@ -17,7 +17,8 @@ pub const VERSION: &str = "3.6.3.Final";
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 const LOG_FILE: &str = "log";
 
-/// The heap is fixed because the default grows with the machine's memory. Most objects live for one batch.
+/// JVM options for the embedded engine. The heap size is fixed, because the default grows with the machine's memory.
+/// The young generation is large, because most objects live for only one batch.
 const EMBEDDED_JVM_OPTIONS: [&str; 5] =
     ["-Xms384m", "-Xmx384m", "-Xmn256m", "-XX:+UseParallelGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"];
 

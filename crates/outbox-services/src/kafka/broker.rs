@@ -23,7 +23,8 @@ const SPEC: Spec = Spec {
 const CONFIG_FILE: &str = "server.properties";
 const CLUSTER_ID: &str = "b3V0Ym94LXRlc3RrYWZrYQ";
 
-/// The controller rejects a restarted broker until the session of the previous process has expired.
+/// Shortens the broker's session timeout to speed up restarts. The controller rejects a restarted broker until the
+/// session of its previous process has expired.
 const RESTART_ARGUMENTS: [&str; 2] = ["--override", "broker.session.timeout.ms=1500"];
 
 /// A broker on a loopback port with its own directory. `Drop` kills it and removes the directory.

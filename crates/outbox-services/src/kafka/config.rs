@@ -70,7 +70,8 @@ impl Options {
     pub(super) fn properties(&self, ports: Ports) -> String {
         let Ports { client, internal, controller, tls, sasl } = ports;
         let advertised = self.advertised.clone().unwrap_or_else(|| format!("127.0.0.1:{client}"));
-        // A separate inter-broker listener keeps the broker's own connections away from an advertised proxy.
+        // The advertised client address may be a test's proxy. A separate inter-broker listener lets the broker's own
+        // connections bypass it.
         let mut direct = format!("INTERNAL://127.0.0.1:{internal}");
         let mut settings = include_str!("server.properties").to_owned();
         if let Some(security) = &self.security {

@@ -19,7 +19,7 @@ pub fn console_consumer(address: &str, topic: &str) -> Result<Vec<String>> {
         .args(["--max-messages", &count.to_string(), "--timeout-ms", "60000"])
         .args(["--formatter-property", "print.headers=true", "--formatter-property", "print.key=true"]))?;
     let lines: Vec<String> = String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect();
-    // The exit status does not reflect a timeout or an unreadable record.
+    // Count the lines, because the consumer exits successfully even after a timeout or an unreadable record.
     if lines.len() != count {
         let log = String::from_utf8_lossy(&output.stderr);
         return Err(ServiceError::new(format!("the console consumer read {} of {count} records: {log}", lines.len())));

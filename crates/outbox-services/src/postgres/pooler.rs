@@ -23,8 +23,8 @@ const POOL_SIZE: u32 = 4;
 
 /// A pooler on a free loopback port. `Drop` kills it and removes its directory.
 ///
-/// The configuration exposes any reliance on session state: server connections are assigned round-robin, named prepared
-/// statements are not tracked, and no start-up parameter is ignored.
+/// The configuration makes any client fail that relies on session state: server connections are assigned round-robin,
+/// named prepared statements are not tracked, and no start-up parameter is ignored.
 #[derive(Debug)]
 pub struct Pooler {
     port: u16,

@@ -21,7 +21,7 @@ const SPEC: Spec = Spec {
     // A fast shutdown terminates sessions and writes a checkpoint.
     stop_timeout: Duration::from_secs(60),
     rotate_log: true,
-    // After a kill, the backends keep the shared memory segment attached until they exit.
+    // A restart right after a kill fails with this message until the old backends exit and release the shared memory.
     retry_on: Some("still in use"),
 };
 

@@ -29,7 +29,8 @@ pub fn free_port() -> Result<u16> {
     for attempt in 0..100 {
         let step = random.hash_one(attempt) % u64::from(PORTS.end - PORTS.start);
         let port = PORTS.start + u16::try_from(step).unwrap_or(0);
-        // Reserve the port before the test bind, so that concurrent callers do not collide on each other's test binds.
+        // Reserve the port before binding it to check that it is free. Otherwise that brief bind could collide with
+        // another caller's check of the same port.
         let reserved = reserve(port).and_then(|name| TcpListener::bind(("127.0.0.1", port)).map(|_| name));
         match reserved {
             Ok(name) => {

@@ -138,7 +138,7 @@ impl Server {
         if let Some(guard) = self.guard.take() {
             guard.release()?;
         }
-        // Otherwise `Drop` would wait for them to exit.
+        // Forget the child processes; otherwise `Drop` would wait for them to exit.
         self.child = None;
         self.sidecar = None;
         Ok(Detached { process, dir: self.dir.clone(), url })
@@ -164,7 +164,7 @@ impl Server {
         if let Some(status) = exited {
             return Err(ServiceError::new(format!("{name} exited during start-up ({status}): {}", log_tail(&log))));
         }
-        // Stored even after a timeout, so that `Drop` reaps the process.
+        // Keep the child even if it did not become ready in time, so that `Drop` reaps it.
         self.child = Some(child);
         if ready {
             return Ok(());

@@ -21,7 +21,7 @@ const SPEC: Spec = Spec {
     // A graceful shutdown takes up to 7 s.
     stop_timeout: Duration::from_secs(60),
     rotate_log: true,
-    // The port mapper may still have the name of a node that has just been killed.
+    // A restart right after a kill fails with this message until the port mapper (`epmd`) drops the old node's name.
     retry_on: Some("already running"),
 };
 
@@ -343,7 +343,8 @@ impl RabbitMq {
             .env("ERL_EPMD_PORT", self.ports.mapper.to_string())
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
             .env("LANG", "C.UTF-8")
-            // By default, the only scheduler of every node would be bound to the first CPU.
+            // Do not bind the Erlang scheduler to a CPU. By default, the single scheduler of every node would share the
+            // first CPU.
             .env("RABBITMQ_SCHEDULER_BIND_TYPE", "u")
             .env("RABBITMQ_CTL_ERL_ARGS", ERLANG_FLAGS)
             // This makes the script `exec` the Erlang VM, so that the child process is the node itself.

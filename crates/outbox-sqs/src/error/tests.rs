@@ -19,7 +19,8 @@ fn faults_map_to_expected_error_kinds() {
     check(Fault::NoResponse, Sending, Unconfirmed, false);
     check(Fault::NoResponse, Checking, Unavailable, false);
 
-    // Request-level codes as the SDK reports them. It prefers the query protocol's names to the modelled ones.
+    // Error codes for a whole request. The SDK reports a code by its name in the older query protocol if it has one,
+    // and otherwise by its name in the API model, so both forms are tested.
     let whole = |code, kind, blames| check(refused(400, code), Sending, kind, blames);
     whole("AWS.SimpleQueueService.NonExistentQueue", Misconfigured, false);
     whole("QueueDoesNotExist", Misconfigured, false);

@@ -54,7 +54,7 @@ async fn batch_is_throttled_when_no_request_slot_frees_up() {
     let outcomes = publish(&publisher, &events(40)).await;
     let kinds: Vec<_> = outcomes.iter().map(|outcome| error(outcome).kind()).collect();
     assert_eq!(kinds[..10], [ErrorKind::Unconfirmed; 10]);
-    // The second batch is not checked, because the slot may become free just before its deadline.
+    // The second batch of ten is not checked: it may or may not get the request slot just before its deadline.
     assert_eq!(kinds[20..], [ErrorKind::Throttled; 20]);
     assert!(error(&outcomes[39]).report().contains("nothing was sent"));
 }

@@ -104,7 +104,8 @@ impl PublisherView<'_> {
         self.state.most_in_flight
     }
 
-    /// How often an event was published while another of its aggregate was in flight, in the same call or not.
+    /// The number of times an event was published while another event of the same aggregate was in flight, in the same
+    /// call or in another.
     #[must_use]
     pub const fn overlaps(&self) -> usize {
         self.state.overlaps

@@ -43,7 +43,7 @@ pub enum Call {
 /// A fault injected into one call.
 #[derive(Debug, Clone)]
 pub enum Fault {
-    /// No fault. Defers the next fault to the following call.
+    /// The call runs normally. Queue this before another fault to inject that fault into a later call.
     Pass,
     /// The call fails with no effect.
     Refuse(StoreErrorKind),

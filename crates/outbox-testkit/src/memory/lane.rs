@@ -18,8 +18,8 @@ use super::tables::{Row, Tables, bucket};
 /// The maximum number of rows scanned by one page of a sweep.
 const SWEEP_PAGE: usize = 10_000;
 
-/// A sample of the sequence and then of the table lock's holders. Every ID up to `last_id` either belongs to one of
-/// the holders or is already committed or rolled back.
+/// The sequence's last value, and the transactions that held the table lock just after it was read. Every ID up to
+/// `last_id` either belongs to one of these transactions or is already committed or rolled back.
 #[derive(Debug)]
 struct LockSample {
     last_id: i64,
@@ -58,7 +58,8 @@ pub(super) struct MemoryLane {
     watermark: i64,
     samples: VecDeque<LockSample>,
     known: HashSet<i64>,
-    /// Events that the relay evicted from memory. Forward reads skip them while they are within the scanned range.
+    /// The IDs of events that the relay evicted from memory. Forward reads skip them, even when the look-back covers
+    /// them; the relay reloads them with a read by key.
     dropped: HashSet<i64>,
 }
 
@@ -99,7 +100,8 @@ impl MemoryLane {
 
     fn read_forward(&self, tables: &mut Tables, request: &ReadRequest, now: Instant) -> ForwardRead {
         let sample = LockSample { last_id: tables.last_id(), holders: tables.holders.clone() };
-        // The look-back and the new IDs form one range, so a read returns the lowest unknown IDs of one snapshot.
+        // Scan the look-back range and the new IDs together, so that a read returns the lowest IDs of one snapshot that
+        // the lane has not returned yet.
         let from = self.watermark.min(self.cursor);
         let mut rows_scanned = 0;
         let rows = tables.rows.range((Excluded(from), Included(i64::MAX))).map(|(_, row)| row);
@@ -113,8 +115,8 @@ impl MemoryLane {
         // If a limit truncated the look-back, the watermark must not advance past the last row read.
         let watermark_limit = if !batch.complete && last_read < self.cursor { last_read } else { i64::MAX };
 
-        // Once all holders in an earlier sample have ended, their rows were visible to this read, so the watermark can
-        // advance to that sample's ID.
+        // If all lock holders of an earlier sample have ended, their committed rows were visible to this read, so the
+        // watermark can advance to that sample's `last_id`.
         let (mut watermark, mut samples) = (self.watermark, VecDeque::new());
         for earlier in &self.samples {
             if earlier.holders.is_disjoint(&sample.holders) {
@@ -207,7 +209,8 @@ impl Lane for MemoryLane {
     }
 
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {
-        // An unknown ID above the watermark has not been missed: the next read's look-back finds it.
+        // Sweep only up to the low watermark. An event above it has not been missed, because normal reads still find
+        // it.
         let through = self.watermark.min(self.cursor);
         let connection = Arc::clone(&self.connection);
         let work = |tables: &mut Tables, _| {

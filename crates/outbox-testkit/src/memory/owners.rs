@@ -29,7 +29,8 @@ struct Member {
     lease_end: Instant,
     joined: u64,
     started_at: Instant,
-    /// The relay counts towards shares until this time. `None` while it is too new to count.
+    /// Until this time, the relay is counted when the buckets are divided among relays. `None` while it has not been
+    /// running long enough.
     shares_until: Option<Instant>,
     /// The relay's complete route configuration.
     routes: Routes,
@@ -81,7 +82,8 @@ impl Route {
 
     fn take(&mut self, mut ownership: Ownership, now: Instant) -> Acquisition {
         let missing = self.standing(&ownership, now).share.saturating_sub(ownership.tokens.len());
-        // Buckets acquired by a call whose response was lost are taken first, even if they exceed the share.
+        // If the response to an earlier acquisition was lost, the relay owns buckets without knowing it. Return those
+        // first, even if they exceed its fair share.
         let (mut taken, unowned): (Vec<u16>, Vec<u16>) =
             self.free(&ownership, now).partition(|bucket| self.buckets[bucket].0 == Some(ownership.owner));
         taken.extend(unowned.iter().take(missing.saturating_sub(taken.len())));

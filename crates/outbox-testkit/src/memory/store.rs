@@ -149,7 +149,7 @@ impl MemoryStore {
         self.connection.database.set_paused(route, paused);
     }
 
-    /// Makes every relay of the route count towards bucket shares, as if it had been running long enough.
+    /// Makes every relay of the route eligible for its share of the buckets, as if it had been running long enough.
     pub fn age_relays(&self, route: &str) {
         self.statement(|tables, _| tables.owners.age_relays(route));
     }

@@ -194,7 +194,8 @@ impl Tables {
             }
             self.rows.remove(&event.id);
             self.settled += 1;
-            // As in the PostgreSQL store, the retry row is left behind if the relay does not set `retried`.
+            // As in the PostgreSQL store, the retry row is deleted only if the relay sets `retried` to say that one may
+            // exist.
             if event.retried {
                 self.retries.remove(&event.id);
             }

@@ -117,8 +117,8 @@ pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
     assert_eq!(a.buckets().union(c.buckets()), Buckets::ALL);
 }
 
-/// A crash-looping relay takes nothing from healthy ones: a new relay neither counts towards shares nor takes their
-/// buckets, unless it is the only one.
+/// A relay that has just joined gets no buckets and does not reduce the other relays' shares, unless it is the only
+/// relay. A relay in a crash loop therefore cannot take buckets from healthy ones.
 #[doc(alias = "new_relay_takes_no_buckets_from_established_relay")]
 pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
@@ -144,8 +144,8 @@ pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
     assert_eq!(standing(&*second, &b).await.share, 64);
 }
 
-/// A released bucket can be acquired with a newer token. The former owner is fenced for that bucket only, and its
-/// delayed release has no effect, even after it reacquires the bucket.
+/// Another relay can acquire a released bucket, with a newer fencing token. The former owner's writes are then rejected
+/// for that bucket only. A delayed repeat of its release has no effect, even after it reacquires the bucket.
 #[doc(alias = "released_buckets_are_acquirable_and_fence_former_owner")]
 pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHarness) {
     harness.insert((0..200).map(|number| event(&number.to_string(), 1)).collect()).await;
@@ -219,7 +219,8 @@ pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     }
 }
 
-/// Buckets acquired by a call whose response was lost are available only to that relay.
+/// If the response to an acquisition is lost, the same relay gets those buckets on its next attempt, and no other relay
+/// can take them meanwhile.
 #[doc(alias = "buckets_are_reacquired_after_lost_response")]
 pub async fn a_take_whose_answer_was_lost_is_made_again(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
@@ -234,7 +235,8 @@ pub async fn a_take_whose_answer_was_lost_is_made_again(harness: &dyn StoreHarne
     assert_eq!(now.buckets(), lost.buckets());
     assert_newer(&now, &lost);
 
-    // The relay recovers all of them even if its share has shrunk. Otherwise the surplus would never be published.
+    // The relay gets all of these buckets even if its share has shrunk since. Otherwise it would own the surplus
+    // without knowing it, and their events would never be published.
     let third = harness.relay().await;
     join(&*third).await;
     harness.age_relays(ROUTE).await;
@@ -363,7 +365,8 @@ pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
     assert!(second.renew(&now, &Condition::default()).await.expect("renew failed").is_held());
 }
 
-/// Unclean exits accumulate until an owner releases the route or survives the events that it took over.
+/// Each bucket counts the consecutive owners that stopped without releasing it. The count is reset when an owner
+/// releases the route, or calls `forget_deaths` after publishing the events that it took over.
 #[doc(alias = "unclean_exits_are_counted_until_release_or_reset")]
 pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn StoreHarness) {
     let relay = harness.relay().await;
@@ -385,7 +388,8 @@ pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn 
     for buckets in [(0..32).collect(), (0..32).collect(), Buckets::NONE] {
         relay.forget_deaths(&owned, buckets).await.expect("forget_deaths failed");
     }
-    // `give_back` preserves the bucket's count, because it does not prove that the pending events are safe to publish.
+    // Giving a bucket back in a rebalance keeps its count of unclean exits, because that does not prove that its
+    // pending events can be published without a crash.
     let last: Buckets = [63].into_iter().collect();
     relay.give_back(&owned, last).await.expect("give_back failed");
     harness.end_leases(ROUTE).await;

@@ -116,8 +116,8 @@ pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHa
     assert!(read_all(&mut *lane).await.is_empty());
 }
 
-/// Forward reads may skip only unwanted events, not other keys or earlier late commits of the same key. A read by key
-/// returns the skipped events. No event is returned twice.
+/// A forward read may skip the events that the relay marks as unwanted, but not events of other ordering keys or late
+/// commits with lower IDs. A read by key returns the skipped events. No event is returned twice.
 #[doc(alias = "skipped_events_are_returned_by_key_read")]
 pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;

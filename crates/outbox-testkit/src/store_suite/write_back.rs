@@ -199,8 +199,8 @@ pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
     assert_eq!(states[4], RetryState::Gone, "a different event ID must not match the row");
 }
 
-/// A crash count recorded before sending is visible to the next owner, with its delay. Resetting it keeps any attempts
-/// used.
+/// The relay records a crash count and a retry delay before it sends an event that may crash it. The next owner reads
+/// both. Resetting the crash count keeps any attempts used.
 #[doc(alias = "crash_count_is_persisted_and_can_be_reset")]
 pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1), event("c", 1)]).await;

@@ -54,7 +54,7 @@ async fn failed_or_cancelled_read_returns_its_events_again() {
     lane.read(forward()).await.unwrap_err();
     assert_eq!(lane.read(forward()).await.unwrap().events[0].envelope.id, first.id);
 
-    // A read that is cancelled after taking its snapshot is also repeated.
+    // If a read is cancelled after taking its snapshot, the next read returns the same events.
     let second = insert(&store, "a");
     let hold = Hold::new();
     store.script(Call::Read, Fault::HoldAfter(hold.clone()));

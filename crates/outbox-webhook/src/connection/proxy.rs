@@ -68,10 +68,11 @@ impl Proxy {
         let upgraded = tokio::select! {
             biased;
             upgraded = &mut upgrade => upgraded,
-            // A connection error also fails the request.
+            // The connection's result can be ignored, because a connection error also fails `upgrade`.
             _ = connection.with_upgrades() => upgrade.await,
         }?;
-        // The client sends first in both TLS and HTTP, so no data from the target can be buffered yet.
+        // Discarding hyper's read buffer is safe: in both TLS and HTTP the client sends first, so no data from the
+        // target can have arrived yet.
         let parts = upgraded.downcast::<TokioIo<S>>().map_err(|_| io::Error::other("unexpected stream type"))?;
         Ok(parts.io.into_inner())
     }

@@ -1,8 +1,9 @@
 //! Injects deliberate defects. The history checker must detect each one, and must pass the same scenario without it.
 //!
-//! The scenarios use dedicated servers, because unrelated activity can mask a missed event. Defects that cannot be
-//! injected from outside are covered by model tests: snapshot-based bounds and forgetting events on settle in
-//! `outbox-pg/src/reader/cursor/tests.rs`, and notifying before the unlock in `outbox-pg/src/doorbell/state/tests.rs`.
+//! The scenarios use dedicated servers, because unrelated activity can mask a missed event. Some defects cannot be
+//! injected from outside and are covered by model tests instead. `outbox-pg/src/reader/cursor/tests.rs` covers deriving
+//! the low watermark from a snapshot and forgetting settled IDs too early. `outbox-pg/src/doorbell/state/tests.rs`
+//! covers notifying other relays before the doorbell lock is released.
 
 mod store;
 
@@ -212,7 +213,8 @@ async fn checker_detects_premature_acknowledgement() {
     .await;
 }
 
-/// Two relays share the route. One stalls its events until it crashes, while the other's cursor moves past them.
+/// Two relays share the route. One never gets acknowledgements and then crashes. By then the other relay's cursor has
+/// moved past the crashed relay's events, so it must rescan the buckets that it takes over.
 async fn crash_of_peer(bug: Bug) -> Option<Verdict> {
     let (db, recorder) = scenario().await?;
     let mut config = config();
@@ -225,7 +227,8 @@ async fn crash_of_peer(bug: Bug) -> Option<Verdict> {
     dying.owns().await;
     let halves = "SELECT count(*) FROM (SELECT FROM outbox.buckets GROUP BY owner HAVING count(*) = 32) AS owners";
     until(seconds(30), "each relay owns half of the buckets", || async { db.number(halves).await == 2 }).await;
-    // Use one transaction so that the stalled relay needs only a call or two. It makes at most 16 concurrent calls.
+    // Commit all events at once, so that the stalled relay sends its events in one or two publish calls. Its calls
+    // never return, and it makes at most 16 concurrently.
     let mut conn = db.connect().await;
     let mut tx = conn.begin().await.unwrap();
     for number in 0..40 {
@@ -345,8 +348,8 @@ async fn checker_detects_settle_by_row_id_only() {
     .await;
 }
 
-/// The first of an aggregate's two events fails. If the publisher falsely claims ordered batches, the second overtakes
-/// it.
+/// The first of an aggregate's two events fails. If the publisher falsely declares that it keeps order within a batch,
+/// the second event overtakes the first.
 async fn failed_head(keeps_order_in_batch: bool) -> Option<Verdict> {
     let (db, recorder) = scenario().await?;
     let store = FaultyStore::new(&db.url(), Bug::None);

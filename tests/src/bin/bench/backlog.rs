@@ -85,7 +85,8 @@ fn payload(number: i64, bytes: usize) -> String {
     format!("{{\"order\":{number},\"note\":\"{padding}\"}}")
 }
 
-/// Connects and drops all contestants' tables, so that autovacuum does not process one run's dead rows during the next.
+/// Connects and drops the outbox and baseline tables, so that autovacuum does not process one run's dead rows during
+/// the next.
 pub(crate) async fn reset_database(url: &str) -> Outcome<PgConnection> {
     let mut connection = PgConnection::connect(url).await?;
     let drop = "DROP TABLE IF EXISTS baseline_outbox; DROP SCHEMA IF EXISTS outbox CASCADE";

@@ -74,7 +74,7 @@ pub(crate) async fn run(settings: &Settings) -> Outcome<Report> {
     Ok(report)
 }
 
-/// Returns the figures and the peak memory.
+/// Measures Debezium, and returns the run's results and the process's peak memory.
 async fn run_debezium(server: &Postgres, backlog: Backlog) -> Outcome<(Figures, f64)> {
     let connector = Connector::create(server, "debezium", "public.outboxevent")?
         .with("max.batch.size", "4096")
@@ -89,7 +89,7 @@ async fn run_debezium(server: &Postgres, backlog: Backlog) -> Outcome<(Figures, 
     Ok((figures, relay_process::peak_megabytes(debezium.process())?))
 }
 
-/// Returns the figures and the peak memory.
+/// Measures the relay, with or without capture, and returns the run's results and the process's peak memory.
 async fn run_relay(server: &Postgres, backlog: Backlog, capture: bool) -> Outcome<(Figures, f64)> {
     let (url, mut config) = (server.url(), ROUTE.to_owned());
     migrate::up(&mut reset_database(&url).await?, &SchemaName::default()).await?;

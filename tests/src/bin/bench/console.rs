@@ -38,7 +38,8 @@ const PAGES: [(Measure, &str); 8] = [
     (Measure::new("search_ms", "search, ms"), "/ui/events?aggregate_id=absent"),
 ];
 
-/// Each dead letter has its own aggregate, so that building its timeline must scan the backlog.
+/// Inserts dead letters, each with its own aggregate. The console must then scan the backlog to show the events of a
+/// dead letter's aggregate.
 const DEAD_LETTERS: &str = "
     INSERT INTO outbox.dead_letters
     SELECT n, lpad(to_hex(n), 32, '0')::uuid, 'order', 'dead-' || n, 'order.placed', to_json(repeat('x', 98)), NULL, NULL,
@@ -48,7 +49,8 @@ const DEAD_LETTERS: &str = "
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let (mut report, url) = (Report::new("Console", ABOUT), servers.postgres()?);
     record_postgres_version(&mut report, &url).await?;
-    // The 200,000 events beyond 2,000,000 are delivered while the pages are being timed.
+    // The backlog has 200,000 extra events, so that about 2,000,000 remain while the relay delivers during the
+    // measurement.
     let backlog = Backlog { events: settings.events(2_200_000), aggregates: 10_000, payload: 100 };
     let dead_letters = (backlog.events / 22).max(1);
     backlog.record_settings(&mut report);

@@ -28,7 +28,8 @@ impl DelayProxy {
         Self::serve(TcpListener::bind("127.0.0.1:0").await?, upstream, delay, None)
     }
 
-    /// Also replaces the broker's advertised address with the proxy's; otherwise clients would bypass the proxy.
+    /// Starts a proxy for a Kafka broker. It also replaces the broker's advertised address with its own; otherwise
+    /// clients would bypass it.
     pub(crate) async fn start_for_kafka(broker: &str, delay: Duration) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let gateway = Gateway::start(broker, &listener.local_addr()?.to_string()).await?;

@@ -132,7 +132,8 @@ async fn drain(url: &str, backlog: Backlog, fault: &'static str, route: &[(&str,
     {
         tick.tick().await;
     }
-    // Keep the rate only: the meter's CPU time is that of the benchmark process.
+    // Keep only the meter's first result, the throughput. Its CPU times are those of the benchmark process, not the
+    // relay.
     let figures = vec![meter.stop(backlog.events).remove(0), (PEAK, relay.peak_megabytes()?)];
     relay.stop().map(|()| figures)
 }

@@ -38,7 +38,8 @@ pub(crate) fn draw(report: &Report) -> String {
     document(report.title, y + MARGIN, &elements.concat())
 }
 
-/// Omits ratios that have no logarithm, which only a smoke run produces.
+/// Returns one bar for each contestant's ratio to its baseline. Zero and non-finite ratios, which only a smoke run
+/// produces, are omitted because the scale is logarithmic.
 fn bars(report: &Report, measure: Measure) -> Vec<Bar> {
     let bar = |contestant: &Contestant| {
         let ratio = report.ratio(contestant, contestant.against.first().copied()?, measure)?;

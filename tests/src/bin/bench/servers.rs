@@ -30,7 +30,8 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    /// Separate servers whose PostgreSQL loads `pg_stat_statements`, so that other scenarios do not pay its overhead.
+    /// Creates a separate set of servers whose PostgreSQL loads `pg_stat_statements`, so that other scenarios do not
+    /// pay that extension's overhead.
     pub(crate) fn with_statement_statistics() -> Self {
         Self { statement_statistics: true, ..Self::default() }
     }

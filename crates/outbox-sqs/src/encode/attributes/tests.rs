@@ -44,7 +44,8 @@ fn custom_headers_move_to_json_object_unless_all_fit() {
     check(5, false, &own, &[("headers", r#"{"a":"1","b":"2","c":"3","d":"4","e":"5"}"#)]);
     check(5, true, &own[..4], &[("headers", r#"{"a":"1","b":"2","c":"3","d":"4"}"#)]);
     check(5, true, &own[..3], &own[..3]);
-    // One header that is invalid as an attribute moves all custom headers, so consumers find them in one place.
+    // If one custom header is invalid as an attribute, all custom headers move into the `headers` JSON object, so that
+    // consumers find them in one place.
     let together = |bad: (&str, &str), json: &str| {
         check(2, false, &[("a", "1"), (bad.0, bad.1)], &[("headers", json)]);
     };

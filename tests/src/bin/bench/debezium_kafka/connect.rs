@@ -17,8 +17,9 @@ use super::database::SOURCE;
 use super::poll;
 use crate::Outcome;
 
-/// The delivery guarantees are the relay's. The offset interval is Kafka Connect's default, which the launcher shortens
-/// for tests. The short shutdown timeout lets a connector be removed with part of its backlog unsent.
+/// Kafka Connect worker settings. The producer gets the same delivery guarantees as the relay's. The offset flush
+/// interval is restored to Kafka Connect's default, because the test launcher shortens it. The short shutdown timeout
+/// lets a connector be removed with part of its backlog unsent.
 const WORKER_PROPERTIES: &str = "\
 producer.acks=all
 producer.enable.idempotence=true
@@ -84,7 +85,8 @@ impl Worker {
             "table.include.list": SOURCE.name,
             "transforms": "outbox",
             "transforms.outbox.type": "io.debezium.transforms.outbox.EventRouter",
-            // Larger batches, and no per-event work that the comparison does not need.
+            // Tune Debezium for throughput: use larger batches, and disable per-event headers and metrics that are not
+            // compared.
             "max.batch.size": "4096",
             "max.queue.size": "16384",
             "poll.interval.ms": poll_interval_ms,

@@ -43,7 +43,7 @@ pub(super) fn event_number(payload: &str) -> Option<usize> {
 
 #[derive(Debug)]
 pub(super) struct Database {
-    /// Also the aggregate type and the name of the replication slot.
+    /// The name of the database. It is also the events' aggregate type and the name of the replication slot.
     pub(super) name: String,
     pub(super) url: String,
     pub(super) port: u16,
@@ -81,7 +81,8 @@ impl Database {
         ))
         .await?;
         self.execute("RESET synchronous_commit").await?;
-        // This commit is synchronous, so it flushes the WAL. Logical decoding reads only flushed WAL.
+        // Besides updating the statistics, `ANALYZE` commits synchronously and so flushes the WAL of the backlog.
+        // Logical decoding reads only flushed WAL.
         self.execute(&format!("ANALYZE {table}")).await
     }
 

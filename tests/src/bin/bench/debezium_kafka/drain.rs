@@ -13,7 +13,8 @@ const DRAINED: Measure = Measure::new("drained_percent", "drained, %");
 /// The measurement ends at this percentage of the backlog, because Debezium delays its last, partial batch.
 const END_PERCENT: i64 = 97;
 
-/// Returns the figures and the number of events in the topic, which is below `backlog` only if the window ended first.
+/// Returns the measurements and the number of events in the topic. That number is below `backlog` only if the time
+/// limit `window` elapsed first.
 ///
 /// A backlog that is too small to measure is an error, except in a `quick` run.
 pub(super) async fn measure(

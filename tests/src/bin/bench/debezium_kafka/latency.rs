@@ -15,7 +15,7 @@ use crate::latency::timeline::Timeline;
 use crate::latency::{P50, P99};
 use crate::report::{EVENTS_PER_SECOND, Figures};
 
-/// In events per second.
+/// The rate at which events are committed, in events per second.
 const RATE: usize = 500;
 
 /// Returns the numbers of the measured events. The events before them warm up the publisher.
@@ -46,7 +46,7 @@ async fn produce(
     processes: &Processes,
     measured: Range<usize>,
 ) -> Outcome<Figures> {
-    // The first transaction arrives only when the publisher has finished starting.
+    // Wait for the first transaction's events to arrive, which shows that the publisher has finished starting.
     write(database, timeline, 0..EVENTS_PER_TRANSACTION).await?;
     timeline.wait_for_arrivals(0..EVENTS_PER_TRANSACTION).await?;
     write(database, timeline, EVENTS_PER_TRANSACTION..measured.start).await?;

@@ -68,13 +68,14 @@ const CASES: [(Case, Workload); 6] = [
     (Case { name: "latency", about: "50 aggregates at 500 events/s" }, Workload::steady(50)),
 ];
 
-/// The warm-up ends when the JIT compiler's share of a drain's CPU time is at most this percentage.
+/// The warm-up ends when the JIT compiler uses at most this percentage of the CPU time needed to publish one backlog.
 const QUIET_JIT_PERCENT: f64 = 5.0;
 
-/// No warm-up drain starts after this time.
+/// The time after which the warm-up starts no further backlog, even if the JIT compiler is still busy.
 const WARM_UP_LIMIT: Duration = Duration::from_secs(36);
 
-/// Longer than a measured drain's window, because a cold JVM would leave most of the backlog unused.
+/// The time limit for publishing one warm-up backlog. It is longer than for a measured backlog, because a cold JVM is
+/// slow and would leave most of the events unpublished.
 const WARM_UP_WINDOW: Duration = Duration::from_secs(15);
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
@@ -121,7 +122,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     Ok(report)
 }
 
-/// Drains backlogs with Debezium until its JIT compiler is quiet, which also warms up the broker. Returns the duration.
+/// Publishes backlogs with Debezium until its JIT compiler is nearly idle, which also warms up the broker. Returns the
+/// time that took.
 async fn warm_up(testbed: &Testbed<'_>, worker: &Worker) -> Outcome<Duration> {
     let started = Instant::now();
     for aggregates in [50, 10_000, 1].into_iter().cycle() {

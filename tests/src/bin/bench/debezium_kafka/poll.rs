@@ -6,10 +6,10 @@ use tokio::time::sleep;
 
 use crate::Outcome;
 
-/// Each poll uses CPU time that the contestants would otherwise have.
+/// The polling interval. It is not shorter because each poll takes CPU time from the processes being measured.
 const INTERVAL: Duration = Duration::from_millis(25);
 
-/// Includes the start-up of Kafka Connect on a busy machine.
+/// The timeout for a condition, long enough for Kafka Connect to start on a busy machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Polls until `condition` returns true. `awaited` names the condition in the timeout error.

@@ -63,7 +63,8 @@ fn direct_config(brokers: &str) -> String {
     format!("[[route]]\nkafka.brokers = '{brokers}'\nkafka.topic = 'outbox.event.{{aggregate_type}}'\n")
 }
 
-/// The `debezium` format also selects Debezium's topic names.
+/// Returns the relay's configuration for capturing Debezium's table. The `debezium` format also selects Debezium's
+/// topic names.
 fn capture_config(slot: &str, brokers: &str) -> String {
     let table = SOURCE.name;
     format!(

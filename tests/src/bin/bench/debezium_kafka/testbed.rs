@@ -61,7 +61,8 @@ pub(super) struct Testbed<'a> {
 
 impl<'a> Testbed<'a> {
     pub(super) async fn start(settings: &Settings, servers: &'a Servers) -> Outcome<Self> {
-        // The WAL sizes keep checkpoints out of the measurements. Dropping each database forces one in between.
+        // Large WAL size limits prevent checkpoints during a measurement. Dropping each measurement's database forces a
+        // checkpoint between them.
         let options = postgres_options()?
             .with_setting("wal_level", "logical")
             .with_setting("min_wal_size", "1GB")
@@ -83,14 +84,16 @@ impl<'a> Testbed<'a> {
         self.postgres.url()
     }
 
-    /// Runs a workload in a new database and topic, verifies the topic and deletes both. `window` limits a drain.
+    /// Runs a workload in a new database and topic, verifies the topic and deletes both. `window` is the time limit for
+    /// publishing a backlog.
     pub(super) async fn measure(
         &self,
         publisher: Publisher<'_>,
         workload: Workload,
         window: Duration,
     ) -> Outcome<Figures> {
-        // Also the aggregate type, from which all contestants derive the topic. The relay would escape punctuation.
+        // The database name is also the aggregate type, from which Debezium and the relay derive the topic. It has no
+        // punctuation, because the relay would escape that in the topic.
         let name = format!("bench{}", self.measurements.replace(self.measurements.get() + 1));
         let count = if workload.is_steady { i64::try_from(latency::events(self.quick).end)? } else { self.events };
         let events = Backlog { events: count, aggregates: workload.aggregates, payload: self.payload };

@@ -42,7 +42,8 @@ impl Topic {
     /// Returns a consumer that reads all partitions from the beginning.
     pub(super) async fn consumer(&self) -> Outcome<Consumer> {
         let client = Box::pin(krafka::Kafka::builder(&self.address).connect()).await?;
-        // Without limits, each poll returns a whole fetch response instead of fetching part of it again.
+        // Disable the consumer's record limits. Each poll then returns a whole fetch response, and no records are
+        // fetched twice.
         let builder = client
             .consumer_without_group()
             .auto_offset_reset(AutoOffsetReset::Earliest)

@@ -18,7 +18,7 @@ Rows read are the events that PostgreSQL returned to the relay, according to `pg
 
 const RESET: &str = "CREATE EXTENSION IF NOT EXISTS pg_stat_statements; SELECT pg_stat_statements_reset()";
 
-/// Every statement that reads events returns a column named `page`.
+/// Sums the rows returned by the relay's reads, which are recognized by their result column `page`.
 const COUNT_ROWS: &str = "SELECT sum(rows)::float8 FROM pg_stat_statements WHERE query LIKE '% AS page%'";
 
 const SLOWEST: &str = r"

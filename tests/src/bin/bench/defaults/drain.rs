@@ -51,7 +51,8 @@ pub(super) async fn to_nats(servers: &Servers, backlog: Backlog) -> Outcome<Figu
 }
 
 pub(super) async fn wait_until_empty(connection: &mut PgConnection) -> Outcome {
-    // Reads the end of the index. A scan over the deleted rows would add to PostgreSQL's measured CPU time.
+    // `max(id)` reads only the end of the index. A scan over the deleted rows would add to PostgreSQL's measured CPU
+    // time.
     const PENDING: &str = "SELECT max(id) IS NOT NULL FROM outbox.events";
     let mut poll = interval(POLL_INTERVAL);
     let drained = async {

@@ -24,7 +24,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         let figures = drain::to_nats(servers, Backlog { events, ..backlog }).await?;
         Ok(drain::compared_by(drain::PEAK_MEMORY, figures))
     };
-    // The large backlog is slow to drain, and peak memory depends little on machine load.
+    // One round is enough by default: the large backlog is slow to drain, and peak memory depends little on machine
+    // load.
     report.run_rounds(&settings.with_default_rounds(1), contestants, run_one).await?;
     Ok(report)
 }

@@ -90,7 +90,8 @@ impl Broker for RabbitMq {
     }
 
     async fn finish(self, _: i64) -> Outcome {
-        // The last message may not be acknowledged yet, so the channel stays open until the connection closes.
+        // Keep the consumer's channel open until the connection closes, because its last message may not be
+        // acknowledged yet.
         let mut consumer = self.consumer;
         if let Some(Consumer { channel, tag, task }) = &mut consumer {
             channel.basic_cancel(tag.clone(), BasicCancelOptions::default()).await?;

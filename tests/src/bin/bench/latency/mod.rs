@@ -74,7 +74,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
 struct Measurement<'a> {
     servers: &'a Servers,
     url: &'a str,
-    /// In events per second.
+    /// The rate at which events are committed, in events per second.
     rate: i64,
     events: usize,
 }
