@@ -55,7 +55,7 @@ families! {
     PUBLISHED = "outbox_events_published_total", Counter, ["route"],
         "Events acknowledged by the broker.";
     FAILED = "outbox_events_failed_total", Counter, ["route", "event_type", "kind"],
-        "Publish failures by error kind, including lost acknowledgements. Only kind=failed, or an event shown to break the connection, uses an attempt.";
+        "Publish failures by error kind, including lost acknowledgements. Outages use no attempt; an ambiguous failure uses one only while other events succeed.";
     DEAD_LETTERS_WRITTEN = "outbox_dead_letters_total", Counter, ["route", "kind"],
         "Dead letters written.";
     DUPLICATES = "outbox_duplicates_reported_total", Counter, ["route"],
