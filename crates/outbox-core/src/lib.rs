@@ -76,7 +76,7 @@ pub use backoff::Backoff;
 pub use beat::Beat;
 pub use bisect::Bisect;
 pub use buckets::{Buckets, fair_share};
-pub use condition::{BreakerState, Condition};
+pub use condition::{BreakerState, Condition, RouteReport};
 pub use config_error::{ConfigError, Errors};
 pub use envelope::Envelope;
 pub use error::{ErrorKind, PublishError};
@@ -107,7 +107,7 @@ pub use percent::is_percent_encoded;
 pub use publisher::{Capabilities, Outcome, PublishReport, Publisher, Receipt};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};
-// Lets derived code name the trait, whatever the user's crate calls serde.
+// Re-exported so that derived code can refer to `Serialize` even if the user's crate renames its serde dependency.
 #[cfg(feature = "derive")]
 #[doc(hidden)]
 pub use serde::Serialize as __Serialize;

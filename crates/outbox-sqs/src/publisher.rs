@@ -132,6 +132,11 @@ impl SqsPublisher {
 
 #[async_trait]
 impl Publisher for SqsPublisher {
+    fn describe(&self) -> String {
+        let path = self.config.queue_url.split('?').next().unwrap_or_default();
+        format!("SQS queue `{}`", path.trim_end_matches('/').rsplit('/').next().unwrap_or_default())
+    }
+
     fn capabilities(&self) -> Capabilities {
         let capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
         if self.config.is_fifo() { capabilities.deduplicating_silently() } else { capabilities }
@@ -183,7 +188,7 @@ impl Publisher for SqsPublisher {
         // Acquiring every permit waits for the requests in flight. Queued batches get their permits first, see that the
         // publisher is closed and release them.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
-        // Every request has a timeout, so this one expires only if the runtime is overloaded.
+        // Every request has its own timeout, so this wait times out only if the runtime is overloaded.
         if timeout(self.max_publish_time(), self.slots.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the sqs publisher with requests still in flight");
         }

@@ -23,7 +23,7 @@ async fn consume(topic: &mut KafkaTopic, consumed: &mut Vec<EventId>) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
-async fn partition_increase_quota_and_password_rotation_keep_order_without_duplicates() {
+async fn added_partitions_quotas_and_password_rotation_cause_no_reordering_or_duplicates() {
     let (Some(mut db), Some(mut topic)) = (Database::own().await, KafkaTopic::shared()) else { return };
     topic.provision().await;
     db.psql("CREATE ROLE relay LOGIN SUPERUSER PASSWORD 'first'");
@@ -70,7 +70,8 @@ async fn partition_increase_quota_and_password_rotation_keep_order_without_dupli
     succeeds(&["routes", "resume", "orders"]);
     delivers().await;
 
-    // The broker allows a burst of about ten seconds' worth. The rest takes longer than `confirm_timeout`.
+    // The broker allows an initial burst of about ten seconds' worth of the quota. The remaining events take longer
+    // than `confirm_timeout` to send at the quota's rate.
     topic.set_quota(&client_id, QUOTA_BYTES_PER_SECOND).await;
     let large = if is_full() { 6_000 } else { 2_000 };
     db.psql(&format!(

@@ -76,7 +76,7 @@ async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_are_promoted_once_in_order_despite_freeze_and_kill() {
+async fn scheduled_events_are_promoted_once_and_in_order_despite_frozen_and_killed_relays() {
     const EVENTS: i64 = 20_000;
     let Some(db) = Database::shared("scheduled_kills").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -117,8 +117,8 @@ async fn cancel_racing_with_promotion_has_one_winner() {
         relay.wait_owner(seconds(20)).await;
         let (outbox, mut conn) = (Outbox::default(), db.connect().await);
         let (mut cancelled, mut sent) = (Vec::new(), Vec::new());
-        // Converge on the moment of promotion: wait longer after a successful cancellation, and less after a failed
-        // one.
+        // Make the cancellation race with the promotion: wait longer after a cancellation that succeeded, and less
+        // after one that came too late.
         let mut pause = Duration::from_millis(30);
         for _ in 0..50 {
             let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();

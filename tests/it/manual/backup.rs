@@ -26,7 +26,8 @@ const OTHER_STATES: &str = "
     INSERT INTO outbox.scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, due_at)
     SELECT event_id, 'order', 'scheduled', 'order.changed', '1', now() + interval '2 seconds' FROM made";
 
-/// Advances the transaction ID far beyond that of a new cluster, which would break a cursor based on transaction IDs.
+/// Advances the transaction ID far beyond that of a new cluster. A relay that tracked its position by transaction ID
+/// would then miss events after the restore.
 const ADVANCE_TRANSACTION_ID: &str =
     "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
 
@@ -121,7 +122,7 @@ async fn restored_dump_delivers_without_loss_or_duplicates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn roles_script_revokes_functions_after_a_restore_without_privileges() {
+async fn roles_script_revokes_public_function_access_after_a_restore_without_privileges() {
     const RESTORE: &str = r#"
         pg_dump --no-acl --no-owner --schema=outbox --file=outbox.sql "$DATABASE"
         (echo 'DROP SCHEMA outbox CASCADE;'; cat outbox.sql) | psql -X --set=ON_ERROR_STOP=1 --dbname="$DATABASE""#;

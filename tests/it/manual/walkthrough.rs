@@ -129,7 +129,7 @@ impl Session {
         for (number, step) in steps.iter().enumerate() {
             let printed = self.read(&format!("{number}.out"));
             let Some(expected) = step.prints else { continue };
-            // The page uses batches of 100 events, whereas the long form uses 1,000.
+            // The page shows batches of 100 events, but with `--full` the test uses 1,000.
             let expected = if is_full() { expected.replace("100", "1000") } else { expected.to_owned() };
             assert!(
                 matches_expected(&printed, &expected),
@@ -191,7 +191,7 @@ async fn walkthrough_commands_print_documented_output() {
                 ("FIRST", &probes[0]),
                 ("SECOND", &probes[1]),
                 ("BATCH", if is_full() { "1000" } else { "100" }),
-                // With the page's default lease, a new relay would wait five seconds for its share.
+                // Shorten the lease: with the default, a new relay would wait five seconds before it receives buckets.
                 ("OUTBOX__RELAY__LEASE", "3s"),
             ],
         );
@@ -223,7 +223,7 @@ async fn getting_started_commands_print_documented_output() {
 }
 
 #[test]
-fn page_is_split_into_steps_and_output_matches_wildcards() {
+fn markdown_is_split_into_shell_steps_whose_expected_output_may_contain_wildcards() {
     let page = "# A\n\n```sh\na\nb\n```\n\nText.\n\n```sh\nc\n```\n\n```text\nd …\n```\n";
     assert_eq!(steps(page), [Step { shell: "a\nb", prints: None }, Step { shell: "c", prints: Some("d …") }]);
     for (text, expected, same) in [

@@ -74,7 +74,8 @@ impl Member {
     }
 }
 
-/// Crashes one more relay and waits for its eviction. Any existing relay that looked crashed would be evicted by then.
+/// Asserts that crash detection evicts none of the existing relays. It crashes an additional relay and waits for its
+/// eviction, by which time any other relay that looked crashed would have been evicted too.
 async fn assert_no_member_is_evicted(db: &Database, url: &str) {
     let (config, members) = (PgConfig::new(url), db.count("relays").await);
     let observer = Member::with_marker(db, &config).await;
@@ -94,7 +95,8 @@ async fn delivery_resumes_after_kill_without_lease_expiry() {
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let config = config.with("route.0.stdout", "{}").with("relay.lease", "1h");
     let mut relay = config.start_with(&[]).await;
-    // The second successor has other routes, so it starts on standby.
+    // Replace the killed relay twice. The second replacement has a different route configuration, so it starts on
+    // standby.
     for successor in [config.clone(), config.with("route.0.name", "renamed")] {
         wait_for(&db, MARKERS, 1).await;
         relay.kill9().await;
@@ -107,7 +109,7 @@ async fn delivery_resumes_after_kill_without_lease_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relay_without_the_lock_keeps_its_lease() {
+async fn killed_relay_with_crash_detection_disabled_keeps_its_lease() {
     let Some(db) = Database::shared("crash_disabled").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let config = config.with("route.0.stdout", "{}").with("route.0.name", "orders").with("relay.lease", "1h");
@@ -118,7 +120,7 @@ async fn relay_without_the_lock_keeps_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relay_that_locks_again_or_renews_keeps_its_lease() {
+async fn relay_is_not_evicted_if_it_regains_its_liveness_lock_or_renews_its_lease() {
     let Some(db) = Database::shared("crash_reconnect").await else { return };
     let _reconnecting = Member::with_marker(&db, &PgConfig::new(db.url())).await;
     let backend = db.number(&format!("SELECT pid::bigint FROM {LOCKS}")).await;
@@ -134,19 +136,20 @@ async fn relay_that_locks_again_or_renews_keeps_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn database_restart_is_not_a_relay_crash() {
+async fn database_restart_is_not_mistaken_for_a_relay_crash() {
     let options = postgres::Options::default().with_setting("synchronous_commit", "on");
     let Some(mut db) = Database::own_with(options).await else { return };
     run(&mut db.connect().await, &migrate::roles_sql(&SchemaName::default())).await;
     db.psql("CREATE ROLE unprivileged LOGIN IN ROLE outbox_relay");
     let url = db.url().replace("postgres@", "unprivileged@");
 
-    // Each dropped member stands for a relay that has not reconnected yet.
+    // A dropped `Member` simulates a live relay that lost its connections in the restart and has not reconnected yet.
     drop(Member::with_marker(&db, &PgConfig::new(&url)).await);
     block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
     assert_no_member_is_evicted(&db, &url).await;
 
-    // After a backend crash, the server ends all sessions but keeps its start time.
+    // After a backend crash, the server ends all sessions but keeps its start time. That must not cause evictions
+    // either.
     drop(Member::with_marker(&db, &PgConfig::new(&url)).await);
     let (mut victim, mut bystander) = (db.connect().await, db.connect().await);
     let backend = number(&mut victim, "SELECT pg_backend_pid()::bigint").await;
@@ -158,7 +161,7 @@ async fn database_restart_is_not_a_relay_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transaction_pooler_falls_back_to_the_lease() {
+async fn crash_detection_falls_back_to_lease_expiry_behind_a_transaction_pooler() {
     let Some(db) = Database::shared("crash_pooler").await else { return };
     let pooler = block_in_place(|| Pooler::start(&db.authority(), &|line| println!("{line}")));
     let Some(pooler) = require_or_skip("pgbouncer", pooler) else { return };
@@ -171,7 +174,7 @@ async fn transaction_pooler_falls_back_to_the_lease() {
     assert_eq!(db.number(&format!("SELECT count(*) FROM {LOCKS}")).await, 0);
     relay.kill9().await;
 
-    // A direct `listen_url` restores detection.
+    // Crash detection works again if `listen_url` bypasses the pooler.
     let _direct = Member::with_marker(&db, &PgConfig::new(url).with_listen_url(db.url())).await;
     assert_no_member_is_evicted(&db, &db.url()).await;
 }
@@ -206,7 +209,7 @@ impl Publisher for Gate {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn evicted_live_relay_duplicates_but_does_not_reorder() {
+async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
     let Some(db) = Database::shared("crash_overlap").await else { return };
     load::prepare(&db).await;
     load::fill(&db, 3_000, 10).await;

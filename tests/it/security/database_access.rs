@@ -44,7 +44,7 @@ async fn with_capture() -> Option<(Database, RelayConfig)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_connection_follows_a_rotating_password_command() {
+async fn every_connection_uses_the_rotated_password_from_the_password_command() {
     let Some((mut db, config)) = with_capture().await else { return };
     db.psql("CREATE ROLE app LOGIN SUPERUSER REPLICATION PASSWORD 'planted-first'");
     let rules = "local all all trust\nhost all app 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";
@@ -62,7 +62,7 @@ async fn every_connection_follows_a_rotating_password_command() {
     assert!(!report.contains("password authentication"), "{report}");
 
     let relay = config.start_with(&[]).await;
-    // The doorbell and the liveness lock each hold one of these connections.
+    // Counts the connections opened with `listen_url`: one for the doorbell and one for the crash detection lock.
     let listening = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'database.listen_url'";
     for (event_type, next) in [("before.rotation", Some("planted-second")), ("after.rotation", None)] {
         db.psql(&format!("INSERT INTO outboxevent (aggregateid, type) VALUES (1, '{event_type}')"));
@@ -129,7 +129,7 @@ async fn rds_iam_token_is_sent_as_the_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn verify_ca_warns_and_replication_trusts_only_the_ca_file() {
+async fn sslmode_verify_ca_logs_a_warning_and_replication_trusts_only_the_ca_file() {
     let Some((mut db, config)) = with_capture().await else { return };
     let (private, public, dir) = (Authority::new(), Authority::new(), tempfile::tempdir().unwrap());
     let (ca_file, system_store) = (dir.path().join("private.pem"), dir.path().join("system.pem"));
@@ -146,7 +146,8 @@ async fn verify_ca_warns_and_replication_trusts_only_the_ca_file() {
     let refused = call(INIT, &system_store);
     assert!(refused.contains("replication connection") && refused.contains("UnknownIssuer"), "{refused}");
     assert!(call(&["check"], &system_store).contains(warning));
-    // The warning's remedy excludes the system store for the other connections too.
+    // Pointing `SSL_CERT_FILE` at the CA file, as the warning advises, makes the other connections distrust the
+    // system's CAs too.
     let strict = call(&["check", "--connect"], &ca_file);
     assert!(strict.contains("cannot connect") && strict.contains("UnknownIssuer"), "{strict}");
     assert!(!strict.contains(warning), "{strict}");

@@ -284,7 +284,8 @@ async fn sleeping_relay_detects_dropped_or_recreated_trigger() {
     .await;
 }
 
-/// The trigger from the first migrations uses a different lock key, so a relay must not sleep while it is installed.
+/// The doorbell trigger of earlier schema versions uses a different advisory lock key, so it would not wake a relay. A
+/// relay must therefore not sleep while that trigger is installed.
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_replaces_old_trigger_and_keeps_its_enabled_state() {
     const BEFORE: i64 = 20_261_218_000_001;
@@ -314,7 +315,7 @@ async fn migration_replaces_old_trigger_and_keeps_its_enabled_state() {
 
 /// The binary uses the doorbell by default, and `check` reports a mismatch between the trigger and the configuration.
 #[tokio::test(flavor = "multi_thread")]
-async fn binary_uses_doorbell_by_default_and_check_reports_mismatches() {
+async fn binary_uses_doorbell_by_default_and_check_reports_a_broken_doorbell_setup() {
     let Some(db) = Database::shared("doorbell_binary").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(other) = Database::shared("doorbell_deaf").await else { return };

@@ -32,7 +32,8 @@ fn prefix(outcomes: &[Outcome]) -> usize {
     length
 }
 
-/// Publishes as the relay does until an event fails. Returns the number of events before it.
+/// Publishes ordered batches and resends deferred events, as the relay does, until an event fails. Returns the number
+/// of events acknowledged before it, and its error.
 async fn drain(publisher: &dyn Publisher, events: &[Envelope]) -> (usize, Option<PublishError>) {
     let mut done = 0;
     while done < events.len() {
@@ -52,7 +53,7 @@ async fn assert_stored(topic: &Topic, expected: &[Envelope]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_call_stores_hundreds_of_events_of_one_aggregate() {
+async fn one_publish_call_delivers_hundreds_of_events_of_one_aggregate() {
     let Some(address) = address() else { return };
     let (topic, events) = (Topic::created(&address).await, aggregate_events([300; 700]));
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
@@ -77,7 +78,7 @@ async fn later_events_do_not_overtake_an_oversized_event() {
     assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events overtake");
 }
 
-/// The publisher still has the old limit, so the broker rejects its batches and the client splits them.
+/// The publisher has cached the topic's old size limit, so the broker rejects its batches and the client splits them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowered() {
     let Some(address) = address() else { return };
@@ -95,9 +96,10 @@ async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowe
     assert_stored(&topic, &events[..1_000]).await;
 }
 
-/// The fake broker has no `DescribeConfigs`, like a cluster that denies it.
+/// The fake broker does not implement `DescribeConfigs`, so the topic's size limit is as unreadable as on a cluster
+/// that denies that permission.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unreadable_topic_limit_disables_batching_unless_configured() {
+async fn ordered_batching_is_disabled_if_topic_size_limit_is_neither_readable_nor_configured() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
     let (config, events) =
@@ -113,7 +115,7 @@ async fn unreadable_topic_limit_disables_batching_unless_configured() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_batch_resends_only_the_first_event() {
+async fn only_the_first_event_is_resent_after_an_ordered_batch_is_rejected() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
     broker.on_times(ApiKey::Produce, 1, |_| Control::Error(ErrorCode::InvalidRecord));

@@ -69,19 +69,27 @@ impl Matching {
         !self.matches_all || buckets != Buckets::ALL
     }
 
+    /// The six pattern arrays, in the order of their parameters.
+    pub(crate) const fn patterns(&self) -> [&Vec<String>; 6] {
+        [
+            &self.aggregate_types,
+            &self.event_types,
+            &self.excluded_aggregate_types,
+            &self.excluded_event_types,
+            &self.excluded_pairs.0,
+            &self.excluded_pairs.1,
+        ]
+    }
+
     /// Binds the filter parameters of the `*_matching.sql` statements: six pattern arrays and a 64-bit bucket mask.
     pub(crate) fn bind<'q>(
         &self,
         query: Query<'q, Postgres, PgArguments>,
         buckets: Buckets,
     ) -> Query<'q, Postgres, PgArguments> {
-        query
-            .bind(self.aggregate_types.clone())
-            .bind(self.event_types.clone())
-            .bind(self.excluded_aggregate_types.clone())
-            .bind(self.excluded_event_types.clone())
-            .bind(self.excluded_pairs.0.clone())
-            .bind(self.excluded_pairs.1.clone())
+        self.patterns()
+            .into_iter()
+            .fold(query, |query, patterns| query.bind(patterns.clone()))
             .bind(buckets.bits().cast_signed())
     }
 }
@@ -121,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_covers_buckets_and_overlapping_earlier_routes() {
+    fn sql_filter_restricts_buckets_and_excludes_events_of_earlier_routes() {
         let matching = |name: &str, routes: &Routes| Matching::of(&routes.selection(name).unwrap());
         let all = matching("a", &Routes::everything("a"));
         assert!(!all.is_needed(Buckets::ALL) && all.is_needed(Buckets::ALL.difference(Buckets::NONE.with(7))));

@@ -81,7 +81,8 @@ async fn prepared_and_unprepared_reads_return_identical_rows() {
     }
 }
 
-/// The commit rewinds the cursor, but a single-round-trip read chooses its start position before it can see the commit.
+/// The read must start below the long-running writer's event, but a prepared read chooses its start position before it
+/// can see that the writer has committed.
 #[tokio::test]
 async fn prepared_read_finds_commit_of_long_running_writer() {
     let Some(server) = dedicated_server(Options::default()) else { return };
@@ -108,7 +109,7 @@ async fn prepared_read_finds_commit_of_long_running_writer() {
 
 /// A cached plan that kept the old table's OID would look for writers' locks on the wrong table.
 #[tokio::test]
-async fn cached_plans_follow_replaced_events_table() {
+async fn cached_plans_use_the_new_events_table_after_it_is_replaced() {
     let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;

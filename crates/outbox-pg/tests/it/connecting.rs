@@ -33,7 +33,7 @@ async fn host_list_follows_the_primary_through_a_failover() {
 }
 
 #[tokio::test]
-async fn url_is_resolved_on_every_connect_and_an_echoed_password_is_redacted() {
+async fn url_is_reloaded_on_every_connect_and_password_in_server_error_is_redacted() {
     let Some(server) = dedicated_server(Options::default()) else { return };
     migrated(&server).await;
     let url = Arc::new(Mutex::new(format!("postgres://postgres:s3cret@127.0.0.1:{}/s3cret", server.port())));
@@ -56,7 +56,8 @@ async fn self_signed_certificate_is_trusted_or_rejected_with_working_fix() {
     server.psql("ALTER SYSTEM SET ssl = on").unwrap();
     let base = format!("{}?sslmode=require&sslrootcert={}", server.url(), data.display());
     let connect = async |root| PgConfig::new(format!("{base}/{root}")).connect().await;
-    // Reuse an existing file, because it has the owner and permissions that the server requires for a private key.
+    // Turn an existing file into the key file, because it already has the owner and permissions that the server
+    // requires for a private key.
     std::fs::rename(data.join("postmaster.opts"), data.join("server.key")).unwrap();
     let mut install = |is_ca| {
         let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
@@ -123,7 +124,7 @@ async fn unix_socket_ignores_sslmode() {
 }
 
 #[tokio::test]
-async fn only_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
+async fn only_sslmode_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
     let Some(mut server) = dedicated_server(Options::default()) else { return };
     Identity::version_1().install(&mut server);
     PgConfig::new(server.url()).connect().await.unwrap();
@@ -159,7 +160,8 @@ async fn rejected_password_is_replaced_from_the_callback() {
     config("dbname=postgres password=second-token").connect().await.unwrap();
 
     *token.lock().unwrap() = "second-token";
-    // Shorter than the cache's lifetime, so only the rejection can replace the password.
+    // The deadline is shorter than the password cache's lifetime, so connecting succeeds in time only if the server's
+    // rejection evicts the old password.
     let deadline = Instant::now() + Duration::from_secs(40);
     while let Err(error) = config("dbname=postgres").connect().await {
         assert!(Instant::now() < deadline, "{error}");

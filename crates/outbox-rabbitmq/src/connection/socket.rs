@@ -127,8 +127,9 @@ impl AddressHistory {
             self.addresses.retain(|known| *known != address);
             reached = with_timeout(share, connect(address)).await;
             if reached.is_ok() {
-                // Rank this address before those that just failed. They used part of this attempt's time, and its
-                // handshake may succeed when it has the whole timeout.
+                // If the handshake fails, the next attempt retries this address before those that just refused or timed
+                // out. They used up part of this attempt's timeout, and the handshake may succeed when it has all of
+                // it.
                 self.addresses.insert(self.addresses.len().saturating_sub(failed), address);
                 self.reached = Some(address);
                 break;
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unresponsive_address_leaves_time_for_the_next() {
+    async fn unresponsive_address_does_not_use_up_the_whole_connect_timeout() {
         let addresses = addresses();
         let connect = |address: SocketAddr| async move {
             if address.ip().to_string().ends_with('3') { Ok(address) } else { std::future::pending().await }

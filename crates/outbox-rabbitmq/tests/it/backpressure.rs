@@ -59,7 +59,7 @@ async fn full_queue_throttles_until_drained() {
 /// Suspending the queue process simulates a lost quorum: the node is healthy, but the queue sends no confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_unresponsive_queue_fails_only_its_topic() {
+async fn unresponsive_queue_fails_only_its_topic_on_private_broker() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
@@ -133,11 +133,11 @@ async fn blocked_connection_throttles_immediately_and_resumes_when_unblocked() {
     new_publisher.close().await;
 }
 
-/// When a group is abandoned on a blocked connection, lapin still buffers its unwritten messages. That must not close
-/// the connection, on which other groups may be waiting for confirms.
+/// When the publisher stops waiting for messages on a blocked connection, lapin still buffers those it has not written.
+/// That must not close the connection, on which other channels may be waiting for confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_blocked_connection_survives_abandoned_messages() {
+async fn blocked_connection_stays_open_after_publishes_time_out_on_private_broker() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;

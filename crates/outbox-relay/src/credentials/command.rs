@@ -11,7 +11,8 @@ use tokio::process::Command;
 /// The longest authentication token that PostgreSQL accepts (`PG_MAX_AUTH_TOKEN_LENGTH`).
 const MAX_OUTPUT_BYTES: u64 = 65_535;
 
-/// The source caches the password and applies the timeout.
+/// Returns a password source that runs the command. `PasswordSource` itself caches the password and applies the
+/// timeout.
 pub(crate) fn password_command(words: Vec<String>) -> PasswordSource {
     PasswordSource::new(move |login: Login| {
         let words = words.clone();
@@ -58,7 +59,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn arguments_are_literal_and_the_login_is_in_the_environment() {
+    async fn password_command_gets_unexpanded_arguments_and_user_host_and_port_variables() {
         assert_eq!(output(&["echo", "$PGUSER; *"]).await.unwrap(), "$PGUSER; *");
         assert_eq!(output(&["sh", "-c", "echo $PGUSER@$PGHOST:$PGPORT"]).await.unwrap(), "relay@db:1");
     }

@@ -37,11 +37,13 @@ pub(super) struct InFlight {
 pub(super) struct Window {
     max_events: usize,
     max_bytes: usize,
-    /// The congestion limit: halved when the destination throttles, raised by one for each acknowledgement.
+    /// The current limit on in-flight events: halved when the destination throttles, and raised by one for each
+    /// acknowledgement.
     allowed: usize,
     events: usize,
     bytes: usize,
-    /// Acknowledged events whose rows are locked. They count only against `max_events`.
+    /// The number of acknowledged events whose rows another transaction has locked. They count against `max_events`,
+    /// but not against `allowed` or the byte limit.
     locked: usize,
     by_bucket: [usize; Buckets::COUNT],
 }
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn locked_events_count_only_against_the_event_limit() {
+    fn events_with_locked_rows_count_toward_the_event_limit_but_not_the_byte_limit() {
         let mut window = Window::new(4, 100);
         let mut permits = [0, 0, 0, 1].map(|bucket| window.acquire(bucket, 60));
         for _ in 0..2 {

@@ -15,7 +15,6 @@ mod secret;
 mod secret_file;
 mod show;
 pub(crate) mod table;
-mod token;
 pub(crate) mod traces;
 pub(crate) mod warnings;
 
@@ -35,8 +34,8 @@ pub(crate) use self::keys::Value;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;
-pub(crate) use self::token::Token;
-pub(crate) use crate::failure::problem::{Problem, joined};
+use crate::failure::problem::{Problem, joined};
+pub(crate) use crate::token::Token;
 
 use self::layers::Layers;
 use self::model::Reader;
@@ -82,7 +81,7 @@ pub(crate) struct Settings {
     pub(crate) history: Option<History>,
     /// Retention of dead letters; `None` keeps them indefinitely.
     pub(crate) dead_letters: Option<Duration>,
-    /// `None` without `[capture]`.
+    /// Change data capture settings; `None` if there is no `[capture]` section.
     pub(crate) capture: Option<CaptureConfig>,
     /// `wal.url`, which `wal drop` needs even without `[capture]`.
     pub(crate) wal_url: Option<SecretSource>,
@@ -123,7 +122,7 @@ pub(crate) struct Admin {
 pub(crate) enum Wakeup {
     /// A commit sends a notification.
     Doorbell {
-        /// Polling interval without notifications.
+        /// The polling interval that finds events whose notification was missed.
         fallback: Duration,
     },
     /// The relay polls at each route's `poll_interval`.

@@ -11,13 +11,13 @@ use crate::binary::relay;
 use crate::running::{Running, TIMEOUT};
 
 #[test]
-fn released_flags_keys_routes_and_metrics_still_exist() {
+fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let running = Running::start(directory.path(), &env);
     let api: Value =
         Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
-    // Another test compares this file with the metrics that the relay serves.
+    // The documentation can stand in for the served metrics, because another test checks that the two match.
     let metrics = include_str!("../../../../docs/metrics.md");
     let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {
@@ -38,7 +38,7 @@ fn released_flags_keys_routes_and_metrics_still_exist() {
 }
 
 #[test]
-fn released_database_migrates_and_delivers_events_in_every_state() {
+fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() {
     let Some(db) = test_database_or_skip("released_data") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -51,7 +51,7 @@ fn released_database_migrates_and_delivers_events_in_every_state() {
     let before = rows();
     run("migrate up");
     assert_eq!(rows(), before);
-    // Makes the test independent of today's date.
+    // Reset the stored timestamps, so that the test does not depend on today's date.
     db.psql("UPDATE outbox.retries SET next_attempt_at = now(), updated_at = now(); UPDATE outbox.scheduled SET due_at = now();
              UPDATE outbox.dead_letters SET died_at = now(); UPDATE outbox.history SET published_at = now()").unwrap();
     for command in ["blocked retry", "dead-letters redrive", "replay"] {
@@ -68,7 +68,7 @@ fn released_database_migrates_and_delivers_events_in_every_state() {
 
 #[test]
 #[ignore = "needs the released binary; run `cargo xtask compat`"]
-fn released_relay_shares_a_route_with_this_one_on_the_new_schema() {
+fn released_relay_shares_a_route_with_the_current_version_on_the_new_schema() {
     let Some(db) = test_database_or_skip("released_relay") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [

@@ -29,7 +29,7 @@ fn prepared(settings: &str) -> Option<(Postgres, TempDir)> {
     prepared_by(settings, |directory, args| call(directory, args, 0).stdout)
 }
 
-/// `run` executes a command and returns its output.
+/// Starts a server and prepares it for capture. `run` executes a CLI command and returns its output.
 fn prepared_by(settings: &str, run: impl Fn(&TempDir, &str) -> String) -> Option<(Postgres, TempDir)> {
     let server = require_or_skip("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")))?;
     let directory = tempfile::tempdir().unwrap();
@@ -113,11 +113,11 @@ fn capture_is_set_up_halted_resumed_and_dropped() {
 }
 
 #[test]
-fn every_report_gives_the_cause_when_capture_cannot_connect() {
+fn readiness_status_check_and_console_show_why_capture_cannot_connect() {
     let Some((server, directory)) = prepared("") else { return };
     call(&directory, "wal init", 0);
     assert!(call(&directory, "wal skip --reason none", 1).stderr.contains("nothing was skipped"));
-    // The listener closes each connection at once.
+    // Point `wal.url` at a listener that closes each connection at once, so that capture cannot connect.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let wal = format!("[wal]\nurl = 'postgres://postgres@{}/postgres'", listener.local_addr().unwrap());
     std::thread::spawn(move || listener.incoming().for_each(drop));
@@ -136,7 +136,7 @@ fn every_report_gives_the_cause_when_capture_cannot_connect() {
 }
 
 #[test]
-fn blocked_events_do_not_hold_the_slot_back_and_any_relay_monitors_it() {
+fn blocked_events_do_not_retain_wal_and_relay_without_capture_monitors_the_slot() {
     let Some((server, directory)) = prepared("[relay]\non_dead = 'block'") else { return };
     call(&directory, "wal init", 0);
     insert(&server, "(7, NULL), (7, 'waiting'), (8, 'other')");
@@ -163,7 +163,7 @@ fn blocked_events_do_not_hold_the_slot_back_and_any_relay_monitors_it() {
 
 #[cfg(feature = "webhook")]
 #[test]
-fn broker_outage_does_not_hold_the_slot_back() {
+fn replication_slot_advances_during_a_broker_outage() {
     let Some((server, directory)) = prepared("") else { return };
     let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let webhook = format!("[route.webhook]\nsigning = 'none'\nurl = 'http://{}'", unresponsive.local_addr().unwrap());
@@ -171,7 +171,7 @@ fn broker_outage_does_not_hold_the_slot_back() {
     std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace("[route.stdout]", &webhook)).unwrap();
     call(&directory, "wal init", 0);
     let _running = start(&directory);
-    // One transaction that spans several batches.
+    // Insert more rows in one transaction than capture copies in one batch.
     server
         .psql("INSERT INTO outboxevent (aggregateid, type) SELECT n, 'e' FROM generate_series(1, 2500) AS n")
         .unwrap();
@@ -181,7 +181,7 @@ fn broker_outage_does_not_hold_the_slot_back() {
 }
 
 #[test]
-fn invalid_capture_settings_are_named() {
+fn invalid_capture_settings_are_named_in_the_error() {
     let directory = tempfile::tempdir().unwrap();
     for (settings, expected) in [
         ("", "needs [capture]"),
@@ -205,7 +205,7 @@ fn invalid_capture_settings_are_named() {
 
 #[test]
 #[ignore = "needs the released binary; run `cargo xtask compat`"]
-fn released_relay_hands_its_slot_over_without_a_gap() {
+fn released_relay_hands_its_replication_slot_to_the_current_version_without_loss() {
     let run_released = |directory: &TempDir, args: &str| {
         let output = released(directory.path(), args, &[]).output().unwrap();
         assert!(output.status.success(), "{args}: {output:?}");

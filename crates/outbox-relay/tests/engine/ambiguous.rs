@@ -46,7 +46,7 @@ async fn failing_aggregates_do_not_slow_healthy_ones() {
         // Requests without a response do not raise the concurrency limit, so the first 50 are sent two at a time.
         let slow_start = if kind == ErrorKind::Unconfirmed { 25 * LATENCY } else { Duration::ZERO };
         assert!(started.elapsed() < slow_start + 2 * 20 * LATENCY, "{kind}: {:?}", started.elapsed());
-        // An occasional success is enough to exhaust the failing events' attempts.
+        // An occasional success shows that the topic works, so the failing events use up their attempts.
         while store.view(|view| view.dead_letters().len()) < 150 {
             elapse(10 * SECOND).await;
             let (delivered, inserted) = (publisher.delivered_ids().len(), Instant::now());
@@ -60,7 +60,7 @@ async fn failing_aggregates_do_not_slow_healthy_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lone_failing_event_uses_attempts_only_after_blame_after() {
+async fn ambiguous_failures_of_the_only_pending_event_use_attempts_only_after_a_timeout() {
     let (store, publisher) = (MemoryStore::new(), endpoint(|_| ambiguous(ErrorKind::Failed)));
     insert(&store, ["a"]);
     let running = run(config().with_blame_after(600 * SECOND).with_max_attempts(3), &store, &publisher);
@@ -76,7 +76,7 @@ async fn lone_failing_event_uses_attempts_only_after_blame_after() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failing_topic_pauses_alone_and_uses_no_attempts() {
+async fn only_the_failing_topic_is_paused_and_its_events_use_no_attempts() {
     let store = MemoryStore::new();
     let publisher =
         endpoint(|event| if event.aggregate_type == "bad" { ambiguous(ErrorKind::Failed) } else { Scripted::Confirm });

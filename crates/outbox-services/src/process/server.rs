@@ -138,7 +138,7 @@ impl Server {
         if let Some(guard) = self.guard.take() {
             guard.release()?;
         }
-        // Otherwise `Drop` would wait for them to exit.
+        // Forget the child processes; otherwise `Drop` would wait for them to exit.
         self.child = None;
         self.sidecar = None;
         Ok(Detached { process, dir: self.dir.clone(), url })
@@ -164,7 +164,7 @@ impl Server {
         if let Some(status) = exited {
             return Err(ServiceError::new(format!("{name} exited during start-up ({status}): {}", log_tail(&log))));
         }
-        // Stored even after a timeout, so that `Drop` reaps the process.
+        // Keep the child even if it did not become ready in time, so that `Drop` reaps it.
         self.child = Some(child);
         if ready {
             return Ok(());
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn drop_kills_the_sidecar_and_a_server_that_never_became_ready() {
+    fn drop_kills_a_server_that_never_became_ready_and_its_sidecar_process() {
         const IMMEDIATE_TIMEOUT: Spec = Spec { start_timeout: Duration::ZERO, ..SPEC };
         let mut server = Server::new(&IMMEDIATE_TIMEOUT).unwrap();
         let (mut command, dir) = (script(&server, "exec tail -f /dev/null"), server.dir().to_owned());

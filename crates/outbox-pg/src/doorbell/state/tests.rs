@@ -47,7 +47,8 @@ struct World {
     visible: u8,
     read: u8,
     lock_owner: Option<usize>,
-    /// The number of fallback polls left. A poll may find an event by chance, but later events must still notify.
+    /// The number of fallback polls that may still fire. A poll may find an event by chance, but that must not cause a
+    /// later event's wakeup to be lost.
     fallbacks: u8,
 }
 
@@ -312,7 +313,7 @@ fn search(producers: usize, relays: usize, fallbacks: u8, defect: Defect) -> Res
 #[test]
 fn no_interleaving_loses_a_wakeup() {
     let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
-    // Two producers and two relays expose every `Defect`; see `search_detects_each_defect`.
+    // Two producers and two relays expose every `Defect`; see `interleaving_search_detects_each_injected_defect`.
     let larger: &[(usize, usize)] = if is_full { &[(3, 2), (2, 3)] } else { &[] };
     for &(producers, relays) in [(1, 1), (2, 1), (3, 1), (2, 2)].iter().chain(larger) {
         for fallbacks in 0..=1 {
@@ -323,7 +324,7 @@ fn no_interleaving_loses_a_wakeup() {
 }
 
 #[test]
-fn search_detects_each_defect() {
+fn interleaving_search_detects_each_injected_defect() {
     let broken = [
         (Defect::NoVerifying, 1),
         (Defect::NoReleaseNotification, 2),

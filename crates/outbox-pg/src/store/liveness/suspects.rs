@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a live relay has to take its lock again or renew its lease.
+/// The grace period in which a relay whose liveness lock is missing can take it again or renew its lease, before it
+/// counts as crashed.
 const GRACE: Duration = Duration::from_millis(1_500);
 
-/// How long a relay suspects no other after reconnecting, since the same outage may have hit them. Exceeds the lock's
-/// maximum backoff.
+/// After this relay has reconnected, it treats no other relay as crashed for this long, because the same outage may
+/// have hit them. This exceeds the maximum backoff with which they retake their locks.
 const AFTER_RECONNECT: Duration = Duration::from_secs(15);
 
 /// Maps each relay whose lock is missing, keyed by ID and renewal time, to the time when that was first observed.
@@ -50,17 +51,17 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_excludes_query_time() {
+    fn grace_period_before_evicting_a_relay_excludes_query_time() {
         check(false, &[(0, "a", ""), (1_599, "ab", ""), (1_600, "ab", "a")]);
     }
 
     #[test]
-    fn regaining_the_lock_restarts_the_grace_period() {
+    fn eviction_grace_period_restarts_when_a_relay_regains_its_liveness_lock() {
         check(false, &[(0, "a", ""), (1_000, "", ""), (2_000, "a", ""), (4_000, "a", "a")]);
     }
 
     #[test]
-    fn reconnected_relay_waits_before_suspecting_others() {
+    fn reconnected_relay_waits_before_treating_other_relays_as_crashed() {
         check(true, &[(0, "a", ""), (14_000, "a", ""), (16_000, "a", ""), (18_000, "a", "a")]);
     }
 }

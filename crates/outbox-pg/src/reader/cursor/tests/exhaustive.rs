@@ -38,7 +38,8 @@ struct State {
     read: Read,
     /// The number of reads that may still run while producers are active.
     reads: usize,
-    /// The number of faults left. A fault cancels the current read, or advances time until writers count as long.
+    /// The number of faults left to inject. A fault cancels the current read, or advances time until the open writers
+    /// count as long-running.
     faults: usize,
     now: Instant,
     delivered: Vec<(i64, u64)>,
@@ -64,7 +65,8 @@ impl State {
         Self { server, producers, cursor, read, reads, faults, now, delivered, unsettled, forget }
     }
 
-    /// Runs one step of a producer, together with a preceding step that readers cannot observe.
+    /// Runs a producer's next step. A step that readers cannot observe is merged with the following one, which reduces
+    /// the number of interleavings.
     fn produce(&mut self, producer: usize) {
         let Some(mut running) = self.producers[producer].take() else { return };
         if running.next_step_is_invisible() {
@@ -208,7 +210,7 @@ fn all_interleavings_deliver_each_event_once_and_in_order() {
 
 /// Checks step 6 of the [watermark argument](crate::reader).
 #[test]
-fn only_sequence_then_lock_holders_then_rows_is_safe() {
+fn reading_sequence_lock_holders_and_rows_in_any_other_order_is_unsafe() {
     let transactions = [writes(&[0], true, true), writes(&[1], true, true)];
     for order in [
         [Holders, Sequence, Rows],

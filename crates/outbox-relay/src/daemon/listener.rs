@@ -15,6 +15,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use crate::http::Deadline;
+
 /// At this limit, a new connection evicts the least recently served one.
 const MAX_CONNECTIONS: usize = 64;
 
@@ -115,20 +117,6 @@ impl Lru {
         self.next += 1;
         self.connections.insert(rank, connection);
         rank
-    }
-}
-
-/// Lets a handler keep its connection open for a slow response.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Deadline(Arc<Mutex<Option<Instant>>>);
-
-impl Deadline {
-    pub(crate) fn extend(&self, then: Instant) {
-        *self.lock() = Some(then);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -252,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_connection_evicts_the_least_recently_served() {
+    async fn connection_limit_evicts_the_least_recently_served_connection() {
         let long = Duration::from_secs(600);
         let address = serve(Limits { connections: 3, request_timeout: long, lifetime: long }).await;
         let mut busy = TcpStream::connect(address).await.unwrap();
@@ -278,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_connection_times_out_and_served_connection_lasts_its_lifetime() {
+    async fn idle_connection_times_out_and_used_connection_closes_at_its_maximum_lifetime() {
         let (soon, later) = (Duration::from_millis(300), Duration::from_millis(1500));
         let address = serve(Limits { connections: 9, request_timeout: soon, lifetime: later }).await;
         let mut active = TcpStream::connect(address).await.unwrap();
