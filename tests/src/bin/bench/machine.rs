@@ -36,14 +36,20 @@ impl Machine {
             cpu.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, value)| value));
         let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let now = outbox_core::rfc3339_micros(SystemTime::now());
-        let describe = ["describe", "--always", "--dirty", "--exclude=*"];
-        let commit = Command::new("git").args(describe).current_dir(env!("CARGO_MANIFEST_DIR")).output();
+        let git = |arguments: &[&str]| {
+            let output = Command::new("git").args(arguments).current_dir(env!("CARGO_MANIFEST_DIR")).output();
+            output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
+        };
+        // The reports of earlier scenarios do not change the build.
+        let changes =
+            git(&["status", "--porcelain", "--untracked-files=no", "--", ":/", ":(top,exclude)docs/performance"]);
+        let commit = git(&["rev-parse", "--short", "HEAD"]) + if changes.is_empty() { "" } else { "-dirty" };
         Ok(Self {
             cores: std::thread::available_parallelism()?.get(),
             model: model.unwrap_or("unknown").to_owned(),
             load: load.split(' ').next().and_then(|first| first.parse().ok()).unwrap_or_default(),
             day: now.split('T').next().unwrap_or_default().to_owned(),
-            commit: commit.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default(),
+            commit,
         })
     }
 
