@@ -163,7 +163,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// The parts of the route's report that only the stages know.
-    pub(super) fn report(&self) -> RouteReport {
+    pub(super) fn route_report(&self) -> RouteReport {
         let mut report = RouteReport::default();
         report.locked = self.cx.reporter.locked_events() as u64;
         report.paused_topics = self.dispatch.paused_topics().take(RouteReport::MAX_TOPICS).collect();

@@ -173,7 +173,7 @@ impl Route {
             for mut command in commands.drain(..) {
                 if let Command::Renew(_, condition) = &mut command {
                     condition.listener_up = wakeup.is_listening();
-                    store.set_report(&config.name, reports.complete(pipeline.report(), now));
+                    store.set_report(&config.name, reports.complete(pipeline.route_report(), now));
                 } else if let Command::Read(_, _, None) = command {
                     wakeup.note(Activity::Reading);
                     idle.iter_mut().for_each(IdleTracker::read_started);

@@ -34,8 +34,8 @@ pub(crate) use self::keys::Value;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;
-use crate::failure::problem::{Problem, joined};
-pub(crate) use crate::token::Token;
+pub(crate) use crate::failure::problem::{Problem, joined};
+use crate::token::Token;
 
 use self::layers::Layers;
 use self::model::Reader;

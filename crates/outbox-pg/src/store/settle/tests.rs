@@ -91,9 +91,10 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
     let lease = Duration::from_secs(12);
     let owned = acquire(&sessions, &sql, lease).await;
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let timed_out = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
-        .await
-        .unwrap_err();
+    let timed_out =
+        ownership::renew(&sessions, &sql, &owned, Condition::default().to_json(), None, &Pauses::default(), None)
+            .await
+            .unwrap_err();
     assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable);
     // The client and the server both enforce a third of the lease; either may report first.
     let cause = format!("{timed_out:?}");
@@ -113,7 +114,7 @@ async fn renewal_succeeds_while_all_work_connections_are_busy() {
     let third = tokio::time::timeout(SHORT, sessions.open()).await;
     assert!(third.is_err(), "the route must not exceed its quota");
     assert!(
-        ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
+        ownership::renew(&sessions, &sql, &owned, Condition::default().to_json(), None, &Pauses::default(), None)
             .await
             .unwrap()
             .is_held()
@@ -137,7 +138,7 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
     let sql = OwnershipSql::new(&SchemaName::default());
     let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
     assert!(
-        ownership::renew(&hanging, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
+        ownership::renew(&hanging, &sql, &owned, Condition::default().to_json(), None, &Pauses::default(), None)
             .await
             .unwrap()
             .is_held()
