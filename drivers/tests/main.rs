@@ -11,7 +11,7 @@ use outbox_services as services;
 use sea_orm::TransactionTrait as _;
 
 #[tokio::test]
-async fn diesel_commits_and_rolls_back() {
+async fn events_enqueued_through_diesel_commit_and_roll_back_with_the_transaction() {
     suite::check("diesel", |url, commit| async move {
         let mut conn = AsyncPgConnection::establish(&url).await.unwrap();
         let outside = Producer::<Diesel>::new(suite::SCHEMA).unwrap().enqueue(&mut conn, &suite::events()[0]).await;
@@ -29,7 +29,7 @@ async fn diesel_commits_and_rolls_back() {
 }
 
 #[tokio::test]
-async fn sea_orm_commits_and_rolls_back() {
+async fn events_enqueued_through_sea_orm_commit_and_roll_back_with_the_transaction() {
     suite::check("sea_orm", |url, commit| async move {
         let database = sea_orm::Database::connect(url).await.unwrap();
         let tx = database.begin().await.unwrap();
@@ -45,7 +45,7 @@ async fn sea_orm_commits_and_rolls_back() {
 }
 
 #[tokio::test]
-async fn sqlx_08_commits_and_rolls_back() {
+async fn events_enqueued_through_sqlx_0_8_commit_and_roll_back_with_the_transaction() {
     suite::check("sqlx_08", |url, commit| async move {
         let mut tx = sqlx08::PgPool::connect(&url).await.unwrap().begin().await.unwrap();
         let ids = suite::write_events!(sqlx_08::Sqlx08, &mut tx);

@@ -54,7 +54,7 @@ async fn request(address: &str, line: &str, headers: &str, body: &str) -> String
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn axum_service_delivers_orders_and_protects_its_metrics() {
+async fn axum_example_publishes_order_events_and_requires_authentication_for_metrics() {
     let Some(db) = test_database_or_skip("axum_service") else { return };
     let scenario = async {
         let mut service = Service::start(&db.url).await;

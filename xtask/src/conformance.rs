@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_cluster_run_is_reported() {
+    fn cluster_test_that_did_not_run_is_reported_as_missing() {
         let ledger: Vec<String> = cluster_runs().map(|run| format!("pg\tused\t{}\n", run.test)).collect();
         assert_eq!(missing_cluster_run(&ledger.concat()), None);
         let first = cluster_runs().next().unwrap();

@@ -111,7 +111,7 @@ mod tests {
     use super::Entry;
 
     #[test]
-    fn entry_round_trips_with_and_without_optional_fields() {
+    fn saved_server_entry_round_trips_through_json_with_and_without_optional_fields() {
         let processes = json!([{ "pid": 7, "started": "123" }, { "pid": 8, "started": "124" }]);
         for value in [
             json!({ "processes": processes, "dir": "/d", "url": "nats://h" }),

@@ -191,7 +191,7 @@ mod tests {
     use super::{Missing, describe_missing, required_services, summarize_services, take_major, take_relays};
 
     #[test]
-    fn unused_or_skipped_service_fails_the_run() {
+    fn test_run_fails_if_a_required_service_was_never_used_or_tests_skipped_it() {
         let others = required_services(&[]).into_iter().filter(|service| !["pg", "amqp"].contains(service));
         let others = others.map(|service| format!("{service}\tused\tc\n")).collect::<Vec<_>>().concat();
         let all = format!("pg\tused\ta\npg\tused\ta\namqp\tused\tb\n{others}");
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_and_removes_pg_and_relays_options() {
+    fn pg_and_relays_options_are_parsed_and_removed_from_the_argument_list() {
         let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(take_major(&words("a --pg 14 b")), Ok((Some(14), words("a b"))));
         assert_eq!(take_major(&words("a b")), Ok((None, words("a b"))));

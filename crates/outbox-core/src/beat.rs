@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_woken_together_spread_over_next_interval() {
+    fn timers_started_at_the_same_moment_fire_at_different_times_in_the_next_interval() {
         let woken = Duration::from_millis(12_345);
         let mut slots = HashMap::new();
         for number in 0..50 {

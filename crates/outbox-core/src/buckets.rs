@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_relay_gets_all_buckets_if_alone_and_no_new_ones_otherwise() {
+    fn newly_joined_relay_acquires_buckets_only_if_it_is_the_only_relay() {
         assert_eq!(fair_share(0, None, 0), Buckets::COUNT);
         assert_eq!(fair_share(1, None, 0), 0);
         assert_eq!(fair_share(3, None, 7), 7);

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_round_trip_truncates_errors_to_one_ascii_line() {
+    fn condition_survives_a_json_round_trip_except_that_long_errors_are_cut_to_one_line() {
         let error = format!("odmówiono 🙈\n\"{}\"", "ż".repeat(5000));
         let condition = Condition {
             breaker: Some(BreakerState::HalfOpen),

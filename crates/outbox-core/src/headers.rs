@@ -70,7 +70,7 @@ mod tests {
     use super::parse_headers;
 
     #[test]
-    fn values_keep_their_exact_text() {
+    fn non_string_header_values_keep_their_exact_json_text() {
         let json =
             br#"{"a": 1.10, "b": true, "c": null, "d": {"id": [1]}, "e": "\u00fc", "f": 123456789012345678901234e999}"#;
         let found: Vec<_> =

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn split_keeps_empty_list_items() {
+    fn splitting_a_comma_separated_list_keeps_empty_items() {
         assert_eq!(split("a:1, b:2"), ["a:1", "b:2"]);
         assert_eq!(split("a:1,,b:2"), ["a:1", "", "b:2"]);
         assert_eq!(split("a:1,"), ["a:1", ""]);

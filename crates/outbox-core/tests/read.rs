@@ -109,7 +109,7 @@ fn structured_event_is_decoded_from_body() {
 
 /// An event's own headers may use the header names of another format. They must not override its event ID.
 #[test]
-fn headers_of_other_formats_do_not_override_event_id() {
+fn custom_headers_named_like_those_of_another_format_do_not_change_the_decoded_event_id() {
     for (_, event) in golden::events() {
         for name in ["plain", "cloudevents", "cloudevents-structured"] {
             let format = format(name);

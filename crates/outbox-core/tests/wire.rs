@@ -136,7 +136,7 @@ fn attribute_headers_use_protocol_prefix() {
 }
 
 #[test]
-fn event_headers_are_omitted_only_when_they_collide_with_format_headers() {
+fn custom_header_is_omitted_only_if_the_message_format_reserves_its_name() {
     let own = |format: &Format, prefix: &str, name: &str| {
         let mut event = event();
         event.headers = [(name.to_owned(), "own".to_owned())].into();
@@ -164,7 +164,7 @@ fn event_headers_are_omitted_only_when_they_collide_with_format_headers() {
 }
 
 #[test]
-fn traceparent_attribute_ignores_header_case_and_prefers_exact_name() {
+fn traceparent_attribute_is_copied_from_a_header_of_any_case_but_lowercase_wins() {
     let trace = |headers: &[(&str, &str)]| {
         let mut event = event();
         event.headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
@@ -179,7 +179,7 @@ fn traceparent_attribute_ignores_header_case_and_prefers_exact_name() {
 }
 
 #[test]
-fn only_forbidden_attribute_characters_trigger_percent_encoding() {
+fn cloudevents_attribute_is_percent_encoded_only_if_it_contains_a_forbidden_character() {
     let check = |given: &str, expected: &str| {
         let mut event = event();
         event.aggregate_id = given.to_owned();

@@ -25,7 +25,7 @@ fn unknown_misplaced_and_duplicate_attributes_are_rejected() {
 }
 
 #[test]
-fn invalid_names_are_rejected() {
+fn derive_rejects_an_event_type_that_is_blank_too_long_or_contains_nul() {
     let named = |name: &str| format!("#[event(event_type = {name:?})] struct A;");
     rejects(&named(" "), "`event_type` must not be empty or only white space");
     rejects(&named(&"ż".repeat(128)), "`event_type` must be at most 255 bytes, got 256");
@@ -34,7 +34,7 @@ fn invalid_names_are_rejected() {
 }
 
 #[test]
-fn unsupported_shapes_are_rejected() {
+fn derive_rejects_unions_empty_enums_and_misuse_of_transparent() {
     rejects("union A { a: u8 }", "`Event` requires a struct or a non-empty enum");
     rejects("enum A {}", "`Event` requires a struct or a non-empty enum");
     rejects("#[event(transparent)] struct A(B, C);", "`A` is `transparent` and must have exactly one field");

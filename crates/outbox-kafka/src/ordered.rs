@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn ordered_batch_stays_within_size_limits_even_if_split_into_quarters() {
+    fn ordered_batch_is_sized_so_that_the_whole_and_each_quarter_fit_their_byte_limits() {
         let repeat = std::iter::repeat;
         assert_eq!(accepted(repeat(1_000), 50_000), 49);
         assert_eq!(accepted(repeat(1_024), 1 << 20), 480);

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn occasional_short_delays_are_not_throttling() {
+    async fn occasional_short_broker_delays_are_not_treated_as_throttling() {
         let pacer = Pacer::new();
         for second in 1..=100 {
             tokio::time::advance(Duration::from_secs(1)).await;

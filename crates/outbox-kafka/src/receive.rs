@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn arbitrary_records_do_not_panic() {
+    fn decoder_does_not_panic_on_arbitrary_records() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let value = |value: Vec<u8>| (!value.is_empty()).then(|| Bytes::from(value));
             let headers = headers.into_iter().map(|(name, bytes)| (name, value(bytes))).collect();

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn arbitrary_messages_do_not_panic() {
+    fn decoder_does_not_panic_on_arbitrary_messages() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let mut map = HeaderMap::new();
             for (name, value) in headers {

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_jetstream_replies_are_parsed_as_responses() {
+    fn parser_accepts_jetstream_acks_and_errors_but_not_replies_from_other_services() {
         let check =
             |status, payload: &str, expected| assert_eq!(parse(status, payload.as_bytes()), expected, "{payload}");
         let stored = |duplicate| Some(Response::Stored { duplicate });

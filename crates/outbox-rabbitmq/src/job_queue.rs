@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_respect_count_and_byte_limits() {
+    fn publish_jobs_are_grouped_up_to_a_message_count_and_byte_limit() {
         let queue = JobQueue::default();
         let mut replies = Vec::new();
         let mut push = |messages: Vec<Message>| {

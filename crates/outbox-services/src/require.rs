@@ -46,18 +46,18 @@ mod tests {
     use crate::ServiceError;
 
     #[test]
-    fn missing_optional_service_is_skipped() {
+    fn test_is_skipped_if_an_optional_service_is_missing() {
         assert_eq!(decide::<()>("pg", Err(ServiceError::new("set X")), "amqp"), None);
     }
 
     #[test]
     #[should_panic(expected = "OUTBOX_TEST_REQUIRE names `pg`, but: set X")]
-    fn missing_required_service_panics() {
+    fn test_panics_if_a_required_service_is_missing() {
         decide::<()>("pg", Err(ServiceError::new("set X")), "amqp, pg");
     }
 
     #[test]
-    fn available_service_is_returned() {
+    fn test_receives_the_service_if_it_is_available() {
         assert_eq!(decide("pg", Ok(7), "pg"), Some(7));
     }
 }

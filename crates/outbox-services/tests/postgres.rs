@@ -44,7 +44,7 @@ fn settings_are_applied_and_unknown_settings_are_reported() {
 }
 
 #[test]
-fn servers_share_a_system_identifier_by_default() {
+fn test_servers_have_the_same_postgres_system_identifier_by_default() {
     let Some(first) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
     let second = Postgres::start(Options::default()).unwrap();
     let other = Postgres::start(Options::default().with_own_identity()).unwrap();

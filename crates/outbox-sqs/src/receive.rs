@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn arbitrary_messages_do_not_panic() {
+    fn decoder_does_not_panic_on_arbitrary_messages() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             let attributes = headers.into_iter().map(|(name, value)| (name, text(&value)));

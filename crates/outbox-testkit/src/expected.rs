@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn only_specified_fields_are_matched() {
+    fn expected_event_is_compared_only_on_the_fields_that_it_specifies() {
         let json = r#"{"total": 1.5, "lines": [1, 2], "to": {"city": "Łódź", "zip": "90"}}"#;
         let placed = event("placed", 7, Payload::raw_json(json));
         let check = |expected: Expected, difference: Option<&str>| {

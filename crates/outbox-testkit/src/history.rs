@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn order_is_checked_by_position_not_recording_order() {
+    fn order_is_judged_by_position_in_the_aggregate_and_not_by_when_commits_were_recorded() {
         let mut history = History::default();
         history.committed(id(1), "a", 2);
         history.committed(id(2), "a", 1);

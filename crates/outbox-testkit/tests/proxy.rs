@@ -214,7 +214,7 @@ async fn cut_resets_open_connections_but_accepts_new_ones() {
 }
 
 #[tokio::test]
-async fn unreachable_upstream_resets_client_and_stop_closes_port() {
+async fn proxy_resets_clients_if_the_upstream_is_unreachable_and_closes_its_port_when_stopped() {
     let gone = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let addr = gone.local_addr().unwrap().to_string();
     drop(gone);

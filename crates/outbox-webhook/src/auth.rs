@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_refreshed_before_expiry_and_survives_a_failed_refresh() {
+    fn token_is_refreshed_before_expiry_and_stays_in_use_if_the_refresh_fails() {
         let (mut cache, start) = (Cache::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         store(&mut cache, start);

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn results_map_to_expected_kind_and_scope() {
+    fn http_statuses_and_connection_failures_map_to_the_expected_error_kind_and_scope() {
         let check = |ends: Vec<RequestEnd>, is_template, kind, only_url, is_ambiguous| {
             for end in ends {
                 assert_eq!(

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn arbitrary_requests_do_not_panic() {
+    fn decoder_does_not_panic_on_arbitrary_requests() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let valid = |(name, value): (String, Vec<u8>)| {
                 Some((HeaderName::from_bytes(name.as_bytes()).ok()?, HeaderValue::from_bytes(&value).ok()?))

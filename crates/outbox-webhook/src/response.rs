@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn excerpt_omits_secrets_and_event_data() {
+    fn excerpt_of_a_response_body_omits_secrets_and_event_data() {
         let secrets = ["sk-hunter2hunter2", "v1", "Bearer hunter2"].map(str::to_owned);
         let check = |body: &[u8], event: &[u8], expected: Option<&str>| {
             assert_eq!(excerpt(body, event, &secrets).as_deref(), expected);

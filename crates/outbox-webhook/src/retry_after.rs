@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_after_delay_applies_per_url_and_is_capped_but_never_shortened() {
+    fn retry_after_delay_is_per_url_has_a_maximum_and_is_not_shortened_by_a_later_response() {
         let (mut delays, now, second) = (Delays::default(), Instant::now(), Duration::from_secs(1));
         delays.request("a", 10 * second, now);
         delays.request("a", second, now);

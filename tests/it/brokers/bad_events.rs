@@ -30,7 +30,7 @@ struct Draft {
 type Bad = (fn(&mut Draft), &'static [&'static str]);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rabbitmq_dead_letters_only_the_invalid_event() {
+async fn only_events_invalid_for_rabbitmq_are_dead_lettered() {
     let Some(queue) = RabbitMqQueue::shared().await else { return };
     let kinds: [Bad; 4] = [
         (oversize, &["70000 bytes", "65536"]),
@@ -42,7 +42,7 @@ async fn rabbitmq_dead_letters_only_the_invalid_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nats_dead_letters_only_the_invalid_event() {
+async fn only_events_invalid_for_nats_are_dead_lettered() {
     let Some(stream) = NatsStream::shared().await else { return };
     let kinds: [Bad; 5] = [
         (oversize, &["70000 bytes", "65536"]),
@@ -56,7 +56,7 @@ async fn nats_dead_letters_only_the_invalid_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kafka_dead_letters_only_the_invalid_event() {
+async fn only_events_invalid_for_kafka_are_dead_lettered() {
     let Some(topic) = KafkaTopic::shared() else { return };
     let kinds: [Bad; 4] = [
         (oversize, &["70000 bytes", "65536"]),
@@ -71,7 +71,7 @@ async fn kafka_dead_letters_only_the_invalid_event() {
 /// SQS has no topic template, and the publisher encodes unsupported group IDs and attributes, so only payloads can be
 /// invalid.
 #[tokio::test(flavor = "multi_thread")]
-async fn sqs_dead_letters_only_the_invalid_event() {
+async fn only_events_invalid_for_sqs_are_dead_lettered() {
     let kinds: [Bad; 2] = [(oversize, &["70000", "65536"]), (|event| event.payload = bytes(0), &["empty"])];
     for kind in [SqsKind::Fifo, SqsKind::Standard] {
         let Some(queue) = SqsQueue::shared(kind) else { return };
@@ -80,7 +80,7 @@ async fn sqs_dead_letters_only_the_invalid_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn webhook_dead_letters_only_the_invalid_event() {
+async fn only_events_invalid_for_a_webhook_are_dead_lettered() {
     let endpoint = WebhookEndpoint::own().await;
     let kinds: [Bad; 5] = [
         (oversize, &["70000 bytes", "65536"]),

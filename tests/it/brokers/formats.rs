@@ -38,7 +38,7 @@ const EXPECTED: &str = r#"
       FROM outbox.events"#;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cloudevents_over_http_and_amqp_are_read_by_their_sdk() {
+async fn cloudevents_sdk_decodes_events_delivered_over_http_and_amqp() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("cloudevents").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };

@@ -116,7 +116,7 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_replicated_stream_on_nats_2_11_uses_no_attempts() {
+async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11() {
     let Some(db) = Database::shared("nats_2_11").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(nodes) =
@@ -140,7 +140,7 @@ async fn full_replicated_stream_on_nats_2_11_uses_no_attempts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_row_is_dead_lettered_and_relays_with_different_destinations_warn() {
+async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_for_one_route_differ() {
     let Some(db) = Database::shared("oversized_row").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(nats) = require_or_skip("nats", Nats::start(Version::New)) else { return };

@@ -116,7 +116,7 @@ async fn events_inserted_by_psql_arrive_byte_for_byte() {
 
 /// A full queue with `reject-publish` responds with negative acknowledgements.
 #[tokio::test(flavor = "multi_thread")]
-async fn full_queue_pauses_delivery_without_using_attempts() {
+async fn delivery_pauses_while_the_queue_is_full_and_events_use_no_attempts() {
     let Some(url) = broker() else { return };
     for kind in ["classic", "quorum"] {
         let Some(db) = Database::shared("full_queue").await else { return };

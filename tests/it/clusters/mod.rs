@@ -43,7 +43,7 @@ async fn rabbitmq_survives_node_failures() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
-async fn kafka_batches_stop_at_a_failed_event() {
+async fn later_events_of_an_ordered_kafka_batch_do_not_overtake_a_failed_event() {
     let Some(cluster) = kafka::KafkaCluster::start().await else { return };
     let obstacles = [Obstacle::Invalid, Obstacle::SizeLimit, Obstacle::LoweredSizeLimit];
     within(seconds(540), Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles))).await;
@@ -51,7 +51,7 @@ async fn kafka_batches_stop_at_a_failed_event() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
-async fn nats_batches_stop_at_a_failed_event() {
+async fn later_events_of_an_ordered_nats_batch_do_not_overtake_a_failed_event() {
     let Some(cluster) = nats::NatsCluster::start().await else { return };
     let obstacles = [Obstacle::Invalid, Obstacle::SizeLimit, Obstacle::LoweredSizeLimit, Obstacle::Full];
     within(seconds(540), Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles))).await;

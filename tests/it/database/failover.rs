@@ -127,7 +127,7 @@ async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_lagging_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_with_reused_row_ids_are_delivered_after_a_failover_that_loses_the_lease() {
+async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_replica_that_lacks_the_lease() {
     fail_over_with_reused_ids(Owner::Unknown).await;
 }
 

@@ -58,7 +58,7 @@ fn affected(config: &RelayConfig, arguments: &[&str]) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn published_events_are_retained_expired_and_replayed() {
+async fn published_events_are_kept_in_history_until_they_expire_and_can_be_replayed() {
     let Some(db) = Database::shared("history").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {

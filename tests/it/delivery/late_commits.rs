@@ -113,7 +113,7 @@ async fn late_commit_is_delivered_after_thousands_of_later_events() {
 
 /// The `INSERT` pauses for five seconds after allocating its ID and before writing its row.
 #[tokio::test(flavor = "multi_thread")]
-async fn insert_paused_in_before_trigger_is_delivered() {
+async fn event_whose_insert_is_paused_in_a_before_insert_trigger_is_delivered() {
     const TRIGGER: &str = "
         CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$
         BEGIN
@@ -163,6 +163,6 @@ async fn overtaken_by_an_older_transaction(open: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn late_commit_with_newer_transaction_id_is_delivered() {
+async fn late_commit_is_delivered_after_being_overtaken_by_a_transaction_with_an_older_id() {
     within(seconds(60), overtaken_by_an_older_transaction(seconds(10))).await;
 }

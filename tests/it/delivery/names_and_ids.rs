@@ -103,7 +103,7 @@ async fn schema_names_with_special_characters_work() {
 
 /// `run` rejects an invalid configuration, naming the key, the problem and the closest valid key.
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_config_is_rejected_with_closest_key_before_connecting() {
+async fn invalid_config_is_rejected_before_connecting_and_misspelled_keys_get_a_suggestion() {
     let database = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     database.set_nonblocking(true).unwrap();
     let url = format!("postgres://{}/app", database.local_addr().unwrap());

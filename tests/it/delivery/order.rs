@@ -101,7 +101,7 @@ async fn hot_aggregate_does_not_starve_others() {
 
 /// `created_at` is the transaction's start time, so it does not determine the order.
 #[tokio::test(flavor = "multi_thread")]
-async fn delivery_follows_lock_order_not_created_at() {
+async fn events_are_delivered_in_the_order_that_writers_locked_the_aggregate_and_not_by_created_at() {
     let Some(db) = Database::shared("order_b02").await else { return };
     within(seconds(60), async {
         load::prepare(&db).await;

@@ -54,7 +54,7 @@ async fn memory_publisher_records_committed_and_due_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn run_until_idle_publishes_prior_commits_under_concurrent_writes() {
+async fn run_until_idle_publishes_all_events_committed_before_the_call_despite_concurrent_writes() {
     let Some(db) = Database::shared("idle_load").await else { return };
     within(seconds(120), async {
         load::prepare(&db).await;

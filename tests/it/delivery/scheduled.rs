@@ -21,7 +21,7 @@ async fn is_printed(relay: &Relay, id: EventId) {
 
 /// The producer and the relay start with the privileges from `migrate roles`. One of the relay's is then revoked.
 #[tokio::test(flavor = "multi_thread")]
-async fn due_event_is_delivered_and_missing_privilege_blocks_only_promotion() {
+async fn missing_privilege_on_the_scheduled_table_delays_scheduled_events_but_not_ordinary_ones() {
     let Some(db) = Database::shared("scheduled_rights").await else { return };
     let mut admin = db.connect().await;
     run(&mut admin, &migrate::roles_sql(&SchemaName::default())).await;

@@ -102,7 +102,7 @@ async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn repeated_external_kills_dead_letter_no_events() {
+async fn no_event_is_dead_lettered_when_the_relay_is_repeatedly_killed_from_outside() {
     let (events, kills) = (8_000, 10);
     let Some(db) = Database::shared("ordinary_kills").await else { return };
     let mut killable = Killable::new(&db, "nobody", 200);

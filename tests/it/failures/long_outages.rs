@@ -22,7 +22,7 @@ const MAX_LINES_PER_MINUTE: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn long_rabbitmq_outage_uses_no_attempts_on_private_broker() {
+async fn events_use_no_attempts_during_a_long_rabbitmq_outage_on_private_broker() {
     if let Some(queue) = RabbitMqQueue::own().await {
         survives_long_outage(queue).await;
     }
@@ -30,7 +30,7 @@ async fn long_rabbitmq_outage_uses_no_attempts_on_private_broker() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn long_nats_outage_uses_no_attempts() {
+async fn events_use_no_attempts_during_a_long_nats_outage() {
     if let Some(stream) = NatsStream::own(Version::New).await {
         survives_long_outage(stream).await;
     }
@@ -95,7 +95,7 @@ async fn survives_long_outage(mut destination: impl Restartable) {
 /// The relay limits its connection rate so that it does not overload a recovering server, and does not spin.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
-async fn long_database_outage_limits_reconnects_and_logging() {
+async fn relay_limits_reconnects_and_logging_during_a_long_database_outage() {
     let length = if is_full() { seconds(90) } else { seconds(20) };
     let Some(url) = broker() else { return };
     let Some(mut db) = Database::own().await else { return };

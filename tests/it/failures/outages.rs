@@ -17,14 +17,14 @@ const WINDOW: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn rabbitmq_kills_lose_no_events_on_private_broker() {
+async fn no_event_is_lost_when_rabbitmq_is_repeatedly_killed_on_private_broker() {
     if let Some(queue) = RabbitMqQueue::own().await {
         survives_repeated_kills(queue).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn current_nats_server_kills_lose_no_events() {
+async fn no_event_is_lost_when_a_current_nats_server_is_repeatedly_killed() {
     if let Some(stream) = NatsStream::own(Version::New).await {
         survives_repeated_kills(stream).await;
     }
@@ -32,7 +32,7 @@ async fn current_nats_server_kills_lose_no_events() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn old_nats_server_kills_lose_no_events() {
+async fn no_event_is_lost_when_an_old_nats_server_is_repeatedly_killed() {
     if let Some(stream) = NatsStream::own(Version::Old).await {
         survives_repeated_kills(stream).await;
     }
@@ -40,7 +40,7 @@ async fn old_nats_server_kills_lose_no_events() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn kafka_broker_kills_lose_no_events() {
+async fn no_event_is_lost_when_the_kafka_broker_is_repeatedly_killed() {
     if let Some(topic) = KafkaTopic::own() {
         survives_repeated_kills(topic).await;
     }
@@ -49,7 +49,7 @@ async fn kafka_broker_kills_lose_no_events() {
 /// The emulator is stopped gracefully, because it loses its data when killed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn sqs_fifo_restarts_lose_no_events() {
+async fn no_event_is_lost_when_the_server_of_an_sqs_fifo_queue_restarts_repeatedly() {
     if let Some(queue) = SqsQueue::own(SqsKind::Fifo) {
         survives_repeated_kills(queue).await;
     }
@@ -58,7 +58,7 @@ async fn sqs_fifo_restarts_lose_no_events() {
 /// The emulator is stopped gracefully. Order is not checked, because standard queues do not guarantee it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn sqs_standard_restarts_lose_no_events() {
+async fn no_event_is_lost_when_the_server_of_an_sqs_standard_queue_restarts_repeatedly() {
     if let Some(queue) = SqsQueue::own(SqsKind::Standard) {
         survives_repeated_kills(queue).await;
     }
@@ -66,7 +66,7 @@ async fn sqs_standard_restarts_lose_no_events() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn webhook_endpoint_kills_lose_no_events() {
+async fn no_event_is_lost_when_the_webhook_endpoint_is_repeatedly_killed() {
     survives_repeated_kills(WebhookEndpoint::own().await).await;
 }
 

@@ -51,7 +51,7 @@ async fn published(db: &Database, events: i64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_dump_delivers_without_loss_or_duplicates() {
+async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() {
     let Some(url) = broker() else { return };
     let Some(mut db) = Database::own().await else { return };
     let Some(config) = RelayConfig::new(&as_relay(&db)) else { return };

@@ -298,21 +298,21 @@ async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, d
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn debezium_outbox_migrates_and_rolls_back_under_load() {
+async fn migration_from_a_debezium_outbox_table_and_its_rollback_work_under_load() {
     let page = page("migrating.md");
     let [cut_over, lsn_query, drained, back] = below(&page, DEBEZIUM.heading, "sql");
     cut_over_and_roll_back(&DEBEZIUM, [cut_over, lsn_query, drained, "", back]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn processed_at_outbox_migrates_and_rolls_back_under_load() {
+async fn migration_from_a_table_with_a_processed_at_column_and_its_rollback_work_under_load() {
     let page = page("migrating.md");
     let [cut_over, drained, requeue, back] = below(&page, PROCESSED_AT.heading, "sql");
     cut_over_and_roll_back(&PROCESSED_AT, [cut_over, "", drained, requeue, back]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_column_outbox_migrates_and_rolls_back_under_load() {
+async fn migration_from_a_table_with_a_status_column_and_its_rollback_work_under_load() {
     let page = page("migrating.md");
     let [cut_over, drained, requeue, back] = below(&page, STATUS.heading, "sql");
     cut_over_and_roll_back(&STATUS, [cut_over, "", drained, requeue, back]).await;

@@ -102,7 +102,7 @@ const EVENTS: &str = "
       FROM generate_series(1, 3000) AS n";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scrape_reports_activity_and_works_without_database() {
+async fn metrics_report_relay_activity_and_are_still_served_while_the_database_is_down() {
     let Some(mut db) = Database::own().await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(150), async {

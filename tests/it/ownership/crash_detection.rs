@@ -90,7 +90,7 @@ async fn assert_no_member_is_evicted(db: &Database, url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn delivery_resumes_after_kill_without_lease_expiry() {
+async fn successor_of_a_killed_relay_resumes_delivery_without_waiting_for_the_lease_to_expire() {
     let Some(db) = Database::shared("crash_kill").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let config = config.with("route.0.stdout", "{}").with("relay.lease", "1h");

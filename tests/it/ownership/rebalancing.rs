@@ -157,7 +157,7 @@ async fn frozen_relay_resumes_without_losing_or_reordering_events() {
 /// before it has read more events than its queue can hold.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn takeover_publishes_before_reading_whole_backlog() {
+async fn relay_that_takes_over_buckets_starts_publishing_before_it_has_read_their_whole_backlog() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("taken_backlog").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };

@@ -93,11 +93,11 @@ async fn drains_a_backlog(ordering: Ordering) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ordered_backlog_stays_within_round_trip_and_wal_limits() {
+async fn ordered_delivery_of_a_backlog_stays_within_its_budget_of_round_trips_and_wal_bytes() {
     drains_a_backlog(Ordering::Aggregate).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unordered_backlog_stays_within_round_trip_and_wal_limits() {
+async fn unordered_delivery_of_a_backlog_stays_within_its_budget_of_round_trips_and_wal_bytes() {
     drains_a_backlog(Ordering::None).await;
 }

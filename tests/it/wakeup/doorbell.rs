@@ -223,7 +223,7 @@ async fn terminated_listener_reconnects_without_stalling_delivery() {
 
 /// If notifications cannot reach the relay, it polls and does not take the doorbell lock.
 #[tokio::test(flavor = "multi_thread")]
-async fn relay_polls_without_notifications_or_trigger() {
+async fn relay_falls_back_to_polling_if_notifications_do_not_arrive_or_the_trigger_is_missing() {
     let Some(db) = Database::shared("doorbell_none").await else { return };
     let Some(other) = Database::shared("doorbell_elsewhere").await else { return };
     let mut conn = db.connect().await;

@@ -43,7 +43,7 @@ async fn doorbell_does_not_serialize_slow_commits() {
 
 /// A relay that stays awake, such as one without buckets, still receives the notifications meant for other relays.
 #[tokio::test(flavor = "multi_thread")]
-async fn awake_relay_drains_the_notification_queue() {
+async fn relay_that_never_sleeps_still_drains_the_postgres_notification_queue() {
     const USED: &str = "SELECT (pg_notification_queue_usage() * 1e9)::bigint";
     let Some(db) = Database::own().await else { return };
     within(seconds(150), async {

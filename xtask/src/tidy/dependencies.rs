@@ -119,7 +119,7 @@ mod tests {
     use super::{Rule, violations};
 
     #[test]
-    fn matches_exact_dependency_names_and_ignores_the_root_package() {
+    fn forbidden_dependency_check_matches_whole_names_and_ignores_the_checked_package_itself() {
         let rule = Rule { package: "a", features: vec![], forbidden: vec!["a", "tokio"], remedy: "" };
         assert_eq!(violations(&rule, "a v0.1.0 (/a)\ntokio-util v1.0.0\nserde v1.0.0\n"), []);
         assert_eq!(violations(&rule, "a v0.1.0 (/a)\ntokio v1.0.0 (*)\n").len(), 1);

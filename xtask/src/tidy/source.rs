@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_files_of_declared_test_modules() {
+    fn files_of_modules_declared_with_cfg_test_are_recognized_as_test_files() {
         let text = "#[cfg(test)]\nmod a;\nmod b;\n#[cfg(test)]\n#[path = \"c_tests.rs\"]\nmod tests;\n";
         assert_eq!(test_modules("x/src/lib.rs", text), ["x/src/a.rs", "x/src/a/mod.rs", "x/src/c_tests.rs"]);
         assert_eq!(test_modules("x/src/y.rs", "#[cfg(test)]\nmod a;")[0], "x/src/y/a.rs");

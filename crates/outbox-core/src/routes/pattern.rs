@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_detect_whether_they_contain_or_overlap_each_other() {
+    fn covers_and_overlaps_compare_the_sets_of_names_that_two_patterns_match() {
         let check = |ours: &str, theirs: &str, covers: bool, overlaps: bool| {
             let (a, b) = (pattern(ours), pattern(theirs));
             assert_eq!(a.covers(&b), covers, "{ours} covers {theirs}");

@@ -56,7 +56,7 @@ fn size_limit_applies_to_the_converted_value() {
 }
 
 #[test]
-fn only_the_value_converter_requires_the_debezium_format() {
+fn json_value_converter_is_rejected_with_the_plain_format_but_string_converter_is_accepted() {
     let plain = config(Converter::Json).with_format(Format::Plain);
     assert_eq!(plain.check_publishing().unwrap_err()[0].field, "value_converter");
     plain.with_value_converter(Converter::String).check_publishing().unwrap();

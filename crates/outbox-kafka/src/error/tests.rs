@@ -8,7 +8,7 @@ use super::*;
 const STAGES: [Stage; 4] = [Preparing, Queueing, Queued, QueuedAlone];
 
 #[test]
-fn broker_error_codes_map_to_expected_kind_at_each_stage() {
+fn broker_error_is_classified_by_its_code_and_by_how_far_the_publish_had_progressed() {
     let check = |codes: &[Code], kinds: [ErrorKind; 4], only_topic: bool, rejects_batch: bool| {
         for code in codes {
             for (stage, kind) in STAGES.into_iter().zip(kinds) {
@@ -60,7 +60,7 @@ fn broker_error_codes_map_to_expected_kind_at_each_stage() {
 }
 
 #[test]
-fn client_errors_map_to_expected_kind_at_each_stage() {
+fn client_error_is_classified_by_its_type_and_by_how_far_the_publish_had_progressed() {
     let check = |error: KrafkaError, kinds: [ErrorKind; 4]| {
         for (stage, kind) in STAGES.into_iter().zip(kinds) {
             assert_eq!(classify(&error, stage), Classification::of(kind), "{error:?} {stage:?}");

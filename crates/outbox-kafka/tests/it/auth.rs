@@ -30,7 +30,7 @@ async fn oauth_client_credentials_are_exchanged_for_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_oauth_client_is_reported_as_unavailable() {
+async fn rejected_oauth_client_credentials_are_reported_as_unavailable_without_the_secret() {
     let mut mock = Managed::start().await;
     let url = mock.token_endpoint(401, r#"{"error":"invalid_client"}"#).await;
     let publisher = connect(mock.config().with_oauth_client(url, "relay", "hunter2"));
@@ -41,7 +41,7 @@ async fn rejected_oauth_client_is_reported_as_unavailable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn msk_iam_signs_with_the_provided_credentials() {
+async fn msk_iam_login_is_signed_with_the_provided_credentials() {
     let mock = Managed::start().await;
     let publisher = KafkaPublisher::connect_with(mock.config().with_aws_msk_iam("eu-west-1"), |region| async move {
         Ok(AwsMskIamCredentials::new("MOCKKEY", "hunter2", region).with_session_token("session"))
@@ -56,7 +56,7 @@ async fn msk_iam_signs_with_the_provided_credentials() {
 }
 
 #[test]
-fn invalid_authentication_settings_name_the_field() {
+fn errors_for_invalid_authentication_settings_name_the_field() {
     let base = || KafkaConfig::new("127.0.0.1:9092");
     for (config, field) in [
         (base().with_token(""), "token"),

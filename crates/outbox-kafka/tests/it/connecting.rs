@@ -11,7 +11,7 @@ use outbox_testkit::services::process::free_port;
 use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listener_scheme_is_accepted() {
+async fn publisher_connects_to_a_broker_address_written_with_a_plaintext_scheme_prefix() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     connect(KafkaConfig::new(format!("PLAINTEXT://{address}")).with_topic(&topic.name)).check().await.unwrap();
@@ -33,7 +33,7 @@ async fn error_names_the_unreachable_advertised_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn supplied_client_is_validated_and_left_open() {
+async fn publisher_validates_a_client_supplied_by_the_application_and_leaves_it_open() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let second = Duration::from_secs(1);

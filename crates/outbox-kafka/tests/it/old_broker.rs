@@ -9,7 +9,7 @@ use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "downloads another Kafka; run with `cargo xtask test --full`"]
-async fn oldest_supported_kafka_version_delivers_and_reports_errors_on_private_broker() {
+async fn publishing_and_error_reporting_work_with_the_oldest_supported_kafka_on_private_broker() {
     let broker = block_in_place(|| Kafka::start(Options::default().with_version(OLDEST_VERSION))).unwrap();
     let topic = Topic::created(&broker.address()).await;
     let config = KafkaConfig::new(broker.address()).with_max_message_bytes(4 << 20);

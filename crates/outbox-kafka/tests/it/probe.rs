@@ -19,7 +19,7 @@ async fn health_check_succeeds_when_describe_cluster_is_denied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn broker_without_describe_cluster_is_healthy_only_while_it_responds() {
+async fn health_check_falls_back_to_a_metadata_request_if_the_broker_lacks_describe_cluster() {
     let mock = Managed::start().await;
     let publisher = connect(mock.config().with_topic("{aggregate_type}").with_connect_timeout(Duration::from_secs(1)));
     until(|| async { publisher.check().await.is_ok() }).await;

@@ -15,7 +15,7 @@ async fn report(api: ApiKey, code: ErrorCode) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_acl_suggests_granting_write() {
+async fn authorization_error_suggests_granting_the_write_acl() {
     for (api, code) in [
         (ApiKey::InitProducerId, ErrorCode::ClusterAuthorizationFailed),
         (ApiKey::Produce, ErrorCode::TopicAuthorizationFailed),
@@ -26,7 +26,7 @@ async fn missing_acl_suggests_granting_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn size_rejection_names_the_topic_setting() {
+async fn message_too_large_error_names_the_max_message_bytes_setting_of_the_topic() {
     let report = report(ApiKey::Produce, ErrorCode::MessageTooLarge).await;
     assert!(report.contains("max.message.bytes") && !report.contains("max_message_bytes"), "{report}");
 }

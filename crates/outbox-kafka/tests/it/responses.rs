@@ -211,7 +211,7 @@ async fn sasl_failure_names_the_cause_and_omits_the_password() {
 /// The publisher must compute the same size as the broker, and reject an event exactly when its batch exceeds the
 /// limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_size_limit_matches_the_stored_batch_size_exactly() {
+async fn publisher_checks_max_message_bytes_against_the_exact_size_that_the_broker_stores() {
     let largest = |batch: &[Envelope], limit: usize| {
         let (broker, batch) = (broker(1), batch.to_vec());
         async move {

@@ -10,7 +10,7 @@ use crate::fixture::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn publishes_with_tls_first_an_nkey_and_a_private_inbox() {
+async fn publisher_works_with_a_tls_first_handshake_nkey_login_and_custom_inbox_prefix() {
     let (authority, user) = (Authority::new(), nkeys::KeyPair::new_user());
     let identity = authority.issue("localhost", Validity::Valid);
     let tls = Some(Tls { cert_pem: identity.cert_pem, key_pem: identity.key_pem, client_ca_pem: None });

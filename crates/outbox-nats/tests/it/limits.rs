@@ -96,7 +96,7 @@ async fn stream_size_limit_rejects_only_the_oversized_event() {
 
 /// The publisher's limits match the server's, so a message exactly at each limit is accepted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn maximum_subject_and_header_sizes_are_accepted() {
+async fn server_accepts_a_subject_and_headers_of_the_largest_size_that_the_publisher_allows() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;

@@ -59,7 +59,7 @@ async fn assert_stored(namespace: &Namespace, expected: &[Envelope]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_publish_call_delivers_hundreds_of_events_until_the_stream_disables_batching() {
+async fn hundreds_of_events_are_sent_in_one_batch_only_while_the_stream_allows_batching() {
     let Some(namespace) = batching(json!({})).await else { return };
     let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 705]));
     assert_eq!(drain(&publisher, &events[..700]).await, (2, None), "expected one trial call and one batch");

@@ -37,7 +37,7 @@ async fn missing_stream_pauses_the_topic_until_created() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn template_without_a_matching_stream_is_reported() {
+async fn topic_template_that_matches_no_stream_is_reported() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::bare(&url).await;
@@ -63,7 +63,7 @@ async fn template_without_a_matching_stream_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_stream_throttles_events_until_it_has_space() {
+async fn publishes_to_a_full_stream_are_reported_as_throttled_until_it_has_space() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::bare(&url).await;
@@ -113,7 +113,7 @@ async fn resent_event_is_reported_as_duplicate_even_if_the_original_was_deleted(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stream_other_than_expected_stream_is_reported_as_misconfigured() {
+async fn subject_captured_by_a_stream_other_than_the_configured_one_is_reported_as_misconfigured() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;

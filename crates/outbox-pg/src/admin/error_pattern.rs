@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_star_is_special_in_a_pattern() {
+    fn error_pattern_treats_every_character_except_the_star_literally() {
         assert_eq!(regular_expression(r"(a|\b) *."), format!(r"^\(a\|\\b\) {VARIABLE}\.$"));
     }
 }

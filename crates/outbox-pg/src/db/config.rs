@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn minimum_connections_grow_with_routes() {
+    fn required_number_of_connections_grows_with_the_number_of_routes() {
         let filter = |name: &str| outbox_core::Filter::default().aggregate_types([name]).unwrap();
         let one = Routes::everything("a");
         let some = Routes::new([("a", filter("x")), ("b", filter("y"))]).unwrap();

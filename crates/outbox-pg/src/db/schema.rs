@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_names_are_quoted_and_invalid_names_are_rejected() {
+    fn valid_schema_names_are_quoted_and_invalid_ones_are_rejected() {
         let check = |name: &str, quoted: &str| assert_eq!(SchemaName::new(name).unwrap().quoted(), quoted);
         check("outbox", r#""outbox""#);
         check("a\"b", r#""a""b""#);

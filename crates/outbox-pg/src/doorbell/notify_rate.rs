@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn threshold_for_a_low_notification_rate_depends_on_route_count() {
+    fn same_notification_rate_counts_as_low_with_few_routes_and_as_high_with_many() {
         let after = |gap, routes| {
             let (mut rate, started) = (NotifyRate::default(), Instant::now());
             rate.start_measuring(started);

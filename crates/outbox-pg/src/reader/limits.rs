@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_shrink_reads_and_successes_restore_them() {
+    fn read_byte_limit_shrinks_after_timeouts_and_recovers_after_successful_reads() {
         const MIB: usize = 1024 * 1024;
         let mut read_limit = ReadLimit::default();
         read_limit.failed(Duration::from_secs(1), false);

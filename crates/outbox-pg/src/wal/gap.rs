@@ -80,7 +80,7 @@ mod tests {
     use super::Gap;
 
     #[test]
-    fn gap_reason_stored_by_an_earlier_release_is_updated_only_by_a_more_severe_one() {
+    fn recorded_reason_for_a_capture_gap_changes_only_if_a_more_severe_gap_occurs() {
         let changed = "the publication or one of its tables changed (position 0/1)";
         assert_eq!(Gap::PublicationChanged.added_to(changed), changed);
         let lost = Gap::SlotInvalidated.added_to(changed);

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lagging_capture_is_not_stalled_while_it_advances_and_reports_the_time_it_has_reached() {
+    fn lagging_capture_counts_as_stalled_only_while_its_wal_position_does_not_advance() {
         let (mut progress, start) = (Progress::default(), Instant::now());
         for (second, position, flushed, stalled, complete) in [
             (0, 10, 20, 0, None),

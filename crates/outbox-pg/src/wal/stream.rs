@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn position_is_acknowledged_once_and_only_after_the_stream_passes_the_copied_events() {
+    fn wal_position_is_acknowledged_to_the_server_only_after_the_commit_that_stored_it_is_streamed_back() {
         let mut feedback = Feedback(None);
         feedback.stored(Checkpoint { position: Position::at(Lsn(10)), barrier: Lsn(20) });
         feedback.stored(Checkpoint { position: Position::at(Lsn(15)), barrier: Lsn(30) });

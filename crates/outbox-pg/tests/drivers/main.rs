@@ -18,7 +18,7 @@ async fn connect(url: &str) -> Client {
 }
 
 #[tokio::test]
-async fn sqlx_commits_and_rolls_back() {
+async fn events_enqueued_through_sqlx_commit_and_roll_back_with_the_transaction() {
     suite::check("sqlx", |url, commit| async move {
         let outbox = Outbox::new(suite::SCHEMA.parse().unwrap());
         let mut tx = sqlx::PgPool::connect(&url).await.unwrap().begin().await.unwrap();
@@ -41,7 +41,7 @@ async fn sqlx_commits_and_rolls_back() {
 }
 
 #[tokio::test]
-async fn tokio_postgres_commits_and_rolls_back() {
+async fn events_enqueued_through_tokio_postgres_commit_and_roll_back_with_the_transaction() {
     suite::check("tokio_postgres", |url, commit| async move {
         let mut client = connect(&url).await;
         let tx = client.transaction().await.unwrap();
@@ -57,7 +57,7 @@ async fn tokio_postgres_commits_and_rolls_back() {
 }
 
 #[tokio::test]
-async fn deadpool_commits_and_rolls_back() {
+async fn events_enqueued_through_deadpool_commit_and_roll_back_with_the_transaction() {
     suite::check("deadpool", |url, commit| async move {
         let manager = deadpool_postgres::Manager::new(url.parse().unwrap(), NoTls);
         let pool = deadpool_postgres::Pool::builder(manager).build().unwrap();

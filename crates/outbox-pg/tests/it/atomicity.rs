@@ -71,7 +71,7 @@ async fn unique_violation_after_enqueue_rolls_back_event() {
 }
 
 #[tokio::test]
-async fn killed_session_keeps_event_only_if_committed() {
+async fn event_of_a_terminated_session_is_kept_only_if_its_transaction_had_committed() {
     let Some(database) = Database::migrated("killed").await else { return };
     let outbox = Outbox::default();
     let mut killer = database.connect().await;

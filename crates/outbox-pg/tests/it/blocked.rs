@@ -113,7 +113,7 @@ async fn retry_resets_attempts_while_skip_creates_dead_letters_and_both_are_audi
 
 // Retries and a skip race over many rounds. Exactly one of them must change each event.
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_operators_change_each_event_once() {
+async fn each_blocked_event_is_changed_once_when_operators_retry_and_skip_concurrently() {
     let Some((database, _)) = prepared("blocked_two").await else { return };
     let schema = SchemaName::default();
     for round in 0..20 {

@@ -84,7 +84,7 @@ async fn prepared_and_unprepared_reads_return_identical_rows() {
 /// The read must start below the long-running writer's event, but a prepared read chooses its start position before it
 /// can see that the writer has committed.
 #[tokio::test]
-async fn prepared_read_finds_commit_of_long_running_writer() {
+async fn prepared_read_finds_an_event_committed_late_by_a_long_running_transaction() {
     let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;

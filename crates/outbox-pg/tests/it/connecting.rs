@@ -50,7 +50,7 @@ async fn url_is_reloaded_on_every_connect_and_password_in_server_error_is_redact
 }
 
 #[tokio::test]
-async fn self_signed_certificate_is_trusted_or_rejected_with_working_fix() {
+async fn self_signed_server_certificate_is_accepted_as_root_unless_it_is_marked_as_a_ca() {
     let Some(mut server) = dedicated_server(Options::default()) else { return };
     let data = std::path::PathBuf::from(server.psql("SHOW data_directory").unwrap().trim());
     server.psql("ALTER SYSTEM SET ssl = on").unwrap();
@@ -77,7 +77,7 @@ async fn self_signed_certificate_is_trusted_or_rejected_with_working_fix() {
 }
 
 #[tokio::test]
-async fn tls_errors_state_requirement_and_working_fix() {
+async fn tls_errors_say_that_verification_is_required_and_suggest_a_fix() {
     let Some(mut server) = dedicated_server(Options::default()) else { return };
     let (authority, url, ca_file) = (Authority::new(), server.url(), server.log().with_file_name("ca.pem"));
     std::fs::write(&ca_file, authority.pem()).unwrap();
@@ -134,7 +134,7 @@ async fn only_sslmode_prefer_falls_back_to_plaintext_after_a_failed_handshake() 
 }
 
 #[tokio::test]
-async fn rejected_password_is_replaced_from_the_callback() {
+async fn password_callback_is_called_again_after_the_server_rejects_the_cached_password() {
     let Some(mut server) = dedicated_server(Options::default()) else { return };
     server.psql("CREATE ROLE app LOGIN PASSWORD 'first-token'").unwrap();
     let rules = "local all all trust\nhost all app 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";

@@ -34,7 +34,7 @@ async fn operator_discards_matching_events_with_their_retry_rows() {
 }
 
 #[tokio::test]
-async fn each_discard_call_limits_both_matching_and_scanned_rows() {
+async fn one_discard_call_deletes_and_scans_a_bounded_number_of_rows() {
     let Some(database) = Database::migrated("discard_pages").await else { return };
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let backlog = "

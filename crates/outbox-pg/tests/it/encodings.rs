@@ -52,7 +52,7 @@ async fn write_back_succeeds_with_error_text_outside_database_encoding() {
 /// The row ID and the event ID both repeat if the sequence restarts and a producer that sets its own event IDs writes
 /// the same event again.
 #[tokio::test]
-async fn dead_lettering_succeeds_when_older_dead_letter_has_same_ids() {
+async fn dead_lettering_succeeds_if_an_older_dead_letter_has_the_same_row_id_and_event_id() {
     let Some(database) = Database::migrated("same_letter").await else { return };
     let mut conn = database.connect().await;
     let insert = "INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload) \

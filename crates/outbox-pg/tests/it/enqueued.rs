@@ -13,7 +13,7 @@ fn types(events: &[Envelope]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn enqueued_returns_only_events_of_current_transaction_and_savepoints() {
+async fn enqueued_method_returns_only_events_of_the_current_transaction_including_its_savepoints() {
     let Some(database) = Database::migrated("enqueued").await else { return };
     let (mut ours, mut other) = (database.connect().await, database.connect().await);
     let outbox = Outbox::default();
@@ -39,7 +39,7 @@ async fn enqueued_returns_only_events_of_current_transaction_and_savepoints() {
 }
 
 #[tokio::test]
-async fn enqueued_returns_event_contents_in_custom_schema() {
+async fn enqueued_method_returns_event_contents_from_a_custom_schema() {
     let Some(database) = Database::empty("enqueued_schema") else { return };
     let mut conn = database.connect().await;
     let schema = SchemaName::new("my \"events\"").unwrap();
@@ -61,7 +61,7 @@ async fn enqueued_returns_event_contents_in_custom_schema() {
 
 /// `enqueued` must reconstruct each row's 64-bit transaction ID from `xmin`, which stores only the lower 32 bits.
 #[tokio::test]
-async fn enqueued_excludes_earlier_events_after_many_transactions() {
+async fn enqueued_method_excludes_events_of_earlier_transactions_after_many_transaction_ids_were_used() {
     let Some(database) = Database::migrated("enqueued_later").await else { return };
     let mut conn = database.connect().await;
     for _ in 0..100 {

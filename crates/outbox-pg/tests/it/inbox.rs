@@ -73,7 +73,7 @@ async fn concurrent_deliveries_take_effect_once_despite_rollbacks() {
 }
 
 #[tokio::test]
-async fn inbox_deduplicates_per_consumer_and_invalid_name_does_not_abort_the_transaction() {
+async fn inbox_deduplicates_per_consumer_and_rejects_invalid_consumer_names_without_aborting_the_transaction() {
     let Some((_database, mut conn)) = prepared("inbox_consumers").await else { return };
     let one = event();
     let longest = "x".repeat(255);

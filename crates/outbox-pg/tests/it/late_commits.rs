@@ -45,7 +45,7 @@ async fn lower_id_committed_after_higher_id_is_read_as_late() {
 }
 
 #[tokio::test]
-async fn insert_paused_in_before_trigger_is_not_skipped() {
+async fn reader_does_not_skip_an_event_whose_insert_is_paused_in_a_before_insert_trigger() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let trigger = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS \
                    $$BEGIN IF NEW.aggregate_id = 'gated' THEN PERFORM pg_advisory_xact_lock(1); END IF; RETURN NEW; END$$; \

@@ -92,7 +92,7 @@ async fn failed_migration_leaves_no_open_transaction() {
 }
 
 #[tokio::test]
-async fn unexpected_migration_states_return_specific_errors() {
+async fn migration_reports_a_specific_error_for_each_unexpected_state_of_the_migrations_table() {
     let Some(database) = Database::migrated("migrations_surprises").await else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;

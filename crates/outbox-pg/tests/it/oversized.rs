@@ -6,7 +6,7 @@ use crate::database::{Database, run};
 use crate::lane::{Reader, forward};
 
 #[tokio::test]
-async fn rows_over_the_limit_are_returned_without_their_body() {
+async fn events_over_the_size_limit_are_read_without_their_payload_and_headers() {
     let Some(database) = Database::migrated("oversized").await else { return };
     // TOAST compresses these events to far below the size limit, so the read must judge them by their uncompressed
     // size.

@@ -229,7 +229,7 @@ async fn reads_and_settles_use_expected_number_of_round_trips() {
 }
 
 #[tokio::test]
-async fn lease_renewal_is_one_statement_and_returns_bucket_share() {
+async fn lease_renewal_takes_one_statement_and_returns_how_many_buckets_the_relay_should_own() {
     let Some(server) = dedicated_server(Options::default().with_setting("log_statement", "all")) else { return };
     let mut conn = migrated(&server).await;
     insert(&mut conn, "a").await;

@@ -73,7 +73,7 @@ async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
 }
 
 #[tokio::test]
-async fn takeover_waits_for_outcome_of_concurrent_renewal() {
+async fn takeover_waits_for_a_concurrent_lease_renewal_and_succeeds_only_if_it_rolls_back() {
     let Some(database) = Database::migrated("renewals").await else { return };
     let (first, second) = (store(&database), store(&database));
     let (mut renewing, mut watch) = (database.connect().await, database.connect().await);

@@ -64,7 +64,7 @@ async fn retention_deletes_only_history_and_dead_letters() {
 
 /// Retention must not assume that the lock's holder will do the work: it may be the backend of a crashed relay.
 #[tokio::test]
-async fn retention_retries_while_the_maintenance_lock_is_taken() {
+async fn retention_task_retries_while_another_session_holds_the_maintenance_lock() {
     let Some(database) = Database::migrated("retention_busy").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, OLD).await.unwrap();

@@ -11,7 +11,7 @@ use crate::database::Database;
 const LEASE: Duration = Duration::from_secs(15);
 
 #[tokio::test]
-async fn renamed_route_waits_until_old_route_is_released() {
+async fn route_cannot_be_acquired_under_a_new_name_until_it_is_released_under_the_old_one() {
     let Some(database) = Database::migrated("refusals_routes").await else { return };
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
     let other = PgStore::new(&PgConfig::new(database.url()), "two").unwrap();
@@ -25,7 +25,7 @@ async fn renamed_route_waits_until_old_route_is_released() {
 }
 
 #[tokio::test]
-async fn open_lane_rejects_sequence_cache_and_row_level_security() {
+async fn opening_a_lane_fails_if_the_id_sequence_caches_values_or_row_level_security_applies() {
     let Some(database) = Database::migrated("refusals_reader").await else { return };
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
@@ -70,7 +70,7 @@ async fn acquire_fails_when_config_in_force_row_is_missing() {
 
 /// The `DETAIL` field of a constraint violation includes the row's values: "Failing row contains (…)".
 #[tokio::test]
-async fn store_error_does_not_leak_failing_row() {
+async fn constraint_violation_error_omits_the_values_of_the_rejected_row() {
     let Some(database) = Database::migrated("refusals_detail").await else { return };
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     admin.execute("ALTER TABLE outbox.relays ADD CONSTRAINT house_rule CHECK (version = '')").await.unwrap();

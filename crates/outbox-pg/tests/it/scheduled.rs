@@ -63,7 +63,7 @@ async fn slow_promotion_does_not_block_other_relays_or_break_order() {
 }
 
 #[tokio::test]
-async fn uncommitted_cancel_delays_only_its_own_event() {
+async fn uncommitted_cancellation_delays_the_promotion_of_only_the_cancelled_event() {
     let Some(database) = Database::migrated("scheduled_cancel").await else { return };
     let (mut conn, mut producer) = (database.connect().await, database.connect().await);
     let (outbox, store) = (Outbox::default(), store(&database));
@@ -231,7 +231,7 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
 
 /// On another connection, the next promotion could start before the failed one has released the advisory lock.
 #[tokio::test]
-async fn failed_promotion_is_rolled_back_on_same_connection() {
+async fn failed_promotion_is_rolled_back_without_opening_a_new_connection() {
     let Some(database) = Database::migrated("scheduled_rollback").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();

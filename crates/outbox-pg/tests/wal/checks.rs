@@ -58,7 +58,7 @@ async fn init_refuses_unsuitable_publications_and_mappings() {
 }
 
 #[tokio::test]
-async fn check_reports_server_settings() {
+async fn check_reports_server_settings_that_prevent_or_endanger_capture() {
     let Some(mut pg) = Fixture::with(Options::default(), "SELECT pg_create_physical_replication_slot('standby')").await
     else {
         return;

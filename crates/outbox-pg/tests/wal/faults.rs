@@ -55,7 +55,7 @@ async fn relay_that_lost_the_replication_slot_cannot_insert_captured_events() {
 }
 
 #[tokio::test]
-async fn replication_connection_to_wrong_server_does_not_record_gap() {
+async fn capture_does_not_report_data_loss_when_its_replication_connection_reaches_the_wrong_server() {
     let (Some(pg), Some(other)) = (Fixture::initialized().await, Fixture::initialized().await) else { return };
     other.sql(&insert("foreign")).await;
     pg.sql("SELECT pg_drop_replication_slot('app')").await;
@@ -134,13 +134,13 @@ async fn capture_blocked_by_a_table_lock_stops_reading_but_keeps_its_replication
 }
 
 #[tokio::test]
-async fn three_relays_copy_each_event_once_through_faults() {
+async fn three_relays_capture_each_event_exactly_once_despite_injected_faults() {
     chaos(4).await;
 }
 
 #[tokio::test]
 #[ignore = "waits for many leases"]
-async fn three_relays_copy_each_event_once_through_many_faults() {
+async fn three_relays_capture_each_event_exactly_once_despite_many_injected_faults() {
     chaos(20).await;
 }
 

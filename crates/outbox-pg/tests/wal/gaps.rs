@@ -35,7 +35,7 @@ async fn halts_then_resumes(pg: &Fixture, reason: &str, expected: &str) {
 }
 
 #[tokio::test]
-async fn lost_slot_or_stored_position_that_does_not_match_the_server_halts_capture() {
+async fn capture_halts_if_the_slot_is_lost_or_the_stored_wal_position_does_not_match_the_server() {
     let Some(pg) = Fixture::initialized().await else { return };
     for (change, reason, expected) in [
         ("UPDATE outbox.capture_position SET lsn = 'FF/0'", "beyond the end of the WAL", "before during"),

@@ -41,7 +41,7 @@ async fn committed_inserts_are_copied_in_commit_order() {
 }
 
 #[tokio::test]
-async fn column_mapping_ignores_session_defaults() {
+async fn captured_values_do_not_depend_on_the_timezone_datestyle_or_bytea_output_of_the_role() {
     let ddl = r#"CREATE DOMAIN blob AS bytea;
         CREATE TABLE "Odd ""T" (n serial, a text, k int, t text, body text, at timestamp, h jsonb, tenant int);
         CREATE TABLE blobs (id text, aggregatetype text, aggregateid text, type text, payload blob, mime text);
@@ -95,7 +95,7 @@ async fn blank_payloads_and_boolean_headers_are_converted_as_in_debezium() {
 }
 
 #[tokio::test]
-async fn only_transactional_messages_with_the_prefix_are_copied() {
+async fn logical_messages_are_captured_only_if_they_are_transactional_and_have_the_configured_prefix() {
     let Some(mut pg) = Fixture::with(logical(), "").await else { return };
     pg.config.tables.clear();
     pg.config.message_prefix = Some("outbox".to_owned());
@@ -228,7 +228,7 @@ async fn backfill_and_streaming_convert_domain_types_blank_headers_and_content_t
 
 /// Large batches are written with `COPY` and small ones with `INSERT`.
 #[tokio::test]
-async fn large_and_small_batches_store_the_same_values() {
+async fn capture_stores_the_same_values_whether_it_writes_with_copy_or_insert() {
     let ddl = "CREATE TABLE source (n int, aggregatetype text, aggregateid text, type text, payload text,
                                     id uuid DEFAULT gen_random_uuid(), at text, h json)";
     let rows = r#"INSERT INTO source (n, aggregatetype, aggregateid, type, payload, at, h)

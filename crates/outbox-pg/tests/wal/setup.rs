@@ -46,7 +46,7 @@ async fn transaction_timeout_does_not_end_a_backfill() {
 }
 
 #[tokio::test]
-async fn owner_change_does_not_halt_capture() {
+async fn changing_the_owner_of_a_table_or_publication_does_not_halt_capture() {
     let ddl = format!("{TABLE}; CREATE ROLE first; CREATE ROLE second; ALTER TABLE outboxevent OWNER TO second");
     let Some(pg) = Fixture::with(logical(), &ddl).await else { return };
     pg.init().await;

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_node_is_tried_first_on_the_next_attempt() {
+    async fn address_that_connected_after_another_timed_out_is_tried_first_next_time() {
         let [unreachable, slow, _] = addresses().try_into().unwrap();
         let mut history = AddressHistory::default();
         for first in [unreachable, slow, unreachable] {

@@ -46,7 +46,7 @@ const UNROUTED: Result<(), ErrorKind> = Err(ErrorKind::Misconfigured);
 const UNKNOWN: Result<(), ErrorKind> = Err(ErrorKind::Unconfirmed);
 
 #[test]
-fn returned_message_is_matched_by_its_id_not_by_the_confirm_that_carries_it() {
+fn unroutable_message_is_identified_by_its_id_even_if_it_arrives_with_the_confirm_of_another() {
     let check = |list: Vec<Response>, expected: &[Result<(), ErrorKind>]| {
         assert_eq!(kinds(&with_responses(list), WaitEnd::Complete), expected);
     };
@@ -61,7 +61,7 @@ fn returned_message_is_matched_by_its_id_not_by_the_confirm_that_carries_it() {
 }
 
 #[test]
-fn after_a_confirm_timeout_only_acked_messages_that_cannot_have_been_returned_succeed() {
+fn acked_message_is_unconfirmed_after_a_timeout_if_the_broker_may_have_returned_it_as_unroutable() {
     let missing = || vec![Response::Ack(returned(3)), Response::Ack(None), Response::None, Response::None];
     let responses = with_responses(missing());
     assert!(!responses.complete());
@@ -75,13 +75,13 @@ fn after_a_confirm_timeout_only_acked_messages_that_cannot_have_been_returned_su
 }
 
 #[test]
-fn ack_with_an_unidentified_returned_message_is_reported_as_unconfirmed() {
+fn ack_that_carries_a_returned_message_with_an_unknown_id_is_reported_as_unconfirmed() {
     let responses = with_responses(vec![Response::Ack(returned(77)), Response::Ack(None)]);
     assert_eq!(kinds(&responses, WaitEnd::Complete), [UNKNOWN, Ok(())]);
 }
 
 #[test]
-fn interrupted_wait_distinguishes_sent_from_unsent_messages() {
+fn interrupted_wait_for_confirms_reports_sent_messages_as_unconfirmed_and_unsent_as_unavailable() {
     let mut responses = Responses::new(3);
     responses.sent(0);
     responses.sent(1);

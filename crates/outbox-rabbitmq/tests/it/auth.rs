@@ -32,7 +32,7 @@ async fn rejected_login_is_reported_as_unavailable_without_the_password() {
 /// Verifies the permissions that `docs/brokers/rabbitmq.md` tells operators to grant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn write_permission_on_the_exchange_is_sufficient() {
+async fn publisher_needs_only_write_permission_on_the_exchange() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Quorum).await;

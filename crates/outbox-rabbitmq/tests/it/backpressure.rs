@@ -17,7 +17,7 @@ use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, unt
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_queue_throttles_until_drained() {
+async fn publishes_to_a_full_queue_are_reported_as_throttled_until_it_is_drained() {
     let Some(url) = url() else { return };
     for kind in Kind::ALL {
         let broker = Broker::bare(&url).await;
@@ -59,7 +59,7 @@ async fn full_queue_throttles_until_drained() {
 /// Suspending the queue process simulates a lost quorum: the node is healthy, but the queue sends no confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn unresponsive_queue_fails_only_its_topic_on_private_broker() {
+async fn only_publishes_routed_to_an_unresponsive_queue_fail_on_private_broker() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
@@ -95,7 +95,7 @@ async fn unresponsive_queue_fails_only_its_topic_on_private_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocked_connection_throttles_immediately_and_resumes_when_unblocked() {
+async fn publishes_are_reported_as_throttled_immediately_while_the_broker_blocks_the_connection() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
@@ -166,7 +166,7 @@ async fn blocked_connection_stays_open_after_publishes_time_out_on_private_broke
 
 /// lapin writes frames in submission order, so a request to open a channel waits behind earlier messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_link_throttles_without_reconnecting() {
+async fn slow_network_is_reported_as_throttling_and_causes_no_reconnect() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let proxy = FaultProxy::start(url.rsplit_once('@').unwrap().1.split('/').next().unwrap()).await.unwrap();

@@ -98,7 +98,7 @@ async fn connection_errors_explain_common_url_mistakes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn supplied_connection_is_used_until_closed() {
+async fn publisher_uses_a_connection_supplied_by_the_application_until_the_publisher_is_closed() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let connection = Connection::connect(&url, ConnectionProperties::default()).await.unwrap();

@@ -8,7 +8,7 @@ use outbox_testkit::services::require_or_skip;
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_names_reject_only_their_own_event() {
+async fn only_events_with_an_invalid_header_name_or_content_type_are_rejected() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let publisher = broker.publisher();

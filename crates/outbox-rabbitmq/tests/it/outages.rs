@@ -35,7 +35,7 @@ async fn publish_parts(publisher: &RabbitMqPublisher, all: &[Envelope]) -> Vec<(
 /// All scenarios share one node, because each broker start uses a CPU for many seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs with --full"]
-async fn broker_crash_keeps_durable_events_and_lost_transient_queue_is_reported() {
+async fn events_in_durable_queues_survive_a_broker_crash_and_a_lost_transient_queue_is_reported() {
     let Some(mut node) = node() else { return };
     let bound = [Broker::bound(&node.url(), Kind::Classic).await, Broker::bound(&node.url(), Kind::Quorum).await];
     // RabbitMQ 3.10 persists a new quorum queue's metadata only after several seconds. A crash before then loses the

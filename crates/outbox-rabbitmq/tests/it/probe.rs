@@ -27,7 +27,7 @@ async fn forward(listener: TcpListener, broker: String) -> std::io::Result<()> {
 
 /// Every RabbitMQ version responds to a non-passive declare of a new `amq.` exchange with `ACCESS_REFUSED`.
 #[tokio::test(flavor = "multi_thread")]
-async fn health_check_succeeds_when_declare_is_refused() {
+async fn health_check_succeeds_when_the_broker_denies_permission_to_declare_the_exchange() {
     let Some(url) = url() else { return };
     let broker = url.split('/').nth(2).unwrap().rsplit('@').next().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

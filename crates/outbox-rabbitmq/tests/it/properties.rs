@@ -7,7 +7,7 @@ use outbox_rabbitmq::RabbitMqPublisher;
 use crate::fixture::{Broker, Kind, error, events, publish, url};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn configured_headers_become_amqp_properties_and_invalid_values_reject_only_their_event() {
+async fn configured_headers_become_amqp_properties_and_only_events_with_invalid_values_are_rejected() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     assert!(RabbitMqPublisher::connect(broker.config().with_properties_from_headers(["user_id"])).is_err());

@@ -54,7 +54,7 @@ async fn health_check_recovers_after_channel_ids_are_exhausted() {
 
 /// The health check must still succeed when the publisher has opened as many channels as the broker allows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn low_channel_max_throttles_without_failing_the_health_check() {
+async fn publishes_beyond_the_channel_limit_are_reported_as_throttled_and_the_health_check_passes() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let config = RabbitMqConfig::new(format!("{url}?channel_max=2"), &broker.exchange).with_channels(4);

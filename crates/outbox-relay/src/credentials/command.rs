@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failures_give_the_cause_without_the_command_or_its_output() {
+    async fn password_command_errors_state_the_cause_but_omit_the_command_line_and_its_output() {
         for (script, cause) in [
             ("echo s3cret; echo s3cret >&2; exit 3", "exit status: 3"),
             ("echo s3cret; echo s3cret", "one line"),

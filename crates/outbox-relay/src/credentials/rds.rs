@@ -73,7 +73,7 @@ mod tests {
 
     /// The signatures are those of botocore's `generate_db_auth_token` for the same input.
     #[test]
-    fn token_matches_the_aws_sdk() {
+    fn rds_iam_token_is_identical_to_the_one_that_the_aws_sdk_generates() {
         assert_eq!(
             signed("relay", None),
             "db.example:5432/?Action=connect&DBUser=relay&X-Amz-Algorithm=AWS4-HMAC-SHA256\

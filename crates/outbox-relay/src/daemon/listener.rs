@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn extended_deadline_allows_a_slow_response() {
+    async fn handler_that_extends_its_deadline_may_respond_after_the_request_timeout() {
         let limits = Limits { connections: 9, request_timeout: Duration::from_millis(300), lifetime: TIMEOUT };
         let mut stream = TcpStream::connect(serve(limits).await).await.unwrap();
         assert!(request_path("/slow", &mut stream).await);

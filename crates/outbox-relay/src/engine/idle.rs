@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn relay_is_idle_only_after_every_route_reads_since_the_last_publish() {
+    fn relay_is_idle_only_after_every_route_has_read_again_since_the_last_publish() {
         let (mut parts, _watch) = trackers(2);
         let [orders, bills] = &mut parts[..] else { panic!("two parts") };
         orders.read_started();

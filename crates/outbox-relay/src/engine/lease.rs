@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewal_interval_follows_the_lease_and_relay_count() {
+    fn lease_renewal_interval_depends_on_the_lease_duration_and_the_number_of_relays() {
         for (relays, lease, random, millis) in [
             (1, 15, 0.3, 5_000),
             (1, 3_600, 0.3, 5_000),

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn comma_separated_key_accepts_a_string_or_an_array() {
+    fn list_setting_accepts_a_comma_separated_string_or_an_array() {
         for raw in [
             Raw::Quoted("[::1]:1,b:2".to_owned()),
             Raw::List(vec!["[::1]:1".to_owned(), "b:2".to_owned()]),

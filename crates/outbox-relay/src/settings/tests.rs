@@ -38,7 +38,7 @@ fn problems(text: &str, env: &[(&str, &str)], flags: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn problem_reports_key_origin_and_remedy() {
+fn configuration_error_names_the_key_its_file_and_line_and_a_fix() {
     let check = |text: &str, expected: &[&str]| assert_eq!(problems(&format!("{VALID}{text}"), &[], &[]), expected);
     check("", &[]);
     check(
@@ -204,7 +204,7 @@ fn invalid_retention_and_route_options_are_explained() {
 }
 
 #[test]
-fn api_uses_its_own_token_and_database_url() {
+fn admin_api_token_and_database_url_are_loaded_from_the_admin_settings() {
     let env =
         [("OUTBOX__ADMIN__TOKEN", "geheim-0123456789"), ("OUTBOX__ADMIN__DATABASE_URL", "postgres://ops:geheim@x")];
     let settings = load_text(&format!("{VALID}[admin]\nlisten = '0.0.0.0:9464'"), &env, &[]).unwrap();

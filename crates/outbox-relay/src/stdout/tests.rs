@@ -129,7 +129,7 @@ async fn invalid_json_payload_does_not_affect_other_aggregates() {
 }
 
 #[tokio::test]
-async fn rejected_event_skips_later_events_of_its_aggregate() {
+async fn events_after_a_rejected_event_of_the_same_aggregate_are_not_written() {
     let out = Scripted::default();
     let publisher = StdoutPublisher::from_writer(out.clone());
     let bad = event("1", Payload::raw_json("1,2"));

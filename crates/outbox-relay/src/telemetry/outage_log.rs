@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn flapping_outages_are_rate_limited() {
+    fn log_messages_about_rapidly_recurring_outages_are_rate_limited() {
         let begun = Instant::now();
         let mut log = OutageLog::new("the destination", "orders");
         let mut lines = 0;

@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn successful_call_does_not_clear_an_error_of_another_kind() {
+    fn successful_lease_renewal_or_write_does_not_clear_a_reported_read_error() {
         let mut reporter = Reporter::new("orders");
         let status = reporter.subscribe();
         let error = || status.borrow().store_error.clone();

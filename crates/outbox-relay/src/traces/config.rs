@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn authorization_requires_https_or_loopback_and_is_redacted() {
+    fn authorization_header_requires_an_https_or_loopback_endpoint_and_is_redacted() {
         let with = |endpoint: &str| TracesConfig::new(endpoint).with_authorization("Bearer geheim");
         for endpoint in ["http://127.0.0.1:4318", "http://localhost", "http://[::1]:4318", "https://example.com"] {
             assert_eq!(invalid(&with(endpoint)), Vec::<&str>::new(), "{endpoint}");

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outage_is_logged_once_and_flapping_is_rate_limited() {
+    fn collector_outage_is_logged_once_and_warnings_about_recurring_outages_are_rate_limited() {
         let begun = Instant::now();
         let mut outage = Outage::default();
         assert!(!outage.record_success());

@@ -39,14 +39,14 @@ const ASSUMED_ROLE: &str = "<AssumeRoleResponse><AssumeRoleResult><Credentials>\
 const SSO_CACHE: &str = ".aws/sso/cache/e60b6dc4736695d6447692fb7151e3de39229d9f.json";
 
 #[test]
-fn credential_process_signs_sqs_requests() {
+fn sqs_requests_are_signed_with_credentials_from_credential_process() {
     let files = [(".aws/config", "[default]\ncredential_process = cat process.json\n"), ("process.json", PROCESS)];
     let Some(requests) = check_connection("cli_aws_process", &files) else { return };
     assert!(requests.contains("Credential=PROCESSKEY/"), "{requests}");
 }
 
 #[test]
-fn sso_session_signs_sqs_requests() {
+fn sqs_requests_are_signed_with_credentials_from_an_sso_session() {
     let token = r#"{"accessToken":"cached-sso-token","expiresAt":"2100-01-01T00:00:00Z"}"#;
     let files = [(".aws/config", SSO_PROFILE), (SSO_CACHE, token)];
     let Some(requests) = check_connection("cli_aws_sso", &files) else { return };
@@ -54,7 +54,7 @@ fn sso_session_signs_sqs_requests() {
 }
 
 #[test]
-fn sts_uses_the_route_region_unless_the_profile_has_one() {
+fn sts_requests_use_the_region_of_the_route_unless_the_aws_profile_sets_one() {
     for (setting, region) in [("", "eu-west-1"), ("region = us-east-2\n", "us-east-2")] {
         let profile = format!("{ROLE_PROFILE}{setting}");
         let Some(requests) = check_connection("cli_aws_sts", &[(".aws/config", profile.as_str())]) else { return };

@@ -279,7 +279,7 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
 
 /// A trigger dead-letters each redriven event again before the next page is read.
 #[test]
-fn redrive_terminates_when_events_fail_again() {
+fn redrive_finishes_even_if_the_redriven_events_are_dead_lettered_again() {
     let Some(db) = test_database_or_skip("cli_bounce") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -317,7 +317,7 @@ fn redrive_terminates_when_events_fail_again() {
 }
 
 #[test]
-fn purge_requires_a_cutoff_and_a_reason_for_dead_letters() {
+fn purging_dead_letters_requires_both_a_cutoff_time_and_a_reason() {
     let Some(db) = test_database_or_skip("cli_purge") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];

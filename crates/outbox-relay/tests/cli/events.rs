@@ -122,7 +122,7 @@ fn events_show_explains_why_an_event_is_waiting() {
 }
 
 #[test]
-fn route_stays_paused_across_a_restart_and_uses_no_attempts() {
+fn paused_route_stays_paused_across_a_restart_and_its_events_use_no_attempts() {
     let Some(outbox) = Outbox::new("cli_pause") else { return };
     let (mut first, api) = outbox.start();
     let delivered = outbox.enqueue("order", 1);

@@ -59,7 +59,7 @@ fn history_is_replayed_and_purged_over_the_api() {
 
 /// A trigger updates every history row and deletes one during the replay. Another row is not a valid event.
 #[test]
-fn replay_handles_concurrently_updated_history_rows_and_reports_invalid_ones() {
+fn replay_tolerates_concurrent_updates_to_history_and_reports_rows_that_are_not_valid_events() {
     let Some(db) = test_database_or_skip("cli_replay") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];

@@ -77,7 +77,7 @@ impl Outbox {
 }
 
 #[test]
-fn console_shows_what_the_relay_reports_and_never_publishes() {
+fn standalone_console_shows_the_status_of_a_relay_and_publishes_no_events_itself() {
     let Some(outbox) = Outbox::new("cli_console_command") else { return };
     assert!(outbox.run(&["run"]).stderr.contains("run `outbox-relay console`"));
     let mut relay = outbox.start();
@@ -109,7 +109,7 @@ fn console_shows_what_the_relay_reports_and_never_publishes() {
 }
 
 #[test]
-fn route_status_sums_relay_rates_and_distinguishes_rebalancing_late_and_standby_relays() {
+fn route_status_shows_total_throughput_and_reports_a_missing_relay_a_rebalance_or_a_late_renewal() {
     let Some(outbox) = Outbox::new("cli_route_states") else { return };
     outbox.activate_routes();
     let join = |name: &str, fingerprint: &str| {
@@ -149,7 +149,7 @@ fn delivered_event_with_a_locked_row_is_reported_as_locked() {
 }
 
 #[test]
-fn backlog_is_estimated_from_the_whole_table_and_filtered_by_route() {
+fn backlog_estimates_and_event_commands_attribute_each_pending_event_to_its_route() {
     let Some(outbox) = Outbox::new("cli_route_backlog") else { return };
     outbox.activate_routes();
     // The table is too large to count exactly, and only its middle has events for the route `rest`, so the estimates
@@ -177,7 +177,7 @@ fn backlog_is_estimated_from_the_whole_table_and_filtered_by_route() {
 }
 
 #[test]
-fn dead_letters_are_grouped_and_redriven_by_pattern() {
+fn dead_letters_are_grouped_and_redriven_by_error_pattern() {
     let Some(outbox) = Outbox::new("cli_error_patterns") else { return };
     outbox.sql(
         r"INSERT INTO outbox.dead_letters

@@ -84,7 +84,7 @@ fn run_starts_without_a_database_and_reports_not_ready() {
 }
 
 #[test]
-fn debug_logs_each_batch_and_trace_logs_each_event() {
+fn debug_log_level_logs_each_batch_and_trace_level_logs_each_event() {
     let Some(db) = test_database_or_skip("cli_log_levels") else { return };
     for (level, batches, each) in [("info", false, false), ("debug", true, false), ("trace", true, true)] {
         let directory = tempfile::tempdir().unwrap();
@@ -110,7 +110,7 @@ fn debug_logs_each_batch_and_trace_logs_each_event() {
 
 /// Opens more idle and half-written connections than the listener's limit.
 #[test]
-fn idle_connections_do_not_block_probes() {
+fn idle_http_connections_do_not_block_health_probes() {
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let running = Running::start(directory.path(), &env);
@@ -174,7 +174,7 @@ fn start_with_hangup(how: &str, directory: &std::path::Path, env: &[(&str, &str)
 
 #[cfg(target_os = "linux")]
 #[test]
-fn sighup_stops_gracefully_unless_ignored() {
+fn relay_stops_gracefully_on_sighup_unless_it_was_started_with_sighup_ignored() {
     let Some(db) = test_database_or_skip("cli_hangup") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -234,7 +234,7 @@ fn second_signal_exits_immediately() {
 
 /// A crash or a full disk can leave a partial line. The next run must not append its first event to that line.
 #[test]
-fn output_after_a_partial_line_starts_on_a_new_line() {
+fn relay_starts_a_new_line_if_its_output_file_ends_with_a_partial_line() {
     let Some(db) = test_database_or_skip("cli_torn_file") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];

@@ -5,7 +5,7 @@ use crate::binary::relay;
 const GOOD: &str = "[database]\nurl = 'postgres://relay:geheim@127.0.0.1:1/app'\n[[route]]\n[route.stdout]\n";
 
 #[test]
-fn all_problems_are_listed_at_once() {
+fn all_configuration_errors_are_reported_together() {
     let directory = tempfile::tempdir().unwrap();
     let text = format!("{GOOD}[relay]\nmax_atempts = 3\npoll_interval = 50\n");
     std::fs::write(directory.path().join("outbox.toml"), text).unwrap();
@@ -162,7 +162,7 @@ fn aggregate_split_warning_is_printed_once_per_route() {
 
 /// This includes errors from clap's argument parsing.
 #[test]
-fn usage_errors_are_json_with_json_output() {
+fn usage_errors_are_printed_as_json_when_json_output_is_selected() {
     let directory = tempfile::tempdir().unwrap();
     for arguments in
         [&["--output", "json", "replay", "--rate", "0"][..], &["dead-letters", "show", "x", "--output=json"]]
@@ -175,7 +175,7 @@ fn usage_errors_are_json_with_json_output() {
 }
 
 #[test]
-fn migrate_sql_and_roles_need_no_database() {
+fn migrate_sql_and_migrate_roles_commands_need_no_database() {
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__SCHEMA", "my \"box\"")];
     let done = relay(directory.path(), &["migrate", "sql"], &env, "");

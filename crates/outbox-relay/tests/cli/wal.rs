@@ -136,7 +136,7 @@ fn readiness_status_check_and_console_show_why_capture_cannot_connect() {
 }
 
 #[test]
-fn blocked_events_do_not_retain_wal_and_relay_without_capture_monitors_the_slot() {
+fn slot_advances_past_blocked_events_and_is_still_monitored_after_capture_is_unconfigured() {
     let Some((server, directory)) = prepared("[relay]\non_dead = 'block'") else { return };
     call(&directory, "wal init", 0);
     insert(&server, "(7, NULL), (7, 'waiting'), (8, 'other')");

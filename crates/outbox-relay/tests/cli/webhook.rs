@@ -11,7 +11,7 @@ use crate::binary::relay;
 use crate::running::{Running, TIMEOUT};
 
 #[test]
-fn static_headers_are_sent_and_w3c_headers_are_unchanged() {
+fn configured_headers_and_w3c_baggage_and_tracestate_reach_the_endpoint_unchanged() {
     let Some(db) = test_database_or_skip("cli_webhook") else { return };
     let (directory, endpoint) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let address = endpoint.local_addr().unwrap();

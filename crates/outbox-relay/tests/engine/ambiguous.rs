@@ -60,7 +60,7 @@ async fn failing_aggregates_do_not_slow_healthy_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ambiguous_failures_of_the_only_pending_event_use_attempts_only_after_a_timeout() {
+async fn lone_event_that_fails_ambiguously_uses_attempts_only_after_the_blame_after_period() {
     let (store, publisher) = (MemoryStore::new(), endpoint(|_| ambiguous(ErrorKind::Failed)));
     insert(&store, ["a"]);
     let running = run(config().with_blame_after(600 * SECOND).with_max_attempts(3), &store, &publisher);
@@ -96,7 +96,7 @@ async fn only_the_failing_topic_is_paused_and_its_events_use_no_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outage_limits_requests_and_uses_no_attempts() {
+async fn relay_sends_few_requests_during_an_outage_and_events_use_no_attempts() {
     for (topics, is_destination_paused) in [(1, false), (3_000, true)] {
         let (store, publisher) = (MemoryStore::new(), endpoint(|_| ambiguous(ErrorKind::Failed)));
         (0..3_000).for_each(|n| insert_for(&store, &(n % topics).to_string(), [n]));
@@ -116,7 +116,7 @@ async fn outage_limits_requests_and_uses_no_attempts() {
 
 /// The hanging topic's backlog is first in the table and exceeds one read.
 #[tokio::test(start_paused = true)]
-async fn hanging_topic_uses_few_requests_and_does_not_delay_others() {
+async fn hanging_topic_holds_few_concurrent_requests_and_does_not_delay_other_topics() {
     let (store, hold) = (MemoryStore::new(), Hold::new());
     let hangs = hold.clone();
     let publisher = endpoint(move |event| match &*event.aggregate_type {

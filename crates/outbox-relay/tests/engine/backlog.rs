@@ -143,7 +143,7 @@ async fn long_paused_topic_is_rescanned_at_most_once_per_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backlog_of_fifty_aggregates_is_read_once() {
+async fn backlog_spread_over_fifty_aggregates_is_delivered_without_spilling() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(MILLI)));
     insert(&store, (0..20_000).map(|n| n % 50));
     let running = run(config(), &store, &publisher);
@@ -167,7 +167,7 @@ async fn queued_backlog_of_slow_aggregates_does_not_starve_a_newer_aggregate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_event_does_not_wait_for_a_draining_hot_aggregate() {
+async fn event_of_another_aggregate_does_not_wait_for_the_backlog_of_a_busy_aggregate() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(10 * MILLI)));
     insert(&store, ["hot"].repeat(1_000));
     let running = run(config(), &store, &publisher);

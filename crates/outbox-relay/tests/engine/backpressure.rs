@@ -11,7 +11,7 @@ use crate::fixture::{
 };
 
 #[tokio::test(start_paused = true)]
-async fn full_topic_backs_off_without_delaying_other_topics() {
+async fn relay_backs_off_from_a_full_topic_without_delaying_other_topics() {
     let (store, refusals) = (MemoryStore::new(), Arc::new(AtomicUsize::new(0)));
     let counted = Arc::clone(&refusals);
     let publisher = MemoryPublisher::new().with_topic(|event| event.aggregate_type.clone());

@@ -82,7 +82,7 @@ async fn undecodable_event_blocks_its_successors() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn block_survives_takeover_and_database_restart() {
+async fn blocked_event_stays_blocked_after_a_takeover_and_a_database_restart() {
     let store = MemoryStore::new();
     let publisher = failing(&["bad"], ErrorKind::Rejected);
     insert(&store, ["bad", "bad", "a"]);

@@ -16,7 +16,7 @@ use crate::fixture::{
 
 // An outage causes no attempts or dead letters, and the probe rate is limited.
 #[tokio::test(start_paused = true)]
-async fn five_minute_broker_outage_uses_no_attempts() {
+async fn events_use_no_attempts_during_a_five_minute_broker_outage() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     insert(&store, 0..100);
@@ -198,7 +198,7 @@ async fn misconfigured_destination_pauses_the_whole_route() {
 
 // If an error names a topic other than the event's, the engine must not retry in a tight loop.
 #[tokio::test(start_paused = true)]
-async fn error_for_a_topic_other_than_that_of_the_event_pauses_the_whole_destination() {
+async fn error_that_names_a_topic_the_event_was_not_sent_to_pauses_the_whole_destination() {
     let store = MemoryStore::new();
     let recovered = Arc::new(AtomicBool::new(false));
     let is_recovered = Arc::clone(&recovered);

@@ -11,7 +11,7 @@ use crate::fixture::{ROUTE, SECOND, assert_no_retries_or_dead_letters, elapse, i
 // After repeated `kill -9`, a crash is recorded only for the event in flight, and its acknowledgement clears the
 // record.
 #[tokio::test(start_paused = true)]
-async fn crash_is_recorded_for_the_in_flight_event_and_cleared_on_acknowledgement() {
+async fn crash_marker_is_written_for_the_in_flight_event_and_cleared_on_acknowledgement() {
     let store = MemoryStore::new();
     insert(&store, 0..20);
     let config = short_lease();
@@ -98,7 +98,7 @@ async fn single_crash_does_not_trigger_isolation() {
 
 // A crash mark must be cleared as soon as the publish fails for a reason that is not the event's fault.
 #[tokio::test(start_paused = true)]
-async fn broker_outage_during_crash_recovery_counts_no_crash_against_events() {
+async fn broker_outage_during_crash_recovery_does_not_raise_the_crash_count_of_any_event() {
     for kind in [ErrorKind::Unavailable, ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured] {
         let store = MemoryStore::new();
         insert(&store, ["a", "a", "b"]);

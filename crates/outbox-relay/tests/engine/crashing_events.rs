@@ -84,7 +84,7 @@ async fn crashing_event_is_dead_lettered_and_others_are_delivered() {
 // The crashing event is deep in a hot aggregate. More of its predecessors are acknowledged but undeleted than the next
 // owner initially loads.
 #[tokio::test(start_paused = true)]
-async fn crashing_event_deep_in_a_hot_aggregate_is_dead_lettered() {
+async fn event_that_crashes_the_relay_is_dead_lettered_even_behind_hundreds_of_events_of_its_aggregate() {
     const CRASHING_ID: i64 = 300;
     let store = MemoryStore::new();
     let (on_crash, mut deaths) = watch::channel(0);
@@ -191,7 +191,7 @@ async fn failed_publish_during_crash_recovery_counts_as_an_attempt_and_not_as_a_
 
 // The relay is shut down during crash recovery, and the broker does not respond within the grace period.
 #[tokio::test(start_paused = true)]
-async fn shutdown_during_crash_recovery_counts_no_crash_against_the_unacknowledged_event() {
+async fn shutdown_during_crash_recovery_does_not_raise_the_crash_count_of_the_in_flight_event() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b"]);
     let mut config = short_lease();
@@ -240,7 +240,7 @@ async fn crash_recovery_records_an_event_as_in_flight_before_sending_it() {
 
 // After a database restart, the relay releases and reacquires the route, which does not count as a crash.
 #[tokio::test(start_paused = true)]
-async fn database_restart_ends_crash_recovery_without_penalizing_events() {
+async fn database_restart_during_crash_recovery_adds_no_crashes_or_attempts_to_events() {
     let store = MemoryStore::new();
     insert(&store, 0..40);
     let mut config = short_lease();

@@ -53,7 +53,7 @@ async fn settle_is_retried_after_a_lost_response() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retried_write_back_counts_one_attempt() {
+async fn failed_publish_is_counted_as_one_attempt_even_if_its_write_back_is_retried() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
         1 => Scripted::fail(ErrorKind::Failed),
@@ -117,7 +117,7 @@ async fn slow_read_does_not_delay_the_next_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn database_restart_rereads_from_the_start_without_duplicates() {
+async fn relay_rescans_the_table_after_a_database_restart_without_publishing_duplicates() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(3 * MILLI));
     insert(&store, (0..600).map(|n| n % 20));
@@ -150,7 +150,7 @@ async fn events_are_delivered_after_the_id_sequence_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_sweep_finds_only_events_that_reads_miss() {
+async fn full_sweep_delivers_an_event_that_normal_reads_missed_and_counts_no_others_as_missed() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     let mut config = config();

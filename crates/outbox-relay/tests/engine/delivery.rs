@@ -122,7 +122,7 @@ async fn event_exceeding_all_byte_limits_is_sent_in_its_own_batch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unordered_route_does_not_wait_for_a_retry() {
+async fn unordered_route_delivers_later_events_while_an_earlier_one_awaits_its_retry() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     publisher.set_script(|event, nth| match (event.id, nth) {

@@ -100,7 +100,7 @@ async fn partial_batch_success_does_not_end_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outage_ends_when_its_last_event_is_dead_lettered() {
+async fn outage_ends_when_the_only_failing_event_is_dead_lettered() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Throttled),
@@ -117,7 +117,7 @@ async fn outage_ends_when_its_last_event_is_dead_lettered() {
 
 // Successful lease renewals and settles must not mask failing reads.
 #[tokio::test(start_paused = true)]
-async fn failing_reads_fail_readiness_while_other_calls_succeed() {
+async fn relay_is_not_ready_while_reads_fail_even_if_lease_renewals_succeed() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(config(), &store, &publisher);

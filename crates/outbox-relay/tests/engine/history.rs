@@ -15,7 +15,7 @@ fn refuse(store: &MemoryStore, settles: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn events_are_deleted_without_history_after_30_seconds_of_failed_inserts() {
+async fn events_are_deleted_without_a_history_copy_after_history_inserts_fail_for_30_seconds() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     refuse(&store, 1_000);

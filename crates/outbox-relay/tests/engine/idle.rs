@@ -36,7 +36,7 @@ async fn run_until_idle_publishes_everything_and_closes_the_publisher() {
 
 /// A timer starts the relay every minute. An event that crashes each run is still dead-lettered eventually.
 #[tokio::test(start_paused = true)]
-async fn crashing_event_is_dead_lettered_across_separate_runs() {
+async fn event_that_crashes_every_run_until_idle_call_is_eventually_dead_lettered() {
     let store = MemoryStore::new();
     insert(&store, ["killer", "killer", "good"]);
     let (publisher, mut deaths) = crashing_publisher("killer");
@@ -185,7 +185,7 @@ async fn run_until_idle_takes_over_from_a_crashed_relay_but_not_a_live_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn paused_route_is_idle_and_keeps_its_events() {
+async fn run_until_idle_returns_without_publishing_the_events_of_a_paused_route() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));
     insert(&store, 0..5_000);
     store.set_paused(ROUTE, true);

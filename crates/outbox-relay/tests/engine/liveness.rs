@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::fixture::{SECOND, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn idle_hanging_and_failing_routes_are_not_stuck() {
+async fn route_is_not_reported_as_stuck_while_idle_awaiting_the_database_or_in_an_outage() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
         "waits" => Scripted::fail(ErrorKind::Failed),
@@ -161,7 +161,7 @@ async fn shutdown_while_recovering_from_a_database_error_releases_the_route() {
 
 // An operator's change is noticed within a minute, even if the event is spilled and its retry is a day away.
 #[tokio::test(start_paused = true)]
-async fn spilled_event_with_a_distant_retry_is_rechecked_every_minute() {
+async fn spilled_event_whose_retry_is_a_day_away_is_checked_every_minute_for_operator_changes() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Failed),
@@ -233,7 +233,7 @@ impl Publisher for PanicsAt {
 
 /// A panic must surface as an error or an outage, never as a live relay that does nothing.
 #[tokio::test(start_paused = true)]
-async fn panic_in_capabilities_check_or_close_does_not_hang_the_relay() {
+async fn panic_in_the_capabilities_check_or_close_method_of_a_publisher_does_not_hang_the_relay() {
     for method in [Method::Capabilities, Method::Check, Method::Close] {
         let store = MemoryStore::new();
         let publisher = Arc::new(PanicsAt(method, MemoryPublisher::new(), AtomicU64::new(0)));

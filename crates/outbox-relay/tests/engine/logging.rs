@@ -146,7 +146,7 @@ async fn paused_topic_log_messages_are_rate_limited() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn overdue_read_fails_readiness_and_logs_its_whole_duration() {
+async fn very_slow_read_makes_the_relay_not_ready_and_its_full_duration_is_logged() {
     let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let running = run(config(), &store, &Arc::new(MemoryPublisher::new()));

@@ -13,7 +13,7 @@ fn batching(max_run: usize) -> MemoryPublisher {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hot_aggregate_fills_batches_without_starving_others() {
+async fn busy_aggregate_is_published_in_large_batches_without_starving_other_aggregates() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(batching(usize::MAX)));
     insert(&store, std::iter::repeat_n("hot", 30_000));
     let cold = insert(&store, ["cold"])[0].id;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::fixture::{SECOND, assert_no_retries_or_dead_letters, config, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn publisher_panic_uses_attempts_only_of_the_event_that_caused_it() {
+async fn only_the_event_that_makes_the_publisher_panic_uses_attempts() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
         "7" => Scripted::Panic,

@@ -154,7 +154,7 @@ async fn pending_retry_moves_with_its_bucket() {
 
 /// Even if rebalancing calls fail or lose their responses, every bucket ends up with one owner that knows it owns it.
 #[tokio::test(start_paused = true)]
-async fn lost_rebalance_responses_orphan_no_bucket() {
+async fn every_bucket_gets_an_owner_even_if_database_responses_are_lost_during_a_rebalance() {
     for fault in [Fault::Refuse(StoreErrorKind::Unavailable), Fault::FailAfterWork(StoreErrorKind::Unavailable)] {
         let store = MemoryStore::new();
         let publisher = Arc::new(Destination(MemoryPublisher::new().with_latency(20 * MILLI)));
@@ -185,7 +185,7 @@ async fn lost_rebalance_responses_orphan_no_bucket() {
 
 /// If buckets move to another relay and back during a read, the rows that it returns for them are stale.
 #[tokio::test(start_paused = true)]
-async fn rows_are_discarded_if_their_bucket_changed_owner_during_the_read() {
+async fn read_results_are_ignored_for_buckets_that_changed_owner_during_the_read() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Destination(MemoryPublisher::new()));
     let (a, b) = (store.clone(), store.another_relay());

@@ -177,7 +177,7 @@ async fn large_attempt_counts_do_not_overflow_the_backoff() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn route_notices_operator_changes_to_waiting_retries() {
+async fn route_notices_when_an_operator_expedites_or_deletes_an_event_that_awaits_a_retry() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Failed),

@@ -42,7 +42,7 @@ async fn locked_event_does_not_delay_others_and_is_deleted_once_unlocked() {
 
 /// With more locked events than the window holds, the route reports not ready until the locks are released.
 #[tokio::test(start_paused = true)]
-async fn window_full_of_locked_events_fails_readiness() {
+async fn relay_is_not_ready_while_its_window_is_full_of_events_with_locked_rows() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let mut config = config();

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_awaits_acknowledgements_settles_and_releases_the_route() {
+async fn shutdown_waits_for_acknowledgements_then_settles_the_events_and_releases_the_route() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(3 * SECOND));
     insert(&store, (0..300).map(|n| n % 200));

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::fixture::{MILLI, SECOND, assert_no_retries_or_dead_letters, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn lost_acknowledgement_resends_the_same_id_and_uses_no_attempt() {
+async fn event_whose_acknowledgement_is_lost_is_resent_with_the_same_id_and_uses_no_attempt() {
     for scripted in [Scripted::deliver_and_fail(ErrorKind::Unconfirmed), Scripted::DeliverAndForget] {
         let store = MemoryStore::new();
         let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, nth| match nth {
@@ -68,7 +68,7 @@ async fn settle_beside_other_events(store: &MemoryStore) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_acknowledgements_use_no_attempts_while_the_broker_accepts_no_other_event() {
+async fn unconfirmed_events_use_no_attempts_while_the_broker_accepts_no_other_event() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Unconfirmed)));
     insert(&store, ["a", "b"]);
@@ -158,7 +158,7 @@ async fn isolated_event_uses_no_attempts_during_a_broker_outage() {
 
 /// The topic has recovered, but remains paused because no other event has been published to it.
 #[tokio::test(start_paused = true)]
-async fn event_that_breaks_the_connection_is_dead_lettered_on_a_paused_topic() {
+async fn event_that_breaks_the_connection_is_dead_lettered_even_while_its_topic_is_paused() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, time| match (&*event.aggregate_id, time) {
         ("7", 1) => Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no queue").with_topic("order")),

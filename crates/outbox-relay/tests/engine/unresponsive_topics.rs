@@ -18,7 +18,7 @@ use crate::fixture::{
 
 /// One of several queues sends no acknowledgements, while the broker otherwise responds.
 #[tokio::test(start_paused = true)]
-async fn unresponsive_topic_delays_no_other_and_uses_no_attempts() {
+async fn unresponsive_topic_does_not_delay_other_topics_and_its_events_use_no_attempts() {
     let (store, recovered) = (MemoryStore::new(), Arc::new(AtomicBool::new(false)));
     let works = Arc::clone(&recovered);
     let silent = || Scripted::Fail(PublishError::new(ErrorKind::Unconfirmed, "no confirm").with_topic("silent"));

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tail_starts_at_a_character_boundary() {
+    fn tail_of_a_string_never_starts_inside_a_multibyte_character() {
         assert_eq!(tail("aé", 1), "");
         assert_eq!(tail("aé", 2), "é");
         assert_eq!(tail(" ab ", 10), "ab");

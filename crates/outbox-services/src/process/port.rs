@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_stays_reserved_without_a_listener() {
+    fn allocated_port_stays_reserved_while_nothing_listens_on_it() {
         let port = free_port().unwrap();
         assert!(!is_listening(port));
         assert_eq!(reserve(port).unwrap_err().kind(), std::io::ErrorKind::AddrInUse);

@@ -104,7 +104,7 @@ fn region_and_endpoint_are_derived_from_the_queue_url() {
 }
 
 #[test]
-fn fips_dual_stack_and_vpc_hosts_are_used_over_tls() {
+fn fips_dual_stack_and_vpc_queue_urls_become_https_endpoints_on_the_same_host() {
     for (host, region) in [
         ("sqs-fips.us-east-1.amazonaws.com", "us-east-1"),
         ("sqs.eu-west-1.api.aws", "eu-west-1"),

@@ -8,7 +8,7 @@ use outbox_sqs::{SqsConfig, SqsPublisher};
 use crate::fixture::{Kind, Queue, client, error, events, ids, publish, until, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn supplied_client_is_used_until_closed() {
+async fn publisher_uses_a_client_supplied_by_the_application_until_the_publisher_is_closed() {
     let Some(endpoint) = url() else { return };
     let queue = Queue::create(&endpoint, Kind::Fifo).await;
     let publisher = SqsPublisher::from_client(client(&endpoint), SqsConfig::new(&queue.url)).unwrap();
@@ -22,7 +22,7 @@ async fn supplied_client_is_used_until_closed() {
 
 /// By default, the SDK makes three attempts and has no request timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn supplied_client_does_not_retry() {
+async fn sdk_retries_are_disabled_on_a_client_supplied_by_the_application() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let options = SqsConfig::new(format!("{endpoint}/1/q")).with_request_timeout(Duration::from_secs(2));

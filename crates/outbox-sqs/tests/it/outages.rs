@@ -36,7 +36,7 @@ async fn repeated_restarts_lose_no_confirmed_events_on_private_broker() {
 
 /// A paused server sends no response, so no publish may be reported as successful.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hang_is_reported_as_unconfirmed_and_publishing_resumes_on_private_broker() {
+async fn publishes_are_unconfirmed_while_the_server_is_paused_and_succeed_afterwards_on_private_broker() {
     let server = tokio::task::block_in_place(|| require_or_skip("sqs", Sqs::start(Emulator::Fauxqs)));
     let Some(server) = server else { return };
     let queue = Queue::create(&server.url(), Kind::Fifo).await;

@@ -88,7 +88,7 @@ async fn failed_request_is_classified_by_code_and_not_retried() {
 
 /// Some servers reject a whole batch because of one entry. Nothing was enqueued, so each event is resent individually.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batch_rejected_for_one_event_is_resent_individually() {
+async fn events_are_resent_one_by_one_if_one_of_them_gets_the_whole_batch_rejected() {
     let stub = Stub::start(|request| {
         let entries = request["Entries"].as_array().unwrap();
         if entries.iter().any(|entry| entry["MessageBody"] == "poison") {

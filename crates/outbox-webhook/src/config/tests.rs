@@ -170,7 +170,7 @@ fn invalid_proxy_url_is_reported_without_its_password() {
 }
 
 #[test]
-fn token_url_follows_the_rules_of_the_endpoint_url() {
+fn oauth_token_url_has_the_same_https_and_address_restrictions_as_the_webhook_url() {
     let oauth = |url: &str| valid().with_oauth_client(url, "relay", "hunter2");
     let check = check_without_secrets;
     check(&oauth("https://login.example.com/token?tenant=1"), &[]);

@@ -48,7 +48,7 @@ async fn address_policy_is_checked_on_every_connection() {
 }
 
 #[tokio::test]
-async fn forbidden_addresses_are_filtered_in_any_order() {
+async fn forbidden_address_is_removed_from_a_dns_result_wherever_it_appears_in_the_list() {
     let (refused, local) = listener().await;
     let public: SocketAddr = "203.0.114.1:80".parse().unwrap();
     let connector = connector(AddressPolicy::Public, answers(vec![vec![local, public]]));

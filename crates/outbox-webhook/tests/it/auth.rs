@@ -120,7 +120,7 @@ async fn token_host_that_resolves_to_a_private_address_is_refused() {
 }
 
 #[test]
-fn supplied_client_rejects_proxy_and_oauth_settings() {
+fn from_client_rejects_proxy_and_oauth_settings() {
     let options = config("https://h").with_proxy_url("http://proxy").with_oauth_client("https://h", "relay", "secret");
     let client = Client::builder(TokioExecutor::new()).build_http();
     let errors = WebhookPublisher::from_client(client, options).unwrap_err();

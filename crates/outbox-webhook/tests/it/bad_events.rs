@@ -54,7 +54,7 @@ async fn invalid_events_do_not_affect_the_rest_of_the_batch() {
 
 /// An event cannot override the headers that identify or authenticate a request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn forged_headers_are_dropped() {
+async fn event_headers_that_imitate_signature_id_or_authentication_headers_are_not_sent() {
     let receiver = Receiver::start().await;
     let mut batch = events(1);
     for name in [

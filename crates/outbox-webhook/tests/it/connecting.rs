@@ -34,7 +34,7 @@ async fn supplied_client_sends_signed_requests() {
 }
 
 #[test]
-fn supplied_client_rejects_invalid_and_unenforceable_settings() {
+fn from_client_rejects_invalid_settings_and_an_address_policy_that_it_cannot_enforce() {
     let options = WebhookConfig::new("https://h", SECRET).with_private_addresses(PrivateAddresses::Refuse);
     let errors = WebhookPublisher::from_client(client(), options.with_max_in_flight(0)).unwrap_err();
     let fields: Vec<_> = errors.iter().map(|error| &error.field).collect();

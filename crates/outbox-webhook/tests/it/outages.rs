@@ -39,7 +39,7 @@ async fn failures_that_an_outage_could_cause_are_ambiguous() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retry_after_delays_only_its_url() {
+async fn retry_after_header_delays_only_requests_to_the_url_that_returned_it() {
     let receiver = Receiver::start().await;
     receiver.respond_with(|request| match &*request.path {
         "/1" => Reply::with(429, "retry-after", "60"),

@@ -158,7 +158,7 @@ async fn raw_endpoint(response: &'static [u8]) -> (WebhookPublisher, tokio::task
 
 /// Simulates a wrong port: the server sends another protocol's greeting, or closes the connection on unknown input.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thorough_connection_check_detects_a_non_http_server() {
+async fn examine_method_detects_that_the_endpoint_is_not_an_http_server() {
     for greeting in [b"".as_slice(), b"INFO {\"server_id\":\"N\"}\r\n", b"SSH-2.0-OpenSSH_9.2\r\n"] {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let url = format!("http://{}/hooks/secret-path-7788", listener.local_addr().unwrap());

@@ -248,7 +248,7 @@ async fn crash_of_peer(bug: Bug) -> Option<Verdict> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn checker_detects_takeover_without_rescan() {
+async fn checker_detects_events_lost_by_a_relay_that_does_not_rescan_after_a_takeover() {
     within(seconds(180), async {
         let Some(control) = crash_of_peer(Bug::None).await else { return };
         assert!(control.holds() && control.committed == 40, "{control}");

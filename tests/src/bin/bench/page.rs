@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn table_for_a_benchmark_case_uses_the_baseline_of_the_same_case() {
+    fn ratio_in_the_results_table_compares_variants_measured_in_the_same_scenario() {
         let (near, far) = (Case { name: "near", about: "no delay" }, Case { name: "far", about: "10 ms" });
         let result = |contestant: Contestant, case: Case, rate: f64| {
             (Contestant { case: Some(case), ..contestant }, vec![vec![(EVENTS_PER_SECOND, rate)]])

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn cursor_with_too_many_returned_ids_reads_only_late_commits_until_watermark_advances() {
+fn cursor_that_remembers_too_many_row_ids_reads_only_late_commits_until_the_watermark_advances() {
     let mut cursor = Cursor::default();
     let snapshot = Snapshot::parse("10:10:").unwrap();
     let holder = || vec![LockHolder { vxid: "3/1".into(), xid: None }];
@@ -30,7 +30,7 @@ fn holder_without_xid() -> Vec<LockHolder> {
 }
 
 #[test]
-fn backlog_of_other_route_is_scanned_once() {
+fn cursor_scans_the_backlog_of_another_route_only_once() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     let mut reads = Vec::new();
     for _ in 0..5 {
@@ -88,7 +88,7 @@ fn cursor_of_filtered_route_advances_while_an_open_transaction_holds_back_the_wa
 }
 
 #[test]
-fn cursor_of_filtered_route_skips_no_ids_after_pausing_for_too_many_returned_ids() {
+fn cursor_of_filtered_route_skips_no_rows_after_pausing_at_its_limit_of_remembered_row_ids() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     let ids: Vec<i64> = (1..=i64::try_from(MAX_EXCLUDED).unwrap() + 1).collect();
     cursor.add_sample(0, holder_without_xid(), Instant::now());

@@ -62,7 +62,7 @@ fn watermark_advances_after_sampled_lock_holders_end() {
 }
 
 #[test]
-fn long_writer_with_transaction_id_does_not_hold_back_watermark() {
+fn long_running_writer_stops_holding_back_the_watermark_once_its_transaction_id_is_known() {
     let start = Instant::now();
     let writer = |xid| vec![holder("3/1", xid)];
     let open = Snapshot::parse("50:60:50").unwrap();

@@ -52,7 +52,7 @@ async fn await_no_lock_waiters(conn: &mut PgConnection) {
 }
 
 #[tokio::test]
-async fn timed_out_calls_do_not_accumulate_waiting_backends() {
+async fn timed_out_store_calls_do_not_pile_up_as_server_sessions_waiting_for_a_lock() {
     let Some((database, mut conn)) = migrated("pile_up").await else { return };
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 2);
@@ -148,7 +148,7 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
 
 /// A lock on `history` prevents the copy, but the event can still be settled without it.
 #[tokio::test]
-async fn locked_history_table_fails_a_settle_only_if_it_writes_history() {
+async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enabled() {
     let Some((database, mut conn)) = migrated("locked_history").await else { return };
     let sessions = sessions(&database, 2);
     let mut sql = SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default()) };
@@ -183,7 +183,7 @@ fn nearly_consecutive_ids_are_deleted_as_a_range() {
 
 /// The range also contains unacknowledged events, and a row ID that another event had before a restore.
 #[tokio::test]
-async fn range_settle_deletes_only_acknowledged_events() {
+async fn settling_a_range_of_row_ids_keeps_the_unacknowledged_events_in_that_range() {
     let Some((database, mut conn)) = migrated("settled_range").await else { return };
     let (sessions, sql) = (sessions(&database, 2), SettleSql::new(&SchemaName::default()));
     let nil = Uuid::nil();

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logical_message_with_another_prefix_is_discarded_without_buffering() {
+    fn logical_message_without_the_configured_prefix_is_discarded_without_being_buffered() {
         let start = [&b"w"[..], &[0; 24], b"M\x01", &[0; 8], b"other\0"].concat();
         let length = u32::try_from(4 + start.len() + 100 * 1000).unwrap();
         let mut framer = Framer::default();

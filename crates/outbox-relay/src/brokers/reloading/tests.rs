@@ -142,7 +142,7 @@ async fn old_secret_stays_in_use_until_the_broker_accepts_the_new_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replaced_client_is_closed_after_its_last_call() {
+async fn client_with_the_old_secret_is_closed_only_after_its_in_flight_publishes_finish() {
     let fixture = Fixture::new(&["old", "new"], false);
     let gate = fixture.broker.gate.write().await;
     let rotate = async {
@@ -169,7 +169,7 @@ async fn unconfirmed_event_is_not_resent_with_the_previous_secret() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn event_failure_is_reported_as_such_after_the_old_secret_is_revoked() {
+async fn publish_error_is_not_masked_by_the_login_error_of_a_revoked_old_secret() {
     let fixture = Fixture::new(&["new"], false);
     assert_eq!(fixture.publisher.check().await.unwrap_err().report(), "password *** refused");
     next_reload().await;

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_broker_has_a_template_that_requires_its_feature() {
+    fn every_broker_has_a_config_template_that_is_available_only_with_its_cargo_feature() {
         for name in brokers::ALL.iter().map(|broker| broker.name) {
             assert!(render(name, &[name]).unwrap().contains(&format!("[route.{name}]")));
             assert!(matches!(render(name, &[]), Err(Failure::Usage(text)) if text.ends_with(&format!("cli,{name}"))));

@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_retry_is_jittered_up_to_its_bound() {
+    fn retry_delay_doubles_per_attempt_and_jitter_shortens_it_by_up_to_half() {
         for (attempts, random, millis) in [(1, 0.0, 500), (1, 0.5, 750), (1, 1.0, 1_000), (3, 1.0, 4_000)] {
             assert_eq!(delay(&RouteConfig::new("r"), attempts, random), Some(Duration::from_millis(millis)));
         }

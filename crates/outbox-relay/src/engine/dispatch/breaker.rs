@@ -108,7 +108,7 @@ mod tests {
     const MAX: Duration = Duration::from_secs(2);
 
     #[test]
-    fn breaker_opens_probes_and_closes() {
+    fn breaker_opens_on_failure_and_closes_after_a_successful_probe() {
         let now = Instant::now();
         let mut breaker = Breaker::new(MAX);
         breaker.trip(now, 1.0);
@@ -145,7 +145,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pause_never_exceeds_probe_max(failures in 1_usize..100, random in 0.0..1.0) {
+        fn probe_delay_never_exceeds_the_configured_maximum(failures in 1_usize..100, random in 0.0..1.0) {
             let now = Instant::now();
             let mut breaker = Breaker::new(MAX);
             breaker.trip(now, random);

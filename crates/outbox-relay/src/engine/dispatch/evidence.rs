@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_failure_uses_an_attempt_only_if_another_event_succeeded_since_the_last_one() {
+    fn event_uses_an_attempt_on_an_ambiguous_failure_only_if_another_event_succeeded_since_it_last_failed() {
         assert_eq!(judge("ABababAB"), "....pp..", "an outage");
         assert_eq!(judge("Baaaa"), "..ppp", "an outage with one pending event");
         assert_eq!(judge("aBaCaa"), "..!.!p", "each attempt needs a new success");

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_of_unresponsive_topics_are_limited_and_wait_for_isolated_events() {
+    fn probes_of_unresponsive_topics_have_a_concurrency_limit_and_yield_to_events_sent_in_isolation() {
         let now = Instant::now();
         let mut topics = Topics::new(MAX);
         assert_eq!(topics.due(now), None);

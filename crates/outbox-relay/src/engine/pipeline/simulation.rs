@@ -447,12 +447,12 @@ async fn fault_schedules_keep_order_lose_no_events_and_leak_no_permits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fault_schedules_hold_invariants_for_second_third_of_seeds() {
+async fn fault_schedules_hold_invariants_for_the_middle_third_of_the_seed_range() {
     run_third(2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn fault_schedules_hold_invariants_for_last_third_of_seeds() {
+async fn fault_schedules_hold_invariants_for_the_last_third_of_the_seed_range() {
     run_third(3).await;
 }
 

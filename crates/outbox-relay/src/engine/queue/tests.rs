@@ -151,7 +151,7 @@ fn aggregate_with_large_events_leaves_queue_space_for_other_aggregates() {
 }
 
 #[test]
-fn stale_retry_state_is_ignored() {
+fn retry_state_read_before_the_latest_failure_does_not_cancel_the_new_retry_delay() {
     let mut model = Model::new(Ordering::Aggregate, false, 10, 100);
     model.step(&Step::Insert { key: 1, count: 1, delay: Some(20) });
     model.step(&Step::Read { refill: false, most: 1 });

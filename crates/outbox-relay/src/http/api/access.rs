@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_required_when_configured_or_not_on_loopback() {
+    fn api_requires_a_token_if_one_is_configured_or_the_listener_is_not_on_loopback() {
         let token = Token::new("0123456789abcdef".to_owned()).unwrap();
         for is_loopback in [true, false] {
             let access = Access { read_token: None, token: Some(&token), is_loopback };
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn browser_requests_are_rejected_without_a_token() {
+    fn cross_origin_browser_requests_are_rejected_when_no_token_is_configured() {
         let access = Access { read_token: None, token: None, is_loopback: true };
         for host in ["localhost", "LOCALHOST:9464", "127.0.0.1:9464", "[::1]:9464", "10.1.2.3"] {
             assert_eq!(check(&access, &[("host", host)]), Ok(()), "{host}");

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn only_forms_of_the_same_origin_are_accepted() {
+    fn form_submissions_are_accepted_only_from_the_same_origin() {
         for (name, value, accepted) in [
             ("origin", "http://localhost:9464", true),
             ("origin", "http://localhost:3000", false),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_token_other_sites_may_link_but_not_embed_or_post() {
+    fn other_sites_may_link_to_a_console_that_has_no_token_but_not_embed_it_or_post_to_it() {
         let access = Access { token: None, read_token: None, is_loopback: true };
         for (destination, origin, accepted) in
             [("document", None, true), ("document", Some("http://other.example"), false), ("iframe", None, false)]
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_token_the_listener_and_host_must_be_local() {
+    fn console_with_no_token_requires_a_loopback_listener_and_a_local_host_header() {
         for (is_loopback, host, accepted) in
             [(true, "localhost", true), (true, "other.example", false), (false, "localhost", false)]
         {

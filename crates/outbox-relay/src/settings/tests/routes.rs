@@ -42,7 +42,7 @@ fn routes_keep_their_order_and_filters() {
 }
 
 #[test]
-fn variables_and_flags_address_routes_by_index() {
+fn environment_variables_and_flags_select_a_route_by_its_index() {
     let env = [
         ("OUTBOX__ROUTE__0__MATCH__AGGREGATE_TYPE", "cart, bag"),
         ("OUTBOX__ROUTE__1__NAME", "late"),
@@ -91,7 +91,7 @@ fn scalar_in_place_of_a_table_is_rejected_with_a_hint() {
 }
 
 #[test]
-fn problems_name_their_route() {
+fn error_in_a_route_setting_includes_the_index_of_the_route() {
     check(
         &format!("{CARTS}{}", REST.replace("exchange = 'x'", "exchnge = 'x'\nchannels = 'four'")),
         &[

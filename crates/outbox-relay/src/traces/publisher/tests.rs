@@ -58,7 +58,7 @@ async fn each_traced_event_gets_a_span_with_its_outcome() {
 }
 
 #[tokio::test]
-async fn panicked_call_records_unconfirmed_spans() {
+async fn spans_are_recorded_as_unconfirmed_when_the_publisher_panics() {
     let inner = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::Panic));
     let (publisher, mut queue) = watched(&inner);
     let events = [event(1, Some(SAMPLED))];

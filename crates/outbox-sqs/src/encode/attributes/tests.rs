@@ -30,7 +30,7 @@ fn attribute_names_follow_aws_rules() {
 }
 
 #[test]
-fn custom_headers_move_to_json_object_unless_all_fit() {
+fn custom_headers_are_packed_into_one_json_attribute_unless_each_can_be_its_own_attribute() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], expected: &[(&str, &str)]| {
         let attributes = attributes(&message(system, own), base64).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);
@@ -91,7 +91,7 @@ fn system_headers_come_first_and_empty_ones_are_omitted() {
 
 /// Overflow is realistic, because CloudEvents uses eight of the ten attributes.
 #[test]
-fn excess_system_headers_move_to_json_object() {
+fn system_headers_beyond_the_attribute_limit_are_packed_into_one_json_attribute() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], last: (&str, &str), rest: Option<&str>| {
         let attributes = attributes(&message(system, own), base64).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);

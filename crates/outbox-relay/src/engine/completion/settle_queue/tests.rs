@@ -86,7 +86,7 @@ fn failed_history_insert_is_retried_once_per_second() {
 }
 
 #[test]
-fn urgent_settle_deletes_events_without_history_if_history_inserts_fail() {
+fn urgent_settle_deletes_events_without_copying_them_to_history_if_the_copy_fails() {
     let (mut queue, mut table, now) = (SettleQueue::new(), Table::default(), Instant::now());
     (0..20_000).for_each(|id| queue.push(unsettled(id)));
     table.settle(&mut queue, now, true, |_| true);
@@ -178,7 +178,7 @@ fn locked_events_are_retried_separately_once_per_second() {
 }
 
 #[test]
-fn releasing_a_bucket_stops_retrying_deletes_of_its_long_locked_rows() {
+fn releasing_a_bucket_abandons_the_deletion_of_its_rows_that_have_long_been_locked() {
     let (mut queue, begun) = (SettleQueue::new(), Instant::now());
     (0..4).for_each(|id| queue.push(unsettled(id)));
     settle_past(&mut queue, begun, |_| true);

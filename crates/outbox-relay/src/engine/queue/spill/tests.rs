@@ -38,7 +38,7 @@ fn events_stay_spilled_if_their_reload_is_abandoned() {
 }
 
 #[test]
-fn delayed_event_spilled_during_a_reload_stays_spilled_until_it_is_due() {
+fn delayed_event_spilled_during_a_refill_stays_spilled_until_it_is_due() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -58,7 +58,7 @@ fn delayed_event_spilled_during_a_reload_stays_spilled_until_it_is_due() {
 }
 
 #[test]
-fn earliest_reload_deadline_applies_and_can_be_brought_forward() {
+fn postponed_refill_starts_at_the_earliest_of_its_deadlines_or_sooner_on_request() {
     let now = Instant::now();
     let later = |seconds| now + std::time::Duration::from_secs(seconds);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -108,7 +108,7 @@ fn several_spilled_aggregates_are_reloaded_in_one_read() {
 }
 
 #[test]
-fn reload_size_for_one_aggregate_with_a_large_backlog_grows_to_the_batch_size() {
+fn refills_of_an_aggregate_with_a_large_backlog_double_in_size_up_to_the_batch_size() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     (1..=1_000).for_each(|id| spill.drop_event(1, id));
     assert_eq!(spill.unwanted(), Unwanted { keys: vec![1], above: 1 });
