@@ -70,7 +70,8 @@ impl Pattern {
     /// Whether the pattern matches every name that `other` matches.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
-        // Treat `other` as a name. Its `*` can expand to anything, and only a `*` in this pattern matches it.
+        // It is enough to match the text of `other` as if it were a name. Each `*` in that text can be matched only by
+        // a wildcard of `self`, and that wildcard also matches whatever the `*` stands for.
         self.matches(&other.0)
     }
 

@@ -17,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a password is cached. This is short because cloud CLIs may return a token with only a few minutes left.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
-/// How long a failure or a rejected password is reused, which limits the rate of calls during an outage.
+/// The minimum time between calls to the password callback while it fails or the server rejects its passwords. In
+/// between, the cached result is returned, so that reconnects during an outage do not flood the callback.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The server and user that a [`PasswordSource`] must supply a password for.

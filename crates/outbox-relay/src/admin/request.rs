@@ -35,8 +35,9 @@ pub(crate) struct Filter {
     pub(crate) route: Option<String>,
     /// Selects the events that no active route matches.
     pub(crate) unrouted: bool,
-    /// An age, a date or a timestamp, like `before`.
+    /// The start of the time range to select: an age such as `1h30m`, a date or a timestamp.
     pub(crate) since: Option<String>,
+    /// The exclusive end of the time range to select: an age such as `1h30m`, a date or a timestamp.
     pub(crate) before: Option<String>,
     /// Confirms that a change without conditions is intended.
     pub(crate) all: bool,

@@ -138,7 +138,8 @@ pub(super) enum Stop {
     OtherRoutes,
     /// The database restarted and IDs may have been reset, so the outbox must be rescanned.
     Restarted,
-    /// An operator resumed the route. Rows may have been deleted during the pause, so queued events must be reread.
+    /// An operator resumed the route. Rows may have been deleted during the pause, so queued events must be read from
+    /// the database again.
     Resumed,
 }
 

@@ -38,8 +38,8 @@ const PAGES: [(Measure, &str); 8] = [
     (Measure::new("search_ms", "search, ms"), "/ui/events?aggregate_id=absent"),
 ];
 
-/// Inserts dead letters, each with its own aggregate. The console must then scan the backlog to show the events of a
-/// dead letter's aggregate.
+/// Inserts `$1` dead letters whose aggregate IDs do not occur in the backlog. This is the worst case for the console's
+/// page of a dead letter, which searches the backlog for other events of the same aggregate and finds none.
 const DEAD_LETTERS: &str = "
     INSERT INTO outbox.dead_letters
     SELECT n, lpad(to_hex(n), 32, '0')::uuid, 'order', 'dead-' || n, 'order.placed', to_json(repeat('x', 98)), NULL, NULL,

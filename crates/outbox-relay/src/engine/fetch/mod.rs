@@ -1,5 +1,5 @@
-//! The fetch stage: fills the queue. One lane serves reads of new events (*forward reads*), rereads of spilled events
-//! (*refills*) and the full sweep.
+//! The fetch stage: fills the queue. One lane serves reads of new events (*forward reads*), reads that reload spilled
+//! events (*refills*) and the full sweep.
 
 mod refresh;
 mod size;
@@ -130,7 +130,8 @@ impl Fetch {
         self.shed_at = (is_flowing && !has_room).then(|| self.shed_at.unwrap_or(cx.now + MAX_PREFETCH_STALL));
         let is_useful = is_flowing || !cx.queue.has_ready() || cx.now - self.read_started >= OUTAGE_READ_INTERVAL;
         let forward = self.next_read.is_some_and(|at| at <= cx.now) && has_room && is_useful && !is_full;
-        // Rereads of spilled events alternate with reads of new ones, and sweep pages with both, so that none starves.
+        // Refills alternate with reads of new events, and pages of the full sweep alternate with both, so that none
+        // starves.
         let refill = cx.queue.wants_refill() && has_room && !(self.refilled_last && forward);
         self.swept_last = cx.now >= self.next_sweep && !(self.swept_last && (refill || forward));
         if self.swept_last {

@@ -84,10 +84,10 @@ pub(super) struct Queue {
     spill: Spill,
     /// The memory limit for events that wait for a retry, a paused topic or isolation.
     budget: Load,
-    /// The byte limit for one reread of spilled events, and for the queued events of one key.
+    /// The byte limit for one refill, and for the queued events of one key.
     refill_bytes: usize,
-    /// For each paused topic, the ordering keys that were spilled while waiting for it. They are reread when it
-    /// resumes.
+    /// For each paused topic, the ordering keys that were spilled while waiting for it. A refill reloads their events
+    /// when the topic resumes.
     evicted_parked: HashMap<Arc<str>, BTreeSet<u64>>,
     /// The event ID, ordering key and bucket of each blocked event that was spilled, by row ID.
     evicted_blocked: BTreeMap<i64, (EventId, u64, u16)>,
@@ -433,7 +433,7 @@ impl Queue {
         self.refill_if_low(key);
     }
 
-    /// Spills all events of a key that waits for a retry, an operator or a paused topic, and sets when to reread them.
+    /// Spills all events of a key that waits for a retry, an operator or a paused topic, and schedules their refill.
     fn evict(&mut self, key: u64, now: Instant) {
         let (Some(queue), Some(head)) = (self.keys.get(key), self.keys.head(key)) else { return };
         let store_key = queue.store_key;
@@ -511,7 +511,7 @@ impl Queue {
         self.spill.begin()
     }
 
-    /// Adds the result of rereading spilled events. The read scanned all IDs up to `covered`.
+    /// Queues the events that a refill returned. The refill scanned all IDs up to `covered`.
     pub(super) fn end_refill(&mut self, refill: &Refill, covered: i64, events: Vec<Claimed>, now: Instant) {
         for claimed in events {
             let (key, id) = (claimed.key, claimed.envelope.id);
@@ -574,7 +574,7 @@ impl Queue {
     }
 
     /// Forgets all spilled events after buckets were gained, because the lane rescans from the start and returns them
-    /// again. Otherwise a reread that began before the rebalance could skip rows that it had to discard, and later
+    /// again. Otherwise a refill that began before the rebalance could skip rows that it had to discard, and later
     /// events would overtake them.
     pub(super) fn rewind(&mut self) {
         self.spill.clear();
@@ -620,7 +620,8 @@ impl Queue {
         let was_blocked =
             self.keys.head(key).filter(|head| head.id() == waiting.id && self.keys.is_in(key, state))?.blocked;
         if stored == RetryState::Gone || was_blocked && !blocked {
-            // The operator may also have changed or deleted the key's later events, so spill them to have them reread.
+            // The operator may also have changed or deleted the key's later events, so spill them. A refill then reads
+            // their current state.
             self.spill_after(key, 1);
         }
         if stored == RetryState::Gone {

@@ -20,7 +20,7 @@ pub(super) const MAX_SPILLED_KEYS: usize = 1_000_000;
 /// The maximum number of keys whose spilled events one read reloads: enough to fill a batch if each has one event.
 const KEYS_PER_READ: usize = 1_000;
 
-/// A key that publishes several events per batch (a *run*) may queue this many runs. Its spilled events are reread when
+/// A key that publishes several events per batch (a *run*) may queue this many runs. Its refill starts when
 /// [`LOW_RUNS`] runs are left, which keep the publisher busy during the read.
 const QUEUED_RUNS: usize = 5;
 const LOW_RUNS: usize = 2;
@@ -31,19 +31,20 @@ const MAX_HEAVY: usize = 100;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Dropped {
     range: Range,
-    /// The IDs that were spilled after the reread in flight began, which it may therefore miss.
+    /// The IDs that were spilled after the refill in flight began. That refill may miss them.
     fresh: Option<Range>,
     state: State,
-    /// How many events the key has spilled since its reread was last postponed. Decides whether reads skip the key.
+    /// How many events the key has spilled since its refill was last postponed. Decides whether reads skip the key.
     drops: usize,
-    /// How often the key's events were reread since it last had to wait. Each reread doubles the events that it may
-    /// queue.
+    /// The number of refills for the key since it last had to wait. Each one doubles the number of events that the key
+    /// may queue.
     reads: u32,
     /// How many of the key's events the last batch took, or 0 if it took only one.
     run: usize,
     is_heavy: bool,
-    /// On an unordered route, the IDs that were spilled while a reread was pending or running. They are read after all
-    /// of `range`, so that rereading delayed events cannot starve those that are ready.
+    /// A second range of spilled IDs, used on unordered routes for events that are spilled before `range` has been
+    /// reloaded. Refills finish `range` before they start on this one. Otherwise delayed events, which are spilled
+    /// again after each refill, could keep refills from reaching the later events that are ready to publish.
     next: Option<Range>,
     /// The earliest time to read `next`, if it is delayed.
     next_from: Option<Instant>,
@@ -66,18 +67,18 @@ impl Range {
 enum State {
     /// The spilled events are not needed until the key's queued events have drained.
     Behind,
-    /// The key is waiting for its spilled events to be reread.
+    /// A refill for the key has been requested and has not started.
     Requested,
-    /// The reread is postponed until this time, because the key's first event waits for a retry or a paused topic.
+    /// The refill is postponed until this time, because the key's first event waits for a retry or a paused topic.
     Gated(Instant),
-    /// The spilled events are being reread. If a time is set, the following reread is postponed until then.
+    /// A refill is in flight. If a time is set, the following refill is postponed until then.
     Reading(Option<Instant>),
 }
 
 /// The spilled keys, each with the range of its spilled IDs.
 ///
-/// A key is removed only when a refill (a reread of spilled events) that began after the key's last spill has covered
-/// its whole range without spilling again.
+/// A key is removed only when a refill that began after the key's last spill has covered its whole range without
+/// spilling again.
 ///
 /// A key with many spilled events is *heavy*: reads of new events skip it to reach other keys sooner, and the skipped
 /// events count as spilled. A range always ends at an event that was visible. Later events of the aggregate may be
@@ -127,7 +128,7 @@ impl Spill {
             .is_some_and(|dropped| dropped.range.first < id || dropped.fresh.is_some_and(|fresh| fresh.first < id))
     }
 
-    /// Whether the key spilled an event after the reread in flight began.
+    /// Whether the key spilled an event after the refill in flight began.
     pub(super) fn dropped_meanwhile(&self, key: u64) -> bool {
         self.keys.get(&key).is_some_and(|dropped| dropped.fresh.is_some())
     }
@@ -175,7 +176,7 @@ impl Spill {
     }
 
     /// The number of events that a spilled key may queue. A small read costs nearly as much as a large one, so a few
-    /// spilled keys divide a whole batch between them. The limit starts low and doubles with each reread, because the
+    /// spilled keys divide a whole batch between them. The limit starts low and doubles with each refill, because the
     /// key may soon have to wait again.
     ///
     /// A key that publishes several events per batch may queue enough for several batches instead. It drains them in a
@@ -187,8 +188,8 @@ impl Spill {
         EVENTS_PER_KEY.saturating_mul(1 << reads).min(fair)
     }
 
-    /// How many queued events a key has left when its spilled events are reread, to keep the publisher busy meanwhile.
-    /// Zero unless the key publishes several events per batch.
+    /// How many queued events a key has left when its refill starts, to keep the publisher busy meanwhile. Zero unless
+    /// the key publishes several events per batch.
     pub(super) fn reserve(&self, key: u64) -> usize {
         self.keys.get(&key).map_or(0, |dropped| (LOW_RUNS * dropped.run).min(self.share(key) / 2))
     }
@@ -205,8 +206,7 @@ impl Spill {
         self.keys.values_mut().for_each(|dropped| dropped.run = 0);
     }
 
-    /// The keys whose events the next read of new events may skip. Must not be called while spilled events are being
-    /// reread.
+    /// The keys whose events the next read of new events may skip. Must not be called while a refill is in flight.
     pub(super) fn unwanted(&self) -> Unwanted {
         let firsts = self.heavy.iter().filter_map(|key| self.keys.get(key)).map(|dropped| dropped.range.first);
         Unwanted { above: firsts.max().unwrap_or(i64::MAX), keys: self.heavy.clone() }
@@ -219,7 +219,7 @@ impl Spill {
         }
     }
 
-    /// Asks for the key's spilled events to be reread. Does nothing if it has none, or if the reread is postponed.
+    /// Requests a refill for the key. Does nothing if the key has no spilled events, or if its refill is postponed.
     pub(super) fn request(&mut self, key: u64) {
         if let Some(dropped) = self.keys.get_mut(&key)
             && dropped.state == State::Behind
@@ -229,8 +229,8 @@ impl Spill {
         }
     }
 
-    /// Postpones rereading the key's events until its first event is due, keeping the earlier of two deadlines. A
-    /// reread that was already requested is postponed too; otherwise it would spill the first event again, in a loop.
+    /// Postpones the key's refill until its first event is due, keeping the earlier of two deadlines. A refill that was
+    /// already requested is postponed too; otherwise it would spill the first event again, in a loop.
     pub(super) fn gate(&mut self, key: u64, until: Instant) {
         let Some(dropped) = self.keys.get_mut(&key) else { return };
         (dropped.reads, dropped.drops) = (0, 0);
@@ -247,7 +247,7 @@ impl Spill {
         }
     }
 
-    /// Lets a postponed reread of the key's events start now.
+    /// Lets the key's postponed refill start now.
     pub(super) fn open(&mut self, key: u64, now: Instant) {
         let Some(dropped) = self.keys.get_mut(&key) else { return };
         match &mut dropped.state {
@@ -264,19 +264,19 @@ impl Spill {
         }
     }
 
-    /// Resets the number of events that a key may queue when it has to wait, so that its next reread is small.
+    /// Resets the number of events that a key may queue when it has to wait, so that its next refill is small.
     pub(super) fn stalled(&mut self, key: u64) {
         if let Some(dropped) = self.keys.get_mut(&key) {
             dropped.reads = 0;
         }
     }
 
-    /// When the next postponed reread is due.
+    /// When the next postponed refill is due.
     pub(super) fn next_gate(&self) -> Option<Instant> {
         self.gates.peek().map(|Reverse((until, _))| *until)
     }
 
-    /// Requests the postponed rereads that are due.
+    /// Requests the postponed refills that are due.
     pub(super) fn open_gates(&mut self, now: Instant) {
         while let Some(Reverse((until, key))) = self.gates.peek().copied() {
             if until > now {
@@ -292,7 +292,7 @@ impl Spill {
         }
     }
 
-    /// Whether the key has spilled events that will be reread as soon as there is room for them.
+    /// Whether the key has spilled events that a refill will reload as soon as there is room for them.
     pub(super) fn is_coming(&self, key: u64) -> bool {
         self.keys.get(&key).is_some_and(|dropped| !matches!(dropped.state, State::Gated(_) | State::Reading(Some(_))))
     }
@@ -332,7 +332,7 @@ impl Spill {
         (!keys.is_empty()).then(|| Refill { keys, after: first.saturating_sub(1), through: last, room })
     }
 
-    /// Finishes a reread that scanned all IDs up to `covered`, which is `refill.after` if it failed. Events spilled
+    /// Finishes a refill that scanned all IDs up to `covered`, which is `refill.after` if it failed. Events spilled
     /// during the read stay spilled. Returns the keys that still have spilled events.
     pub(super) fn end(&mut self, refill: &Refill, covered: i64) -> Vec<u64> {
         let mut left = Vec::new();

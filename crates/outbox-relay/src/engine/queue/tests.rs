@@ -74,7 +74,7 @@ fn delayed_aggregate_does_not_delay_other_aggregates() {
     assert!(model.queue.stuck().events <= 10 && model.queue.spilled_keys() == 1);
     model.step(&Step::Take { events: 100, kib: 64 });
     assert_eq!(model.out.iter().flatten().map(|event| event.id()).collect::<Vec<_>>(), [101]);
-    assert!(!model.queue.wants_refill(), "events behind a retry are not reread repeatedly");
+    assert!(!model.queue.wants_refill(), "events behind a retry cause no repeated refills");
     model.drain();
 }
 
@@ -130,7 +130,7 @@ fn unordered_queue_finds_a_due_event_behind_many_delayed_ones() {
         model.step(&Step::Take { events: 100, kib: 64 });
     }
     assert_eq!(model.out.iter().flatten().map(|event| event.id()).collect::<Vec<_>>(), [250]);
-    assert!(!model.queue.wants_refill(), "delayed events are not reread repeatedly");
+    assert!(!model.queue.wants_refill(), "delayed events cause no repeated refills");
 }
 
 /// An aggregate with a deep backlog of large events sends them one at a time.

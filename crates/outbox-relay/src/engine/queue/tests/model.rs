@@ -80,7 +80,7 @@ pub(super) struct Model {
     last_id: i64,
     known: HashSet<i64>,
     dropped: HashSet<i64>,
-    /// The key and ID of each row that the read in flight skipped. Only a reread of spilled events returns them later.
+    /// The key and ID of each row that the read in flight skipped. Only a refill returns them later.
     passed: Vec<(u64, i64)>,
     reading: Option<(Option<Refill>, Vec<Claimed>, i64)>,
     pub(super) out: Vec<Vec<Pending>>,
@@ -168,8 +168,7 @@ impl Model {
         let through = request.as_ref().map_or(i64::MAX, |request| request.through);
         let covered = if complete { through } else { found.last().map_or(through, |(id, _)| *id) };
         if request.is_none() {
-            // The read skips these rows and moves its cursor past them, so only a reread of spilled events returns
-            // them.
+            // The read skips these rows and moves its cursor past them, so only a refill returns them.
             let passed = self.rows.range(..=covered).filter(|(id, row)| row.visible && is_unwanted(**id, row));
             self.passed = passed.map(|(id, row)| (row.key, *id)).filter(|(_, id)| !self.known.contains(id)).collect();
         }
