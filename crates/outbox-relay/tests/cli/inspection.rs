@@ -1,5 +1,7 @@
 //! What `console` and the other commands show without the relays' configuration.
 
+use std::net::TcpListener;
+
 use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
 use outbox_testkit::services::process::wait_until;
 use serde_json::{Value, json};
@@ -13,7 +15,7 @@ const ROUTES: &str = "
     history.keep = '1d'
     route = [
       { name = 'orders', match.aggregate_type = ['order'], ordering = 'none', stdout = {} },
-      { name = 'rest', match.aggregate_type = ['order', 'user_*'], stdout = {} },
+      { name = 'rest', match.aggregate_type = ['order', 'user_*'], webhook = { url = 'http://ENDPOINT/secret', signing = 'none' } },
     ]";
 
 /// A test database and two working directories. Relays run in the one that configures routes; other commands run in the
@@ -22,13 +24,17 @@ struct Outbox {
     db: TestDb,
     with_routes: TempDir,
     empty: TempDir,
+    /// Accepts the connections of the route `rest`, and never responds.
+    endpoint: TcpListener,
 }
 
 impl Outbox {
     fn new(name: &str) -> Option<Self> {
         let [with_routes, empty] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        std::fs::write(with_routes.path().join("outbox.toml"), ROUTES).unwrap();
-        let outbox = Self { db: test_database_or_skip(name)?, with_routes, empty };
+        let endpoint = TcpListener::bind("127.0.0.1:0").unwrap();
+        let config = ROUTES.replace("ENDPOINT", &endpoint.local_addr().unwrap().to_string());
+        std::fs::write(with_routes.path().join("outbox.toml"), config).unwrap();
+        let outbox = Self { db: test_database_or_skip(name)?, with_routes, empty, endpoint };
         outbox.json(&["migrate", "up"]);
         Some(outbox)
     }
@@ -93,7 +99,8 @@ fn standalone_console_shows_the_status_of_a_relay_and_publishes_no_events_itself
     let fields =
         |route: &Value| json!([route["destinations"], route["ordered"], route["keeps_history"], route["relays"]]);
     assert_eq!(fields(&routes["items"][0]), json!([["Standard output"], false, true, 1]));
-    assert_eq!(fields(&routes["items"][1]), json!([["Standard output"], true, true, 1]));
+    let webhook = format!("Webhook at http://{}", outbox.endpoint.local_addr().unwrap());
+    assert_eq!(fields(&routes["items"][1]), json!([[webhook], true, true, 1]));
     assert_eq!(api.get("/events")["has_history"], true);
 
     relay.signal("-TERM");
@@ -139,7 +146,7 @@ fn route_status_shows_total_throughput_and_reports_a_missing_relay_a_rebalance_o
 #[test]
 fn delivered_event_with_a_locked_row_is_reported_as_locked() {
     let Some(outbox) = Outbox::new("cli_locked_row") else { return };
-    let id = outbox.sql("SELECT outbox.enqueue('user_a', '1', 'created', '{}')");
+    let id = outbox.sql("SELECT outbox.enqueue('order', '1', 'created', '{}')");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut locker = runtime.block_on(outbox_relay::postgres::PgConfig::new(&outbox.db.url).connect()).unwrap();
     runtime.block_on(sqlx::raw_sql("BEGIN; SELECT FROM outbox.events FOR UPDATE").execute(&mut locker)).unwrap();
@@ -167,13 +174,22 @@ fn backlog_estimates_and_event_commands_attribute_each_pending_event_to_its_rout
         |filter: &[&str]| outbox.json(&[&["events", "discard", "--dry-run"], filter].concat())["affected"].clone();
     assert_eq!([matching(&["--route", "orders"]), matching(&["--route", "rest"])], [30_000, 6_000]);
     assert_eq!(outbox.json(&["events", "list", "--route", "rest"])["items"][0]["aggregate_type"], "user_a");
+    outbox.sql(
+        "INSERT INTO outbox.retries
+         SELECT id, event_id, bucket, aggregate_type, aggregate_id, 1, 0, now() + interval '1 day', id % 2 = 0, 'failed', ''
+           FROM outbox.events WHERE id BETWEEN 19997 AND 20002",
+    );
+    for (command, change) in [("retries", "now"), ("blocked", "retry")] {
+        assert_eq!(outbox.json(&[command, "list", "--route", "orders"])["items"].as_array().unwrap().len(), 2);
+        assert_eq!(outbox.json(&[command, change, "--route", "rest"])["affected"], 1);
+    }
     assert!(outbox.run(&["events", "list", "--route", "none"]).stderr.contains("active routes: orders, rest"));
     assert_eq!(outbox.json(&["events", "discard", "--unrouted", "--reason", "test data"])["affected"], 500);
     assert_eq!(
         outbox.sql("SELECT count(*), count(*) FILTER (WHERE aggregate_type = 'userb') FROM outbox.events"),
         "36000|0"
     );
-    assert!(outbox.sql("SELECT filter FROM outbox.audit").contains("(unrouted)"));
+    assert!(outbox.sql("SELECT filter FROM outbox.audit WHERE affected = 500").contains("(unrouted)"));
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod helm_pods;
 mod help;
 mod history;
 mod init;
+#[cfg(feature = "webhook")]
 mod inspection;
 mod kubernetes;
 mod lifecycle;

@@ -19,6 +19,6 @@ SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attem
    AND ($10::text IS NULL OR r.last_error = $10)
    AND ($11::text IS NULL OR r.last_error ~ $11)
    AND ($12::text IS NULL OR right(r.event_id::text, length($12)) = $12)
-   AND {in_route}
+   AND ($13::text[] IS NULL OR EXISTS (SELECT FROM {schema}.events AS typed WHERE typed.id = r.id AND {in_route}))
  ORDER BY r.id
  LIMIT $2
