@@ -136,6 +136,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
             let report = condition.as_deref().and_then(|json| serde_json::from_str(json).ok());
             let report = report.map(|Reported { report }| report);
             let condition = condition.as_deref().and_then(Condition::from_json).unwrap_or_default();
+            let is_standby = is_standby && buckets.is_empty();
             let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
             Member {
                 route,
