@@ -245,7 +245,11 @@ impl Reader<'_> {
                 // Suggest `console` first: a user who only wants the console must not add a route, which would publish
                 // and delete events.
                 let remedy = problem.remedy.clone().unwrap_or_default();
-                problems.push(problem.remedy(format!("to inspect an outbox without publishing, run `outbox-relay console`; to publish, add a route: {remedy}")));
+                problems.push(
+                    problem.remedy(format!(
+                        "{remedy}; to inspect an outbox without publishing, run `outbox-relay console`"
+                    )),
+                );
             }
         }
         let (mut routes, mut names) = (Vec::<RouteSettings>::new(), BTreeMap::new());

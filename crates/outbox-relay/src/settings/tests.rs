@@ -94,13 +94,18 @@ fn invalid_route_and_broker_tables_are_reported() {
     let check = |text: &str, expected: &[&str]| {
         assert_eq!(problems(&format!("[database]\nurl = 'postgres://x'\n{text}"), &[], &[]), expected);
     };
-    check("", &["route: is missing; for example a `[[route]]` with a table `[route.stdout]`"]);
+    check(
+        "",
+        &[
+            "route: is missing; for example a `[[route]]` with a table `[route.stdout]`; to inspect an outbox without publishing, run `outbox-relay console`",
+        ],
+    );
     check("[[route]]", &["route[0]: names no broker; add one of the tables `[route.stdout]` and `[route.rabbitmq]`"]);
     check(
         "[route.stdout]",
         &[
             "route (outbox.toml:3): is a list; write `[[route]]`",
-            "route: is missing; for example a `[[route]]` with a table `[route.stdout]`",
+            "route: is missing; for example a `[[route]]` with a table `[route.stdout]`; to inspect an outbox without publishing, run `outbox-relay console`",
         ],
     );
     check(
