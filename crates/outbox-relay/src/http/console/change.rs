@@ -10,7 +10,7 @@ use super::format;
 use super::layout::{Page, Reply};
 use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
-use super::widgets::{Icon, Tone, empty, notice, reason_field, text};
+use super::widgets::{Icon, Tone, notice, outcome, reason_field, text};
 use crate::admin::response::Count;
 use crate::admin::{Action, Change};
 use crate::failure::problem::Problem;
@@ -168,7 +168,7 @@ pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params
         let body = html! { p { "No " (operation.state.as_str()) " event matches any more." } (back) };
         return Ok(Page::new(
             operation.verb,
-            html! { .card { (empty(Tone::Neutral, Icon::Search, "Nothing to change", body)) } },
+            html! { .card { (outcome(Tone::Neutral, Icon::Search, "Nothing to change", body)) } },
         ));
     }
     let mut fixed = params.filters().with("action", operation.name);
@@ -256,7 +256,7 @@ pub(super) async fn apply(call: Call, Extension(user): Extension<User>, mut para
         @if let Some(rejection) = params.get("rejection") {
             (notice(Tone::Bad, html! { strong { (events(skipped)) " skipped as invalid" } p { (text(rejection)) } }))
         }
-        .card { (empty(Tone::Good, Icon::Check, &format!("{} {}", events(done), operation.done), links)) }
+        .card { (outcome(Tone::Good, Icon::Check, &format!("{} {}", events(done), operation.done), links)) }
     };
     Ok(Page::new(operation.verb, body))
 }

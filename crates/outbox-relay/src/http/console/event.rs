@@ -10,7 +10,7 @@ use super::events::{link, route_link, state_badge, tone};
 use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
-use super::widgets::{Icon, Tone, card, empty, heading, notice, text, time};
+use super::widgets::{Icon, Tone, card, heading, notice, outcome, text, time};
 use super::{change, format};
 use crate::admin::events::{Event, EventDetail};
 use crate::admin::{Cause, ErrorCode};
@@ -57,7 +57,8 @@ fn absent(id: EventId, error: ApiError) -> Page {
             a.button href=(Params::of("aggregate_id", id).url("events")) { "Search as an aggregate id" }
         }
     };
-    Page::new(title, html! { .card { (empty(Tone::Neutral, Icon::Search, title, options)) } }).with_status(error.status)
+    Page::new(title, html! { .card { (outcome(Tone::Neutral, Icon::Search, title, options)) } })
+        .with_status(error.status)
 }
 
 fn diagnosis(event: &Event) -> Markup {

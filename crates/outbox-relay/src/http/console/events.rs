@@ -74,7 +74,7 @@ pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
         form #filters .filters action=(page) {
             @if let Some(state) = params.get("state") { input type="hidden" name="state" value=(state); }
             @for (key, label) in FILTERS {
-                @let example = matches!(key, "since" | "before").then_some("1h30m or 2026-12-24");
+                @let example = matches!(key, "since" | "before").then_some("1h30m or a date");
                 @if params.get(key).is_some() || !matches!(key, "event_id" | "short_id" | "unrouted" | "kind" | "error" | "error_pattern") {
                     label { (label) input name=(key) value=[params.get(key)] placeholder=[example] readonly[key.starts_with("error") || key == "unrouted"]; }
                 }

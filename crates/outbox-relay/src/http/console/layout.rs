@@ -8,7 +8,7 @@ use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 
 use super::session::User;
-use super::widgets::{Icon, Tone, badge, empty};
+use super::widgets::{Icon, Tone, badge, outcome};
 use crate::admin::ErrorCode;
 use crate::failure::problem::Problem;
 use crate::http::api::ApiError;
@@ -68,9 +68,9 @@ impl Page {
         self.document(&html! {
             a.skip href="#content" { "Skip to content" }
             .frame {
-                .sidebar {
+                nav.sidebar aria-label="Sections" {
                     (brand())
-                    nav aria-label="Sections" {
+                    .sections {
                         @for (label, icon, paths) in SECTIONS {
                             a href=(paths[0]) aria-current=[paths.contains(&path).then_some("page")] { (icon) (label) }
                         }
@@ -140,7 +140,7 @@ impl From<ApiError> for Page {
                     ", or with " code { "AdminRouter::with_database" } " in an application." }
             }
         };
-        Self::new(title, html! { .card role="alert" { (empty(tone, icon, title, explanation)) } })
+        Self::new(title, html! { .card role="alert" { (outcome(tone, icon, title, explanation)) } })
             .with_status(error.status)
     }
 }

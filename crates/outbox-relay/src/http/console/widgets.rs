@@ -95,6 +95,11 @@ pub(super) fn empty(tone: Tone, icon: Icon, title: &str, body: impl Render) -> M
     html! { div class={ "empty " (tone) } { (icon) h2 { (title) } (body) } }
 }
 
+/// Like [`empty`], for a page with no other content: the title is the page's main heading.
+pub(super) fn outcome(tone: Tone, icon: Icon, title: &str, body: impl Render) -> Markup {
+    html! { div class={ "empty " (tone) } { (icon) h1 { (title) } (body) } }
+}
+
 /// On narrow screens each row becomes a list, labelled through `data-label`.
 pub(super) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
     html! {

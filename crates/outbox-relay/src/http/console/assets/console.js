@@ -107,7 +107,7 @@ function handleShortcut(event) {
     const index = rows.findIndex((row) => row.contains(target));
     rows[index + (key === "j" ? 1 : -1)]?.querySelector("a")?.focus();
   } else if (/^[1-9]$/.test(key)) {
-    document.querySelector(".sidebar nav")?.querySelectorAll("a")[Number(key) - 1]?.click();
+    document.querySelector(".sections")?.querySelectorAll("a")[Number(key) - 1]?.click();
   }
 }
 
