@@ -6,7 +6,8 @@ use uuid::Uuid;
 
 use crate::driver::Parameter;
 
-/// Maximum events per statement. Amortizes round trips while keeping the server's arrays small.
+/// The maximum number of events per statement: enough to make round trips rare, while the arrays that the server builds
+/// from the parameters stay small.
 const CHUNK_EVENTS: usize = 2000;
 
 /// Maximum bytes per statement, because the server holds several copies of its parameters. A larger event goes alone.

@@ -18,8 +18,8 @@ pub const DEFAULT_TOPIC: &str = "{aggregate_type}.{event_type}";
 /// The default channel limit: one per concurrent publish call of the relay, so no event waits for another call's
 /// confirms. Channels open on demand, and each costs one broker process.
 pub const DEFAULT_CHANNELS: u16 = 16;
-/// The default confirm timeout, which gives a loaded quorum queue several seconds. Together with three connect
-/// timeouts, it stays below the relay's publish timeout of 30 s.
+/// The default confirm timeout, long enough for a busy quorum queue. A publish may also take three connect timeouts to
+/// get a channel; the total of 27 s is below the relay's 30 s publish timeout.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(12);
 /// The default connect timeout, which allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -167,8 +167,8 @@ impl Session {
             let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
             let declare = async {
                 match channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default()).await {
-                    // Some versions require more than write permission for a passive declare. A refusal still proves
-                    // that the broker is up.
+                    // Some RabbitMQ versions require more than write permission for a passive declare. A refusal still
+                    // proves that the broker is up.
                     Err(error) if matches!(Fault::of(&error), Fault::Closed(ACCESS_REFUSED, _)) => Ok(()),
                     result => result,
                 }
@@ -176,9 +176,9 @@ impl Session {
             let context = format!("the exchange `{}` can't be used", config.exchange);
             self.with_deadline(declare, config, until, traffic, Stage::Checking, &context).await?;
         }
-        // Return the channel to the pool only if it came from there. With a single new channel in the pool, a publish
-        // on a slow link would start sending at once, and requests to open more channels would queue behind its
-        // messages.
+        // Return the channel to the pool only if it came from there. If a channel opened for this check were the only
+        // one in the pool, a publish would start sending on it at once. On a slow link, the requests to open more
+        // channels would then wait behind those messages.
         if was_idle {
             self.release_channel(channel);
         }

@@ -99,7 +99,8 @@ pub(crate) fn encode(
         .with_delivery_mode(PERSISTENT)
         .with_message_id(message_id.clone())
         .with_type(short("event type", &event.event_type)?);
-    // The AMQP timestamp is unsigned seconds since 1970, so it is omitted for earlier times.
+    // The delivery mode takes 1 byte and the timestamp 8. The timestamp is unsigned seconds since 1970, so it is
+    // omitted for earlier times.
     let mut fixed_bytes = 1;
     if let Ok(since) = event.created_at.duration_since(UNIX_EPOCH) {
         properties = properties.with_timestamp(since.as_secs());

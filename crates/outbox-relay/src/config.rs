@@ -54,8 +54,8 @@ pub struct RouteConfig {
     /// Maximum interval between probes of an unavailable destination. Default 2 s, so delivery resumes within 5 s of
     /// recovery.
     pub probe_max: Duration,
-    /// Maximum events passed to the publisher whose deletion has not committed. Also bounds duplicates after a crash.
-    /// Default 2000.
+    /// The maximum number of events that were passed to the publisher and are not yet deleted from the outbox. It also
+    /// bounds duplicates after a crash. Default 2000.
     pub window: usize,
     /// The byte limit of the in-flight window. Default 64 MiB.
     pub window_bytes: usize,
@@ -68,10 +68,10 @@ pub struct RouteConfig {
     pub queue_events: usize,
     /// The byte limit of the queue. Default 64 MiB.
     pub queue_bytes: usize,
-    /// The interval between idle reads, which determines latency when idle. Default 50 ms.
+    /// How often an idle route reads the outbox, and so how long a new event may wait to be read. Default 50 ms.
     pub poll_interval: Duration,
     /// Lease duration. A short lease can expire when the database is slow; a long one delays takeover after a crash.
-    /// Renewed every third of the duration. Default 15 s.
+    /// Renewed at least three times per duration. Default 15 s.
     pub lease: Duration,
     /// The interval between full scans for missed events. Default 60 s.
     pub full_sweep_interval: Duration,

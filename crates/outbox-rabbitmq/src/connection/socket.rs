@@ -128,8 +128,8 @@ impl AddressHistory {
             reached = with_timeout(share, connect(address)).await;
             if reached.is_ok() {
                 // If the handshake fails, the next attempt retries this address before those that just refused or timed
-                // out. They used up part of this attempt's timeout, and the handshake may succeed when it has all of
-                // it.
+                // out. Those used up part of this attempt's timeout, so the handshake may succeed when it has the whole
+                // timeout.
                 self.addresses.insert(self.addresses.len().saturating_sub(failed), address);
                 self.reached = Some(address);
                 break;

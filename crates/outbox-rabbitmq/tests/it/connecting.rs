@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, until, url};
 
 const ATTEMPTS: usize = 50;
-/// The minimum valid timeout.
+/// The shortest timeout that the configuration accepts.
 const SHORT: Duration = Duration::from_millis(100);
 
 /// Runs `attempts` failing health checks, as the circuit breaker does during an outage, and waits for their tasks to

@@ -17,8 +17,8 @@ use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish};
 /// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The expected generic hint. A connection reset may hide the specific TLS alert (`CertificateRequired`,
-/// `CertificateExpired` or `UnknownCA`).
+/// The hint expected when the broker refuses the client certificate. A connection reset may hide the specific TLS alert
+/// (`CertificateRequired`, `CertificateExpired` or `UnknownCA`).
 const REFUSED: &str = "the client certificate (cert_file) may be missing or rejected";
 
 /// A broker with a certificate for `localhost`, and a directory for the client's PEM files.

@@ -11,7 +11,7 @@ use super::error::{AdminError, ErrorCode, Result};
 use super::request::ensure_auditable;
 use crate::settings::{Settings, format_duration};
 
-/// Separate from `AdminService` because it also uses a replication connection.
+/// Sets up, inspects and removes capture. Separate from `AdminService` because it also uses a replication connection.
 #[derive(Debug)]
 pub(crate) struct CaptureService {
     admin: CaptureAdmin,
@@ -39,7 +39,7 @@ impl CaptureService {
     /// The status, unless capture is neither configured nor set up.
     pub(crate) async fn status_if_used(&self) -> Result<Option<CaptureStatus>> {
         if !self.is_configured {
-            // Roles that predate capture cannot read its state.
+            // Ignore errors, because a role created before capture existed lacks the privilege to read its state.
             return Ok(self.status().await.ok().filter(|status| status.state != CaptureState::Off));
         }
         let mut status = self.status().await?;
@@ -79,7 +79,7 @@ impl CaptureService {
         Ok(Box::pin(self.configured()?.skip(operator)).await?)
     }
 
-    /// With `wait`, first lets capture catch up. Returns `false` if capture was not set up.
+    /// Removes capture, after waiting up to `wait` for it to catch up. Returns `false` if capture was not set up.
     pub(crate) async fn remove(&self, wait: Option<Duration>, operator: &Operator) -> Result<bool> {
         ensure_auditable(operator.reason.as_deref(), None)?;
         if let Some(limit) = wait
@@ -95,7 +95,8 @@ impl CaptureService {
     pub(crate) async fn check(&self) -> Vec<Finding> {
         let finding = |severity, text| Finding::new("capture", severity, text);
         if !self.is_configured {
-            // The database checks report connection errors, and older roles may not read the position.
+            // Ignore errors: the database checks already report a failed connection, and a role created before capture
+            // existed may lack the privilege to read its state.
             let slot = self.status().await.ok().and_then(|status| status.slot);
             let text =
                 |slot| format!("slot {slot:?} retains WAL, but [capture] is not set; run `wal drop` if it is unused");
@@ -111,7 +112,7 @@ impl CaptureService {
         });
         let mut findings = vec![finding("ok", "the replication connection works".to_owned())];
         findings.extend(problems);
-        // Only a warning, because this check also runs before the first relay starts.
+        // A problem in the capture status is only a warning, because this check also runs before any relay has started.
         if findings.iter().all(|finding| finding.severity != "error") {
             let problem = self.status().await.ok().and_then(|status| status.problem);
             findings.extend(problem.map(|problem| finding("warning", problem)));

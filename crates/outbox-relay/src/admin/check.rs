@@ -65,7 +65,8 @@ fn doorbell(wakeup: Wakeup, has_trigger: Option<bool>) -> Option<Finding> {
     }
 }
 
-/// Missing privileges are warnings, because delivery works without retention.
+/// Checks the privileges needed to expire history and dead letters. A missing one is only a warning, because delivery
+/// works without it.
 async fn retention(settings: &Settings, connection: &mut PgConnection) -> Result<Vec<Finding>> {
     let (schema, mut findings) = (&settings.database.schema, Vec::new());
     let mut report = |task: &str, grants: Vec<String>| {

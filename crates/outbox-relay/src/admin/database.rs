@@ -18,18 +18,18 @@ pub(crate) struct Limits {
     pub(super) read_timeout: Duration,
     /// Timeout of one scan of the history, which has no index.
     pub(super) scan_timeout: Duration,
-    /// Rows buffered per scan.
+    /// The maximum number of rows that one scan of the history returns.
     pub(super) scan_rows: u32,
-    /// Total size of the dead letters returned with their payloads.
+    /// The size limit for the dead letters that one request returns with their payloads.
     pub(super) payload_bytes: u64,
-    /// Time after which an event search returns a cursor.
+    /// How long an event search may run before it stops and returns a cursor from which to continue.
     pub(super) search_budget: Duration,
     /// Characters shown of an event's payload, and of its headers.
     pub(super) content_length: u32,
 }
 
 impl Limits {
-    /// The CLI has its own process and can afford to wait.
+    /// The limits of the CLI. They are high because it runs in its own process, where a slow query delays nothing else.
     pub(crate) const CLI: Self = Self {
         read_timeout: TIMEOUT,
         scan_timeout: Duration::from_secs(3_600),

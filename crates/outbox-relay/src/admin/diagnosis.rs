@@ -136,7 +136,7 @@ impl Diagnosis {
 #[derive(Debug)]
 pub(super) struct Evidence<'a> {
     pub(super) routing: Routing,
-    /// The failing events of the aggregates in question, oldest first.
+    /// The failing events that share an aggregate with an event being diagnosed, oldest first.
     pub(super) failing: Vec<Record>,
     pub(super) local: &'a LocalConfig,
     pub(super) now: SystemTime,
@@ -147,7 +147,7 @@ impl Evidence<'_> {
         self.routing.route_of(&event.aggregate_type, &event.event_type)
     }
 
-    /// `None` for a published event.
+    /// Returns why the event has not been delivered, or `None` if it has been published.
     pub(super) fn diagnose(&self, event: &Record) -> Option<Diagnosis> {
         let cause = match event.state {
             State::Published => return None,

@@ -44,7 +44,7 @@ pub(crate) struct Event {
     pub(crate) due_at: Option<String>,
     /// Why the event has not been delivered; null once it is published.
     pub(crate) waiting: Option<Diagnosis>,
-    /// Pass this as `at` when requesting the event, to avoid a scan.
+    /// Where the search found the event. Pass it as `at` when requesting the event, to avoid a table scan.
     pub(crate) at: String,
 }
 
@@ -148,7 +148,7 @@ async fn evidence<'a>(
     })
 }
 
-/// Reports `NotFound` only after a complete search.
+/// Returns the error for an event that a search did not find. It is `NotFound` only if the search was complete.
 fn absent(id: EventId, page: &events::Page, schema: &SchemaName, has_history: bool) -> AdminError {
     if let Some(next) = page.next {
         let resume = format!("outbox-relay events list --event-id {id} --cursor {next}");

@@ -23,10 +23,10 @@ pub(crate) struct Progress {
     pub(crate) affected: u64,
     /// Whether a dry run stopped counting at `affected`.
     pub(crate) is_lower_bound: bool,
-    /// The cursor; `None` when the job is complete.
+    /// The ID after which the next step continues; `None` when the job is complete.
     pub(crate) next: Option<i64>,
-    /// The cutoff. Later events are excluded: the operator has not seen them, and a republished event could match
-    /// again.
+    /// The job excludes events after this time: the operator has not seen them, and an event that the job republished
+    /// could otherwise be selected again.
     pub(crate) until: Option<SystemTime>,
     /// Rows that the `events` table rejected, each with the reason.
     pub(crate) rejected: Vec<String>,
@@ -55,7 +55,7 @@ pub(crate) struct Job {
 struct Scan {
     pending: VecDeque<Published>,
     is_truncated: bool,
-    /// Consecutive conflicts with other sessions. If nonzero, `pending` is stale.
+    /// How many times in a row another session moved or deleted scanned rows. If nonzero, `pending` is stale.
     conflicts: u32,
 }
 
@@ -205,7 +205,7 @@ impl Job {
         }
         let ((conn, schema), scan) = (self.database.open().await?, &mut self.scan);
         let (mut affected, mut last) = (0, None);
-        // The cursor is an id, so a step must not end between rows that share one.
+        // The next step continues after the last ID, so this step must include all history rows with that ID.
         while let Some(id) = scan.pending.front().map(|row| row.id)
             && last.is_none_or(|last| last == id)
         {
@@ -218,7 +218,7 @@ impl Job {
                     affected += count as u64;
                     count
                 }
-                // The rows have moved. Scanning again preserves their order.
+                // Another session moved or deleted some of the rows. Scan again, to replay the rest in order.
                 Ok(None) => {
                     scan.conflicts += 1;
                     return Ok(Changed::new(affected, Some(id.saturating_sub(1))));

@@ -29,7 +29,7 @@ pub(crate) struct Filter {
     pub(crate) error: Option<String>,
     /// The last error, with `*` for each word that contains a digit.
     pub(crate) error_pattern: Option<String>,
-    /// The end of the event ID.
+    /// The last characters of the event ID.
     pub(crate) short_id: Option<String>,
     /// The name of an active route.
     pub(crate) route: Option<String>,
@@ -66,7 +66,7 @@ pub(crate) enum Action {
 #[derive(Debug, Default)]
 pub(crate) struct Change {
     pub(crate) filter: Filter,
-    /// The cursor and cutoff of an earlier job to resume.
+    /// The ID after which to continue. With `until`, it resumes an earlier job where that job stopped.
     pub(crate) after: i64,
     pub(crate) until: Option<String>,
     pub(crate) dry_run: bool,
@@ -215,7 +215,7 @@ impl RouteChange {
     }
 }
 
-/// Limits the texts that the audit log stores.
+/// Rejects a reason or actor that is too long for the audit log.
 pub(super) fn ensure_auditable(reason: Option<&str>, actor: Option<&str>) -> Result<()> {
     [("reason", reason), ("actor", actor)].into_iter().try_for_each(|(field, text)| {
         let length = text.map_or(0, |text| text.chars().count());

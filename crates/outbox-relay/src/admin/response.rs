@@ -103,7 +103,7 @@ pub(crate) struct AuditEntry {
     pub(crate) reason: Option<String>,
 }
 
-/// The size of a selection, and the timestamps that keep it from growing.
+/// How many events a change would affect, and the time range to pass to the change so that it excludes newer events.
 #[derive(Debug)]
 pub(crate) struct Preview {
     pub(crate) count: Count,

@@ -1,4 +1,4 @@
-//! The health, backlog and pause of each route. Pure.
+//! Derives each route's health, backlog and pause state from what the relays report. Performs no I/O.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,16 +16,17 @@ use crate::escape::excerpt;
 
 const MAX_UNROUTED_TYPES: usize = 20;
 
-/// A renewal this soon after a pause may have read the state from before its commit.
+/// A lease renewal this soon after a route was paused does not prove that the relay saw the pause, which may not have
+/// committed yet.
 const COMMIT_MARGIN: Duration = Duration::from_millis(250);
 
-/// In a large backlog, counts are estimated from a sample of the whole table.
+/// The routes and the unrouted events. In a large backlog, counts are estimated from a sample of the whole table.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RouteList {
     pub(crate) items: Vec<Route>,
     /// Events that no route matches.
     pub(crate) unrouted: Count,
-    /// Their 20 most frequent types.
+    /// The 20 most frequent types among the events that no route matches.
     pub(crate) unrouted_types: Vec<UnroutedType>,
 }
 
@@ -50,7 +51,7 @@ pub(crate) struct Route {
     pub(crate) pause: Option<Pause>,
     /// A delivery problem other than a pause.
     pub(crate) problem: Option<Diagnosis>,
-    /// One for each live relay that ignores the pause.
+    /// A warning for each live relay that ignores the route's pause.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -73,7 +74,7 @@ pub(crate) struct UnroutedType {
 pub(crate) struct RouteChanged {
     /// `false` if the route was already in the requested state.
     pub(crate) changed: bool,
-    /// One for each live relay that ignores the pause.
+    /// A warning for each live relay that ignores the route's pause.
     pub(crate) warnings: Vec<String>,
 }
 

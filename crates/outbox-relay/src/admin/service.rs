@@ -27,7 +27,7 @@ use crate::failure::with_causes;
 
 const MAX_REASONS: u32 = 100;
 
-/// Allows for one lease renewal, which happens every 5 s with the default lease.
+/// How long to wait for relays to see a pause. They read it when they renew their lease, every 5 s by default.
 const PAUSE_WAIT: Duration = Duration::from_secs(7);
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -110,7 +110,7 @@ impl AdminService {
         Box::pin(events::list(&mut self.database, &self.local, &search)).await
     }
 
-    /// `at` is where a search found the event. It saves a scan unless the event has moved.
+    /// Returns one event in detail. `at` is where a search found it, which saves a scan unless the event has moved.
     pub(crate) async fn event(&mut self, id: EventId, at: Option<&str>) -> Result<EventDetail> {
         let at = parse_cursor("at", at)?;
         Box::pin(events::show(&mut self.database, &self.local, id, at)).await
@@ -125,7 +125,7 @@ impl AdminService {
         Ok(read!(self.database, dead_letters::reasons, &selector, MAX_REASONS).into())
     }
 
-    /// Newest first; `after` is the last id of the previous page.
+    /// Lists audit records, newest first. `after` is the last ID of the previous page.
     pub(crate) async fn audit(&mut self, after: Option<i64>, limit: u32) -> Result<Items<AuditEntry>> {
         Ok(read!(self.database, audit::list, after, limit).into())
     }
@@ -172,7 +172,7 @@ impl AdminService {
         Box::pin(self.start(action, Change { filter, dry_run: true, ..Change::default() }).await?.preview()).await
     }
 
-    /// Validates a change and fixes its selection. Nothing changes until [`Job::step`] is called.
+    /// Validates a change and determines which events it selects. Nothing changes until [`Job::step`] is called.
     pub(crate) async fn start(mut self, action: Action, change: Change) -> Result<Job> {
         change.validate(action)?;
         let (now, routes) = (self.now().await?, self.routes_for(&change.filter).await?);

@@ -11,7 +11,7 @@ use crate::brokers;
 use crate::failure::Failure;
 use crate::settings::compiled_in;
 
-/// Set by `cargo xtask dist`. A build script that ran git would rebuild this crate after every commit.
+/// The git commit, set by `cargo xtask dist`. A build script that ran git would rebuild this crate after every commit.
 const COMMIT: Option<&str> = option_env!("OUTBOX_COMMIT");
 
 const EXAMPLES: &str = "\

@@ -8,7 +8,7 @@ use crate::admin::response::{EventSummary, Items};
 use crate::escape::one_line;
 use crate::failure::Failure;
 
-/// `describe` returns an item's common fields and the rest of its line.
+/// Prints a page of events. `describe` returns an item's common fields and the text for the rest of its line.
 pub(super) fn print_page<T: Serialize>(
     output: Output,
     page: Page,

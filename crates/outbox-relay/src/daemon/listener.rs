@@ -87,7 +87,7 @@ struct Lru {
 
 impl OpenConnections {
     fn lock(&self) -> MutexGuard<'_, Lru> {
-        // Every update leaves the map consistent.
+        // A poisoned lock is safe to use, because every update leaves the map consistent.
         self.lru.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -173,12 +173,12 @@ impl AsyncRead for Connection {
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.is_expired(cx) {
-            // The client is not reading its response.
+            // The connection expired or was evicted. Fail the write, or a client that never reads would keep it open.
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         if matches!(written, Poll::Ready(Ok(_))) {
-            // A response implies that the request was complete.
+            // A response implies that the request was complete, so replace the request timeout with the lifetime limit.
             let Self { end, last, rank, open, .. } = &mut *self;
             if end.deadline() != *last {
                 end.as_mut().reset(*last);

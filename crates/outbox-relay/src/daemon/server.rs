@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::http::{AdminRouter, Auth, Deadline};
 use crate::settings::Settings;
 
-/// A bound listener. Binding early makes a port in use fail startup.
+/// The admin server's listener. It is bound early, so that startup fails if the port is already in use.
 pub(super) struct Server {
     listener: TcpListener,
     pub(super) address: SocketAddr,

@@ -7,7 +7,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::{EXIT_FAILED, Failure, with_causes};
 
-/// Signals this close to the first are the same request: `timeout` signals both the process and its group.
+/// Further signals within this time of the first are ignored, because the `timeout` command signals both the process
+/// and its process group.
 const DEBOUNCE: Duration = Duration::from_millis(500);
 
 /// Cancels `shutdown` on the first signal. The handlers are installed before this function returns.
@@ -37,7 +38,7 @@ async fn after_debounce(signals: &mut Signals) -> &'static str {
 struct Signals {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
-    /// Handled only as the first signal, because both the terminal and its shell may send it.
+    /// SIGHUP can start a shutdown but never forces an exit, because both the terminal and its shell may send it.
     hangup: Option<tokio::signal::unix::Signal>,
 }
 
@@ -65,7 +66,8 @@ impl Signals {
     }
 }
 
-/// Whether SIGHUP would end the process. `nohup` ignores it, which a handler would undo. Always false outside Linux.
+/// Whether SIGHUP would end the process. Under `nohup` the signal is ignored, and installing a handler would undo that.
+/// Always false outside Linux.
 #[cfg(unix)]
 fn is_sighup_fatal() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

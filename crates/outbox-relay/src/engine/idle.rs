@@ -20,7 +20,7 @@ pub enum Rest {
     Idle,
     /// Like `Idle`, but only for this relay's buckets. Other relays own the rest.
     Shared,
-    /// Shutdown was requested first.
+    /// Shutdown was requested before all routes became idle.
     Stopped,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct IdleTracker {
     route: usize,
     shared: watch::Sender<Shared>,
     changes: watch::Receiver<Shared>,
-    /// [`Shared::publishes`] when the last read started.
+    /// How many publish calls had returned, on all routes, when this route's last read started.
     read_after: u64,
     idle_since: Option<Instant>,
 }

@@ -30,15 +30,16 @@ pub(super) struct Lease {
     renewing: bool,
     backoff: StoreBackoff,
     relays: usize,
-    /// The fair share and the number of free buckets from the last renewal, until a rebalance has acted on them.
+    /// How many buckets this relay should own and how many are free, as of the last renewal. `None` once a rebalance
+    /// has acted on them.
     standing: Option<Standing>,
     draining: Buckets,
     /// Buckets that this relay no longer uses, but whose release the store has not confirmed. No bucket is acquired
     /// meanwhile.
     releasing: Option<Arc<Ownership>>,
     rebalancing: bool,
-    /// A call to acquire buckets failed but may have committed. The call is repeated even if this relay has its share,
-    /// because no other relay can take those buckets.
+    /// A call to acquire buckets failed but may have committed. The call is repeated even if this relay has enough
+    /// buckets, because no other relay can take those that it acquired unknowingly.
     may_own_more: bool,
     resetting_crashes: bool,
     next_prune: Instant,
@@ -153,7 +154,7 @@ impl Lease {
         Ok(())
     }
 
-    /// Moves toward the fair share: acquires free buckets, or starts draining the excess.
+    /// Acquires free buckets if this relay owns less than its fair share, or starts draining buckets if it owns more.
     pub(super) fn poll_rebalance(&mut self, cx: &mut Context<'_>) -> Option<Command> {
         if !self.is_stable() {
             return None;

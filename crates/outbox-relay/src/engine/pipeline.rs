@@ -162,7 +162,7 @@ impl<'a> Pipeline<'a> {
         self.grant().buckets
     }
 
-    /// The parts of the route's report that only the stages know.
+    /// Returns a report with the number of locked events and the paused topics. The caller fills in the other fields.
     pub(super) fn route_report(&self) -> RouteReport {
         let mut report = RouteReport::default();
         report.locked = self.cx.reporter.locked_events() as u64;

@@ -1,7 +1,8 @@
 //! Tracks buckets taken over from crashed relays.
 //!
-//! The store counts consecutive unclean exits per bucket. From the second on, the new owner isolates the bucket's
-//! events, in case one of them causes the crash. The count is reset once the owner has survived the events it inherited.
+//! The store counts consecutive crashes of each bucket's owners. From the second crash on, the new owner publishes the
+//! bucket's events one at a time, in case one of them is the cause. The count is reset once the owner has processed the
+//! events that may have been in flight, without crashing.
 
 use std::collections::HashMap;
 

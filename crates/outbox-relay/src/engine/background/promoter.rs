@@ -1,4 +1,4 @@
-//! Promotes due scheduled events into the outbox. One task serves all routes.
+//! Moves scheduled events into the `events` table when they are due (*promotes* them). One task serves all routes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,8 @@ const AFTER_REFUSALS: Duration = Duration::from_secs(1);
 /// [`AFTER_ERROR`]. Polls become slow when an old snapshot prevents vacuum from removing promoted rows.
 const REST: u32 = 20;
 
-/// After this many consecutive errors, the promoter logs them unless a route is reporting a database outage.
+/// After this many consecutive errors, the promoter logs an unavailable database itself, unless a route already reports
+/// a database error.
 const NO_OUTAGE: u32 = 3;
 
 /// Polls the store for due events.
@@ -73,7 +74,7 @@ impl Promoter {
         }
     }
 
-    /// Runs until shutdown. Cancelling a promotion is safe because it is atomic.
+    /// Runs until shutdown. It is safe to cancel the store call that moves due events, because that call is atomic.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         let (begun, beat) = (Instant::now(), Beat::new(self.interval, fastrand::f64()));
         let mut rest = beat.pause(Duration::ZERO);

@@ -87,8 +87,8 @@ impl Watcher {
     /// Reads the next event or rechecks the found one. Returns whether more remains to scan.
     async fn look(&self, lane: &mut dyn Lane, found: &mut Option<Found>) -> Result<bool, StoreError> {
         let (scope, dropped) = match found {
-            // Read the reported event's row again. The lane returns it only if it is listed as dropped and still
-            // exists.
+            // Check whether the reported event still exists. The lane returns a row a second time only if the request
+            // lists its ID in `dropped`.
             Some(Found { id, key }) => {
                 (ReadScope::Keys { keys: vec![*key], after: id.saturating_sub(1), through: *id }, vec![*id])
             }

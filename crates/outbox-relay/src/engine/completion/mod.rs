@@ -289,7 +289,8 @@ fn give_up(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: Stri
 
 fn crash_marker(cx: &mut Context<'_>, event: &Event) -> WriteBack {
     let crashes = event.crashes + 1;
-    // If the relay crashes, this retry delay outlasts its lease, so the next owner publishes other events first.
+    // The retry delay is longer than the lease. If this relay crashes, the next owner therefore publishes other events
+    // before this one.
     let backoff = Backoff::new(cx.config.retry_initial, cx.config.retry_max).jittered(crashes, cx.rng.f64());
     let delay = (cx.config.lease + backoff).min(RouteConfig::MAX_DURATION);
     let error = format!("sent alone by a relay that has not recorded an outcome; crash {crashes} of {MAX_CRASHES}");

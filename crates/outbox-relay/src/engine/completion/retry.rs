@@ -9,8 +9,8 @@ use crate::RouteConfig;
 /// Returns the delay after `attempts` failed attempts, or `None` if no attempt is left.
 pub(super) fn delay(config: &RouteConfig, attempts: u32, random: f64) -> Option<Duration> {
     let (initial, max) = (config.retry_initial, config.retry_max);
-    // The backoff starts at half of `initial`, so that the first retry is jittered too. If `initial` equals `max`, the
-    // delay is fixed.
+    // Jitter picks a delay between the backoff's first step and its current one. Start at half of `initial`, one step
+    // early, so that the first retry is jittered too. If `initial` equals `max`, the delay is fixed.
     let backoff = Backoff::new(if initial == max { max } else { initial / 2 }, max);
     (attempts < config.max_attempts).then(|| backoff.jittered(attempts + 1, random))
 }

@@ -92,7 +92,7 @@ impl Breaker {
         }
     }
 
-    /// Waits 50% to 100% of the backoff, so a long outage costs about one probe per `probe_max`.
+    /// Opens the breaker for 50% to 100% of the backoff, so a long outage causes about one probe per `probe_max`.
     fn pause(&mut self, now: Instant, random: f64) {
         self.streak = self.streak.saturating_add(1);
         let backoff = Backoff::new(INITIAL_PAUSE, self.probe_max);

@@ -24,7 +24,8 @@ const OUTAGE_STREAK: usize = 1_000;
 /// event use no attempts.
 const MAX_ENTRIES: usize = 100_000;
 
-/// Events that were dead-lettered, deleted or moved to another relay are forgotten this long after their retry was due.
+/// An event's failure is forgotten this long after its latest possible retry. By then the event has usually been
+/// dead-lettered, deleted or moved to another relay.
 const RETENTION: Duration = Duration::from_secs(600);
 
 /// What a failure says about its topic.

@@ -38,8 +38,8 @@ use crate::telemetry::{Counters, DestinationState, Gauges, Lines};
 /// Concurrent publish calls: enough to keep a broker busy while acknowledgements are in transit.
 const MAX_PUBLISHES: usize = 16;
 
-/// The minimum number of aggregates in the first half of a split batch. With fewer, the extra publish call costs more
-/// than overlapping the two halves gains.
+/// A batch may be split so that the relay prepares one half while the broker handles the other. A split leaves at least
+/// this many aggregates in the first half; fewer are not worth an extra call.
 const MIN_SPLIT_BATCH: usize = 8;
 
 /// One call that probes paused topics takes at most an eighth of the window. At most four such calls can hang on

@@ -20,7 +20,8 @@ use crate::telemetry::{BatchTimer, Counters, Lines, StoreCall};
 /// arrive one by one are then read in batches, and a slow database gets fewer reads.
 const LINGER: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
 
-/// Reads continue while nothing can be published, because they detect a failover or restore that invalidates the queue.
+/// The interval between reads while nothing can be published. Reads must continue, because they detect a database
+/// failover or restore, which invalidates the queued events.
 const OUTAGE_READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a queue that is filled by a few slow aggregates may block reads. Their excess events are then spilled, so

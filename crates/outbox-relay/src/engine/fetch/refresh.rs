@@ -14,7 +14,8 @@ use crate::telemetry::{Gauges, StoreCall};
 const INTERVAL: Duration = Duration::from_secs(1);
 const PAGE: usize = 1_000;
 
-/// Checking up to this many events costs no more than an idle poll, so it is done at every `poll_interval`.
+/// If at most this many events are waiting, they are compared with the store at every `poll_interval`, because that
+/// costs no more than an idle poll.
 const SMALL_PAGE: usize = 100;
 
 #[derive(Debug)]

@@ -58,7 +58,8 @@ pub(crate) struct Load {
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     queues: HashMap<u64, KeyQueue>,
-    /// The total number and size of queued events, indexed by [`State::is_stuck`].
+    /// The total number and size of queued events. Index 1 counts keys that wait for a retry, a paused topic or
+    /// isolation, and index 0 the others.
     loads: [Load; 2],
     ready: VecDeque<u64>,
     timers: BinaryHeap<Reverse<(Instant, u64)>>,

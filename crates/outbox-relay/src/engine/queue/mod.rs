@@ -462,7 +462,8 @@ impl Queue {
         self.spill_after(key, 0);
     }
 
-    /// Spills the events that each key has queued beyond its fair share, so that a few slow keys cannot block reads.
+    /// Spills each key's events beyond the limit that applies to spilled keys, so that a few slow keys cannot fill the
+    /// queue and block reads.
     pub(super) fn shed_prefetch(&mut self) {
         self.spill.forget_runs();
         let keys = self.keys.iter().filter(|(key, queue)| queue.events.len() > self.spill.share(*key));
@@ -545,8 +546,8 @@ impl Queue {
         has_room && !queue.state.is_stuck() && !queue.is_held
     }
 
-    /// Whether the key's queued bytes have reached an equal share of `refill_bytes` among the spilled keys. Such a key
-    /// is limited to [`EVENTS_PER_KEY`] events.
+    /// Whether the key's queued bytes have reached `refill_bytes` divided by the number of spilled keys. Such a key is
+    /// limited to [`EVENTS_PER_KEY`] events.
     fn is_large(&self, queue: &KeyQueue) -> bool {
         queue.bytes >= self.refill_bytes / self.spill.len().max(1)
     }

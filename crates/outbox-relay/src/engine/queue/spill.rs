@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use crate::Ordering;
 
-/// Queued events per key, unless it has a larger [share](Spill::share). Enough to keep an aggregate busy between two
-/// reads, and few enough for a thousand busy aggregates to fit.
+/// The base limit on one key's events in memory; a key with a backlog may get more. Enough to keep an aggregate busy
+/// between two reads, and few enough for a thousand busy aggregates to fit.
 pub(super) const EVENTS_PER_KEY: usize = 64;
 
-/// Ordering keys that may be spilled at once; each costs about 100 bytes. At the limit the route stops reading new
-/// events until some have drained.
+/// The maximum number of keys with spilled events; each costs about 100 bytes. At the limit the route stops reading new
+/// events until some of those keys have drained.
 pub(super) const MAX_SPILLED_KEYS: usize = 1_000_000;
 
 /// The maximum number of keys whose spilled events one read reloads: enough to fill a batch if each has one event.
@@ -201,7 +201,7 @@ impl Spill {
         }
     }
 
-    /// Withdraws the extra queue space of keys that publish several events per batch.
+    /// Lowers the queue limit of keys that publish several events per batch to that of other spilled keys.
     pub(super) fn forget_runs(&mut self) {
         self.keys.values_mut().for_each(|dropped| dropped.run = 0);
     }
