@@ -18,7 +18,7 @@ pub struct ItemAdded {
     pub total_cents: i64,
 }
 
-// Not derived, because the event type depends on the value.
+// `Event` is implemented by hand instead of derived, because the event type depends on the event's fields.
 impl Event for ItemAdded {
     fn aggregate_type(&self) -> Cow<'_, str> {
         "order".into()

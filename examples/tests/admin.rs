@@ -147,7 +147,7 @@ async fn application_middleware_grants_read_or_write_access_to_the_admin_router(
     assert_eq!(db.psql("SELECT os_user, affected FROM outbox.audit").unwrap(), "ada|1");
 }
 
-/// The script adds a proxy with another prefix in front of the example's `/outbox`.
+/// The browser script, `console.cjs`, puts a proxy with another path prefix in front of the example's `/outbox`.
 #[tokio::test(flavor = "multi_thread")]
 async fn console_works_in_a_browser_under_a_prefix() {
     const MARKUP: &str = r#""><mark>&amp;</mark>"#;

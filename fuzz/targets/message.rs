@@ -74,7 +74,8 @@ fn round_trip(format: &Format, event: &Received) -> Received {
     read.unwrap_or_else(|error| panic!("{event:?} can't be read back: {error}"))
 }
 
-/// Whether CloudEvents forbids this character in attributes. Such characters arrive percent-encoded.
+/// Whether CloudEvents forbids this character in attributes. The decoder can still produce it from percent-encoded
+/// input, and the round trip skips such events.
 fn is_forbidden(c: char) -> bool {
     c.is_control() || matches!(c, '\u{fdd0}'..='\u{fdef}') || u32::from(c) & 0xfffe == 0xfffe
 }

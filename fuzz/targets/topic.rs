@@ -34,7 +34,7 @@ fuzz_target!(|text: &str| {
         assert!(topic.len() <= syntax.max_bytes);
         assert!(!topic.contains(|c: char| syntax.wildcards.contains(&c) || c.is_control()), "{topic:?}");
         let Some(separator) = syntax.separator else { continue };
-        // A header name can contain the text of the tokens placeholder, which would make the count below wrong.
+        // If `TOKENS` occurs inside a header name, it is not a placeholder, and the separator count below is wrong.
         if template.contains("{header:") && template.contains(TOKENS) {
             continue;
         }

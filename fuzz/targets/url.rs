@@ -24,7 +24,8 @@ fuzz_target!(|text: &str| {
     let Some((which, rest)) = text.split_at_checked(1) else { return };
     let Some((name, start, is_login)) = which.parse::<usize>().ok().and_then(|which| URLS.get(which)) else { return };
     let (before, after) = rest.split_once('\n').unwrap_or((rest, ""));
-    // Skip inputs where the text may legitimately appear, such as in the error that quotes an unknown placeholder.
+    // Skip inputs for which `PASSWORD` may legitimately be printed, such as in an error that quotes an unknown
+    // placeholder.
     if text.contains(PASSWORD) || (*is_login && !after.contains('@')) || (!is_login && before.contains('{')) {
         return;
     }

@@ -1,4 +1,5 @@
-//! Fuzzes logical decoding messages: any content produces exactly one event or one defect.
+//! Fuzzes logical decoding messages: any content produces exactly one insertable row, and malformed content is kept as
+//! that row's payload.
 
 #![no_main]
 

@@ -16,7 +16,7 @@ pub(crate) struct Broker {
     /// The value of `--broker`, and the Cargo feature of the relay and the examples.
     pub(crate) name: &'static str,
     pub(crate) package: &'static str,
-    /// The client library, which `tidy` forbids wherever this broker is not enabled.
+    /// The crate of the broker's client library. `tidy` rejects it as a dependency of builds without this broker.
     pub(crate) client: &'static str,
     /// Whether `ci` runs the demo on this broker even without `--full`.
     pub(crate) demo_in_short_ci: bool,
@@ -173,7 +173,8 @@ pub(crate) static BROKERS: &[Broker] = &[
     Broker {
         name: "webhook",
         package: "outbox-webhook",
-        // Name the publisher crate itself, because its HTTP library cannot be forbidden: the AWS SDK uses it too.
+        // `tidy` forbids this crate in builds without webhooks. It cannot forbid the HTTP library instead, because the
+        // AWS SDK uses that too.
         client: "outbox-webhook",
         demo_in_short_ci: false,
         chaos: Chaos::Unsupported,

@@ -20,7 +20,7 @@ const THREE_RELAY_TESTS: &str = "--relays 3 --run-ignored=all -E \
     package(outbox-tests)&test(/^(delivery::(order|atomicity|retries|names_and_ids)\
     |failures::(relay_kills|outages)|brokers::(rabbitmq|bad_events))::/)";
 
-/// The store's tests, without the model checks that use no server.
+/// A nextest filter for the tests of `outbox-pg`, without the model checks, which use no server.
 const STORE_TESTS: &str = "-E package(outbox-pg)&!test(/^(doorbell::state|reader::cursor|reader::watermark)::/)";
 
 /// Optional Cargo subcommands for `--full`, and what each one checks.

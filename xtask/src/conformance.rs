@@ -1,4 +1,4 @@
-//! Generates `docs/brokers/conformance.md` from the results that the tests recorded in the ledger.
+//! Generates `docs/brokers/conformance.md` from the ledger, the file in which a test run records its results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -80,7 +80,7 @@ enum Acquired {
     Started(Started),
 }
 
-/// A run that requests a specific version always gets a new server.
+/// Reuses an existing PostgreSQL server or starts one. If `major` requests a version, it always starts a new one.
 fn acquire_postgres(major: Option<u32>) -> Outcome<Acquired> {
     if major.is_none()
         && let Some(environment) = existing(&database::SERVICE)

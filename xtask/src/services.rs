@@ -11,10 +11,10 @@ use crate::launch::Service;
 use crate::state::State;
 use crate::{Outcome, brokers, database, error_text};
 
-/// A killed server exits immediately unless the machine is overloaded.
+/// How long to wait for a killed server to exit. It exits immediately unless the machine is overloaded.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A graceful shutdown takes up to 7 s for RabbitMQ, and one checkpoint for PostgreSQL.
+/// How long to wait for a graceful shutdown, which takes up to 7 s for RabbitMQ and one checkpoint for PostgreSQL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {

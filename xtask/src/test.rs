@@ -14,10 +14,10 @@ use crate::servers::{Purpose, Servers};
 use crate::suites::{self, Missing};
 use crate::{Outcome, brokers, conformance};
 
-/// Holds the path of the `outbox-relay` binary for tests.
+/// The environment variable that gives tests the path of the `outbox-relay` binary.
 pub(crate) const RELAY_VARIABLE: &str = "OUTBOX_RELAY_BIN";
 
-/// Holds the directory of the workspace's binaries for tests.
+/// The environment variable that gives tests the directory of the workspace's binaries.
 pub(crate) const BIN_DIR_VARIABLE: &str = "OUTBOX_BIN_DIR";
 
 /// Selects the long variants of the end-to-end tests.

@@ -13,8 +13,10 @@ const REGION: &str = "us-east-1";
 const ACCESS_KEY_ID: &str = "demo";
 const SECRET_ACCESS_KEY: &str = "demo";
 
-/// One receiver would be the bottleneck, at ten messages per call. SQS withholds a group while one of its messages is
-/// in flight, so concurrent receivers preserve order within a group.
+/// The number of concurrent receivers.
+///
+/// One would be the bottleneck, at ten messages per call. Order within a message group is preserved, because SQS
+/// withholds a group while one of its messages is in flight.
 const RECEIVERS: usize = 8;
 
 /// The SQS limit on messages received or deleted per call.
@@ -85,8 +87,9 @@ impl Destination for Sqs {
     }
 }
 
-/// Receives until a call started after the end signal returns nothing. A group that is in flight at another receiver
-/// is finished by that receiver.
+/// Receives and deletes messages until a call that started after `end` was cancelled returns none.
+///
+/// SQS may still be withholding a message group that another receiver has in flight; that receiver finishes the group.
 async fn receive(client: Client, queue: String, arrivals: Arrivals, end: CancellationToken) -> Result<(), Failure> {
     loop {
         let is_last = end.is_cancelled();

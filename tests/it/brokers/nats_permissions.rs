@@ -25,7 +25,7 @@ fn users(publish: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() {
-    // The restriction lasts five minutes with `--full`, and otherwise long enough for a few probes.
+    // How many seconds the subject stays denied: five minutes with `--full`, otherwise enough for a few probes.
     let length = if is_full() { 300 } else { 5 };
     let Some(mut stream) = NatsStream::own_with(Version::New, &users("\"*.orders.>\"")).await else { return };
     let Some(db) = Database::shared("permissions").await else { return };

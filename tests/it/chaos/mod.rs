@@ -182,7 +182,7 @@ async fn checker_detects_relays_that_miss_late_commits() {
     .await;
 }
 
-/// A light and a heavy workload. The light one leaves the server nearly idle whenever the heavy one is not writing.
+/// A light and a heavy workload, which run concurrently.
 struct Loads([Background; 2]);
 
 impl Loads {

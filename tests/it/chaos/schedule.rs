@@ -73,8 +73,8 @@ impl Fault {
         }
     }
 
-    /// Returns how many windows of duplicates this fault may cause: one for each relay that it can leave with
-    /// unacknowledged events.
+    /// Returns the most duplicates that this fault may cause, in multiples of the in-flight window: one window for each
+    /// relay that it can leave with unacknowledged events.
     pub(crate) const fn duplicate_windows(self, relays: usize) -> usize {
         match self {
             Self::Kill(_) | Self::Freeze(..) | Self::Cut(..) | Self::Silence(..) | Self::LoseReplies(..) => 1,

@@ -22,7 +22,7 @@ use crate::fixtures::embedded::{self, Embedded};
 pub(super) const TOPIC: &str = "{header:topic}";
 /// The size limit that [`Obstacle::SizeLimit`] sets. Only the failing event exceeds it.
 pub(super) const SIZE_LIMIT: usize = 128 * 1024;
-/// The space that [`Obstacle::Full`] leaves: enough for all small events, but not for the failing one.
+/// The free bytes that [`Obstacle::Full`] leaves at the destination: enough for all events but the failing one.
 pub(super) const FREE_BYTES: u64 = 100_000;
 
 const FAILING_BYTES: i32 = 150_000;
@@ -122,7 +122,7 @@ async fn insert(db: &Database, topic: &str, count: i32, failing: i32, bytes: i32
 struct Observed {
     inner: Box<dyn Publisher>,
     pipelines: bool,
-    /// The most events that one call has stored.
+    /// The largest number of events that the broker acknowledged in one publish call.
     longest_run: AtomicUsize,
     /// How often the failing event was refused.
     failures: AtomicUsize,

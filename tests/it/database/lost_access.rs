@@ -10,8 +10,8 @@ use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
 
-/// Runs a relay as the existing `role` and executes `take`. `/readyz` must then report `reason` and the log must
-/// contain `line`. Delivery must resume after `restore`.
+/// Runs a relay as the existing `role`, then removes its access with the SQL in `take`. `/readyz` must report `reason`
+/// and the log must contain `line`. Delivery must resume after `restore`.
 async fn assert_recovers(
     db: &Database,
     role: &str,
@@ -24,8 +24,8 @@ async fn assert_recovers(
     let proxy = FaultProxy::start(db.authority()).await.unwrap();
     let url = proxy.url_for(&db.url()).replace("postgres@", &format!("{role}@"));
     let Some(config) = RelayConfig::new(&url) else { return };
-    // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would add
-    // connection attempts to the count.
+    // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would exceed
+    // the limit on connection attempts that is asserted below.
     let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
     relay.wait_owner(seconds(20)).await;
     let delivers = async || {

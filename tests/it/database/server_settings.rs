@@ -169,8 +169,8 @@ async fn idle_session_timeout_is_not_reported_as_outage() {
             db.psql("SELECT outbox.enqueue('order', n::text, 'x', '1') FROM generate_series(1, 100) AS n");
             until(seconds(30), "all events arrive", || async { relay.output().lines().count() == round * 100 }).await;
         }
-        // The gauges refresh every 15 s. After this wait they have refreshed again, on a session that the server had
-        // closed.
+        // The gauges refresh every 15 s, and the three rounds took at least that long. Two more seconds let that
+        // refresh finish; it finds its session closed by the server.
         pass(seconds(2)).await;
         assert!(relay.scrape().await.contains("\noutbox_events_pending{"));
         let warnings = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));

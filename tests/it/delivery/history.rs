@@ -228,7 +228,7 @@ async fn long_history_query_does_not_delay_delivery() {
     .await;
 }
 
-/// Once the history has a row, further inserts wait until this session releases advisory lock 1.
+/// Blocks inserts into a non-empty history until the session that runs this SQL releases advisory lock 1.
 const BLOCK_AFTER_FIRST_BATCH: &str = "
     CREATE FUNCTION public.gate() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN

@@ -81,8 +81,8 @@ async fn committed_late(open: Duration) {
     scenario.end(2, 1).await;
 }
 
-/// After 2 s the reader tracks an open transaction separately from the low watermark, so three seconds exercise that
-/// path.
+/// Once a transaction has been open for 2 s, the reader tracks it individually and lets the low watermark pass it.
+/// Three seconds are enough to test that case.
 #[tokio::test(flavor = "multi_thread")]
 async fn event_of_a_transaction_open_for_three_seconds_is_delivered() {
     within(seconds(60), committed_late(seconds(3))).await;

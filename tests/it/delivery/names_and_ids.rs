@@ -5,7 +5,7 @@ use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// Each round also creates a dead letter, so that write-backs are tested with large IDs too.
+/// Each batch of 100 events includes an oversized one, so that dead-lettering is tested with large IDs too.
 #[tokio::test(flavor = "multi_thread")]
 async fn row_ids_up_to_i64_max_are_delivered() {
     const EVENTS: &str = "

@@ -30,7 +30,8 @@ fn two_brokers(config: RelayConfig, stream: &NatsStream, takes: &str, url: &str,
     config.with("relay.window", "500").with("relay.queue_events", "1000")
 }
 
-/// Inserts one round of events, alternating between `types`, and waits until the orders are delivered.
+/// Inserts `ROUND` events of each aggregate type in `types`, interleaved, and waits until the `order` events among them
+/// are delivered.
 async fn round(db: &Database, types: &[&str]) {
     load::fill_types(db, ROUND * i64::try_from(types.len()).unwrap(), types).await;
     let newest = db.number("SELECT max(id) FROM outbox.events").await;
@@ -182,7 +183,7 @@ async fn rolling_route_change_causes_no_loss_or_duplicates() {
         // The writers produce orders, which the old routes send to the second exchange and the new routes to the first.
         let old = two_routes(config, (&url, &first.name), (&url, &second.name));
         let new = old.clone().with("route.0.match.aggregate_type", "cart,order");
-        // This lease outlasts the test, so the new relay can take over only if it is released.
+        // This lease outlasts the test, so the new relay can take over only if the old one releases its buckets.
         let before = old.with("relay.lease", "1h").start().await;
         wait_owner(&before, 0).await;
         wait_owner(&before, 1).await;

@@ -13,7 +13,7 @@ use crate::fixtures::relay::RelayConfig;
 
 const WINDOW: usize = 200;
 
-/// Blackholes the broker, the database and then both. The route must stay live throughout.
+/// Blackholes the broker, the database and then both. `/livez` must report the relay as live during each blackhole.
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_broker_and_database_calls_time_out() {
     let Some(url) = broker() else { return };
@@ -74,8 +74,8 @@ async fn hung_broker_and_database_calls_time_out() {
         until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
-        // Allow six windows of duplicates: each of the three blackholes can cause two resends, one for each timeout on
-        // the connection.
+        // Allow six times `WINDOW` duplicates: in each of the three blackholes, two timeouts can each make the relay
+        // resend all events in flight.
         assert_eq!((verdict.lost, verdict.order_violations), (0, 0), "{verdict}");
         assert!(verdict.duplicates <= 6 * WINDOW, "{verdict}");
     })

@@ -15,7 +15,7 @@ use crate::fixtures::load;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// The interval for 100 events per second.
+/// The interval between the writer's commits, which gives 100 events per second.
 const GAP: Duration = Duration::from_millis(10);
 const WINDOW: usize = 500;
 const MAX_LINES_PER_MINUTE: u64 = 20;
@@ -105,8 +105,8 @@ async fn relay_limits_reconnects_and_logging_during_a_long_database_outage() {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         load::prepare(&db).await;
-        // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would add
-        // connection attempts to the count.
+        // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would
+        // exceed the limit on connection attempts that is asserted below.
         let relay = config.with_rabbitmq(&url, &queue.name).with("relay.lease", "15s").start().await;
         relay.wait_owner(seconds(20)).await;
         let writer = load::trickle(&db.url(), GAP, 100);

@@ -71,7 +71,7 @@ async fn no_event_is_lost_when_the_webhook_endpoint_is_repeatedly_killed() {
 }
 
 async fn survives_repeated_kills(mut destination: impl Restartable) {
-    // With `--full`, the four rounds add up to 20,000 events.
+    // The number of events written around each of the three kills, and once more after them.
     let part = if is_full() { 5_000 } else { 1_250 };
     let Some(db) = Database::shared(&format!("outage_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };

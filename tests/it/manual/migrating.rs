@@ -19,7 +19,7 @@ use crate::fixtures::load;
 use crate::fixtures::pages::{below, page};
 use crate::fixtures::relay::RelayConfig;
 
-/// Each writer commits one event every 40 ms, for a total of 200 per second.
+/// The number of writers. Each commits one event every 40 ms, for a total of 200 per second.
 const WRITERS: usize = 8;
 
 /// The SQL of a legacy outbox and its relay. `$1` is the event ID and `$2` the aggregate ID.
@@ -210,7 +210,8 @@ fn written(output: &str) -> Vec<EventId> {
     output.lines().map(|line| EventId::from_uuid(event(line).unwrap())).collect()
 }
 
-/// Cuts over to this outbox and rolls back under load, using the manual's scripts. Unused scripts are empty.
+/// Cuts over from `legacy` to this outbox and rolls back under load, using the manual's scripts. Pass an empty string
+/// for a script that this kind of legacy outbox does not need.
 async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, drained, requeue, back]: [&str; 5]) {
     let options = Options::default().with_setting("wal_level", "logical");
     let Some(db) = Database::own_with(options).await else { return };

@@ -90,7 +90,8 @@ impl Session {
         Self { shell, dir, guard, watched: BTreeSet::new() }
     }
 
-    /// Registers the relays that the shell has started for cleanup. Returns whether the shell has exited.
+    /// Registers the shell's relay processes with the guard that kills them on drop. Returns whether the shell has
+    /// exited.
     fn watch(&mut self) -> bool {
         for name in ["relay.pid", "first.pid", "second.pid"] {
             let pid = self.read(name).trim().parse().ok().filter(|pid| !self.watched.contains(pid));

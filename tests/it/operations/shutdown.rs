@@ -114,7 +114,7 @@ async fn shutdown_waits_for_slow_acknowledgements() {
         assert_eq!(relay.exit_code().await, Some(0));
         let left = usize::try_from(scenario.db.count("events").await).unwrap();
         let events = usize::try_from(EVENTS).unwrap();
-        // The consumer's count includes the event that opened the connections.
+        // Add one for the event that `Scenario::relay` delivered to open the relay's connections.
         scenario.consumer.wait_for(events + 1 - left, seconds(30)).await;
         assert_eq!(scenario.consumer.count() + left, events + 1, "exactly the published events are settled");
         assert!(left >= events - 2 * WINDOW, "the relay kept publishing: {left} left");

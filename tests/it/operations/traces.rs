@@ -87,7 +87,7 @@ fn with_collector(config: RelayConfig, address: SocketAddr) -> RelayConfig {
     config.with("traces.authorization", "Bearer geheim").with("relay.retry_initial", "10ms")
 }
 
-/// Returns the sampled `traceparent` value used by these tests.
+/// Returns the tests' `traceparent` header value, which has the `sampled` flag set.
 fn sampled() -> String {
     format!("00-{TRACE}-{PARENT}-01")
 }

@@ -43,7 +43,8 @@ async fn wait_for(db: &Database, query: &str, expected: i64) {
         .await;
 }
 
-/// A member of the route that renews only on request. Dropping it closes its connections, as a crash does.
+/// Simulates a relay on the route, but renews its lease only when the test calls `renew`. Dropping it closes its
+/// connections, as a crash does.
 struct Member {
     store: PgStore,
     ownership: Ownership,
@@ -143,7 +144,8 @@ async fn database_restart_is_not_mistaken_for_a_relay_crash() {
     db.psql("CREATE ROLE unprivileged LOGIN IN ROLE outbox_relay");
     let url = db.url().replace("postgres@", "unprivileged@");
 
-    // A dropped `Member` simulates a live relay that lost its connections in the restart and has not reconnected yet.
+    // A dropped `Member` simulates a live relay that loses its connections in the database restart below and has not
+    // reconnected yet.
     drop(Member::with_marker(&db, &PgConfig::new(&url)).await);
     block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
     assert_no_member_is_evicted(&db, &url).await;
@@ -179,7 +181,7 @@ async fn crash_detection_falls_back_to_lease_expiry_behind_a_transaction_pooler(
     assert_no_member_is_evicted(&db, &db.url()).await;
 }
 
-/// Holds publishes back until it is opened.
+/// A publisher whose calls wait until `open` is set to `true`.
 #[derive(Debug)]
 struct Gate {
     open: watch::Sender<bool>,

@@ -92,7 +92,7 @@ async fn crash_looping_relay_receives_no_buckets() {
         let config = config.with("route.0.stdout", "{}").with("relay.lease", "15s");
         let healthy = config.start().await;
         healthy.wait_owner(seconds(20)).await;
-        // A relay becomes eligible for a share after running for a third of its lease.
+        // A relay becomes eligible for buckets, and sets `shares_until`, after running for a third of its lease period.
         let shares = "SELECT count(*) FROM outbox.relays WHERE shares_until IS NOT NULL";
         until(seconds(15), "the relay is eligible for a share", || async { db.number(shares).await == 1 }).await;
         // Detect a join by the newest start time. The row count may not grow, because a joining relay also removes the
@@ -168,7 +168,7 @@ async fn relay_that_takes_over_buckets_starts_publishing_before_it_has_read_thei
         let proxy = FaultProxy::start(rest.split('/').next().unwrap()).await.unwrap();
         proxy.set_mode(Mode::Refuse);
         load::prepare(&db).await;
-        // The backlog keeps the database busy, and neither relay may lose its lease before the kill.
+        // Use a 10 s lease, so that neither relay loses it before the kill while the backlog keeps the database busy.
         let config = config.with("relay.lease", "10s");
         // The first relay cannot reach the broker, so its buckets accumulate a backlog.
         let stalled = config.clone().with_rabbitmq(&proxy.url_for(&url), &queue.name).start().await;
@@ -193,7 +193,7 @@ async fn relay_that_takes_over_buckets_starts_publishing_before_it_has_read_thei
         let reads = since.take_while(|line| line["message"] != "published").filter(|line| line["message"] == "read");
         let read: u64 = reads.map(|line| line["events"].as_u64().unwrap()).sum();
         println!("{waiting} events taken over, {read} of them read before the first was confirmed");
-        // The default of `queue_events` is 10,000.
+        // The events read before the first publish must fit in the relay's queue, which holds 10,000 by default.
         assert!((1..=10_000).contains(&read), "{read}");
         assert_drained(&db, &consumer, 0).await;
         assert_eq!(healthy.stop().await, Some(0));

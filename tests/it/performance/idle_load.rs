@@ -10,7 +10,7 @@ use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// Each poll, lease renewal and metrics query counts as one transaction.
+/// Counts the database's transactions. Each poll, lease renewal and metrics query is one.
 const TRANSACTIONS: &str =
     "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()";
 
@@ -56,8 +56,8 @@ async fn idle_relays_keep_transaction_rate_low() {
         let active = rate(&db, watched).await;
         drop(trickle);
         println!("{count} relays: {idle:.1} transactions a second, {active:.1} with one event a second");
-        // The idle limit per relay is higher for 10 relays than for 50, because each renews its lease more often in a
-        // smaller group.
+        // Limits on the transactions per second of all relays together. The idle limit allows 1.2 per relay for 50
+        // relays but 1.5 for 10, because relays renew their leases more often in a smaller group.
         let (max_idle, max_active) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
         assert!(idle < max_idle, "{idle} a second");
         assert!(active < max_active, "{active} a second with one event a second");

@@ -1,4 +1,4 @@
-//! Short-lived database passwords and private CAs, through the binary.
+//! Tests that the relay binary connects to PostgreSQL with short-lived passwords and with private CAs.
 
 use std::fs;
 use std::process::{Output, Stdio};

@@ -123,7 +123,8 @@ fn planted(config: RelayConfig, endpoint: &WebhookEndpoint, amqp: &str, dir: &Pa
 
 const LETTER: &str = "SELECT event_id::text FROM outbox.dead_letters LIMIT 1";
 
-/// Inserts events, given as pairs of aggregate type and SQL payload expression. Each gets a marked header.
+/// Inserts events, given as pairs of aggregate type and SQL payload expression. Each gets a header that contains the
+/// `PLANTED` marker.
 async fn write(db: &Database, events: &[(&str, &str)]) {
     for (aggregate_type, payload) in events {
         let insert = format!(
@@ -219,7 +220,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
 /// The settings that a destination requires, and the keys of its secrets.
 type BrokerKeys = (&'static [(&'static str, &'static str)], &'static [&'static str]);
 
-/// Each list of secret keys also includes misspelled keys.
+/// The settings and secret keys of each destination. The secret keys include deliberate misspellings.
 const KEYS: [BrokerKeys; 6] = [
     (
         &[("route.0.stdout", "{}")],

@@ -18,7 +18,7 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 /// The observation period, in seconds.
 const OBSERVED_SECONDS: u64 = 8;
 
-/// A fragment that appears only in the first statement of each read.
+/// SQL text that identifies a read in the server log. It appears only in the first statement of each read.
 const READ: &str = "'{}'::int[] AS processes";
 /// The first statement of a listener session, which runs once per connection. It subscribes to a test channel, on which
 /// the relay verifies that notifications arrive before it subscribes to the real one.
@@ -56,7 +56,7 @@ impl Log {
     }
 }
 
-/// Returns the highest number of occurrences of any one time slot.
+/// Given the time slot of each log entry, returns the number of entries in the busiest slot.
 fn fullest_slot(slots: impl Iterator<Item = u64>) -> usize {
     let mut counts = BTreeMap::new();
     slots.for_each(|slot| *counts.entry(slot).or_insert(0) += 1);

@@ -26,7 +26,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-/// Longer than every client's own timeouts.
+/// The test's timeout. It is longer than every client's own timeouts, so that a client reports its error first.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The rustls error for a certificate from an untrusted CA.

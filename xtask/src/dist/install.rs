@@ -38,7 +38,7 @@ fn unpack(workspace: &Path) -> Outcome {
         manifest.push_str(&format!("{name} = {{ path = '{name}' }}\n"));
     }
     fs::write(workspace.join("Cargo.toml"), manifest).map_err(failed)?;
-    // Using the repository's dependency versions lets both installations share compiled dependencies.
+    // With the repository's lock file, the installations from packages and from Git share compiled dependencies.
     fs::copy(root().join("Cargo.lock"), workspace.join("Cargo.lock")).map_err(failed)?;
     run_quietly(workspace, &mut cargo(&["update", "--workspace"]))
 }

@@ -19,7 +19,8 @@ const EVENTS: usize = 1000;
 /// The timeout for each step. Start-up normally takes 1 s.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `install` must put `outbox-relay` in the directory that it is given.
+/// Installs the relay and tests it against a new PostgreSQL server. `install` must put `outbox-relay` in the directory
+/// that it is given.
 pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome {
     let postgres = start_postgres(None)?;
     let dir = private_dir("outbox-dist").map_err(error_text)?;

@@ -12,7 +12,7 @@ use crate::cargo::{has_program, output, root};
 
 const UNIT: &str = "outbox-relay.service";
 
-/// The maximum security exposure score, on a scale of 0 to 100. The unit scores 12.
+/// The limit on the unit's exposure score in `systemd-analyze security`, on a scale of 0 to 100. The unit scores 12.
 const MAX_EXPOSURE: &str = "--threshold=15";
 
 pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Finding;
 
-/// `files` holds the text files. `paths` lists every file, including images.
+/// Reports broken links. `files` has the path and content of each text file; `paths` lists all files, including images.
 pub(super) fn check<'a>(files: &[(&str, String)], paths: impl Iterator<Item = &'a str>, findings: &mut Vec<Finding>) {
     // The empty path is the repository root.
     let mut existing = BTreeSet::from([""]);
@@ -15,7 +15,7 @@ pub(super) fn check<'a>(files: &[(&str, String)], paths: impl Iterator<Item = &'
     let markdown = files.iter().filter(|(path, _)| path.ends_with(".md"));
     let pages: BTreeMap<&str, String> = markdown.map(|(path, text)| (*path, without_code_blocks(text))).collect();
     for (path, text) in &pages {
-        // These files are included in rustdoc or in a generated page, and their links are checked there.
+        // Skip Markdown in a crate's `src`: it is included in rustdoc or a generated page, whose links are checked.
         if path.starts_with("crates/") && path.split('/').nth(2) == Some("src") {
             continue;
         }

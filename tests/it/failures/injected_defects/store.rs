@@ -60,7 +60,7 @@ pub(super) struct FaultyStore {
     bug: Bug,
     /// Each read holds a shared lock. Taking the exclusive lock waits for the current read and blocks further ones.
     pub(super) reads: Arc<RwLock<()>>,
-    /// The gates that each settle, write-back and renewal must pass first.
+    /// Settles, write-backs and renewals each wait at their own gate, so that a test can hold them back.
     pub(super) settles: Gate,
     pub(super) write_backs: Gate,
     pub(super) renewals: Gate,

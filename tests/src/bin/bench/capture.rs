@@ -1,4 +1,5 @@
-//! Capture and direct inserts against Debezium, each writing the same backlog to a pipe.
+//! Compares Debezium with the relay, which either captures Debezium's table or reads `outbox.events`. Each writes the
+//! same backlog to a pipe.
 
 use std::process::ChildStdout;
 use std::time::Duration;

@@ -40,7 +40,7 @@ impl Machine {
             let output = Command::new("git").args(arguments).current_dir(env!("CARGO_MANIFEST_DIR")).output();
             output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
         };
-        // The reports of earlier scenarios do not change the build.
+        // Changes in `docs/performance` do not mark the commit as dirty: earlier scenarios write their reports there.
         let changes =
             git(&["status", "--porcelain", "--untracked-files=no", "--", ":/", ":(top,exclude)docs/performance"]);
         let commit = git(&["rev-parse", "--short", "HEAD"]) + if changes.is_empty() { "" } else { "-dirty" };

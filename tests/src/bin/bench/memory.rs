@@ -24,7 +24,7 @@ const TRANSACTION_INTERVAL: Duration = Duration::from_millis(50);
 
 const RATE: i64 = 1_000;
 const SECONDS: i64 = 600;
-/// The nominal duration with `--quick`, which then divides the number of events by 20.
+/// Used instead of `SECONDS` under `--quick`, which also divides the number of events by 20, so a run lasts 5 s.
 const SECONDS_WHEN_QUICK: i64 = 100;
 
 const ABOUT: &str = "\

@@ -17,10 +17,11 @@ use crate::report::{Figures, Report};
 use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
-/// A drain takes seconds, but the relay would retry an unavailable broker indefinitely.
+/// The time limit for a drain, which normally takes seconds. Without it, the relay would retry an unavailable broker
+/// indefinitely.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The parameters of a drain.
+/// The parameters of a drain, which is a run that publishes a backlog until the outbox is empty.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Drain<'a> {
     pub(crate) servers: &'a Servers,

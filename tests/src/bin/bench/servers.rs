@@ -87,7 +87,7 @@ impl Servers {
     }
 }
 
-/// Durable settings for an installed PostgreSQL, which is downloaded if necessary.
+/// Returns options for a PostgreSQL server with durable commits. Downloads PostgreSQL if it is not installed.
 pub(crate) fn postgres_options() -> Result<Options, ServiceError> {
     let options = match Binaries::find(None) {
         Ok(binaries) => Options::default().with_major(binaries.major),

@@ -21,7 +21,7 @@ use crate::settings::Settings;
 
 const PARTITIONS: u32 = 3;
 
-/// Long enough for batches to fill without an explicit flush.
+/// How long the baseline producer waits for more records: long enough to fill batches without an explicit flush.
 const LINGER: Duration = Duration::from_millis(5);
 const BATCH_BYTES: usize = 256 * 1024;
 

@@ -25,7 +25,7 @@ use crate::settings::Settings;
 /// The baseline client's limit on messages in flight, equal to the relay's default window.
 pub(crate) const PIPELINED: usize = 2_000;
 
-/// One message in flight, which a plain client needs to preserve order across failures.
+/// A limit of one message in flight, which the baseline client needs to preserve order across failures.
 pub(crate) const ONE_BY_ONE: usize = 1;
 
 /// The queue, stream, topic or endpoint that one run publishes to. It is empty when the run starts.

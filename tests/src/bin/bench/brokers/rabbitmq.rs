@@ -65,7 +65,8 @@ impl Queue {
         vec![("RABBITMQ__URL", self.topology.url.clone()), ("RABBITMQ__EXCHANGE", NAME.to_owned())]
     }
 
-    /// Declares the queue `full`, which rejects every message, and returns a route that selects the queue by header.
+    /// Declares a second queue, `full`, which rejects every message. Returns route settings with which an event's
+    /// `queue` header selects one of the two queues.
     pub(crate) async fn route_beside_full_queue(&self) -> Vec<(&'static str, String)> {
         let full = Topology::connect(&self.topology.url, "amq.direct", "full").await;
         let limit =

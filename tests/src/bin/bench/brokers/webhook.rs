@@ -28,7 +28,7 @@ use crate::settings::Settings;
 /// The argument that runs the benchmark binary as the webhook receiver.
 pub(crate) const RECEIVER: &str = "--receive-webhooks";
 
-/// The response time of URLs under `/remote/`.
+/// How long the receiver delays its response to URLs under `/remote/`, to simulate a remote endpoint.
 pub(crate) const REMOTE_LATENCY: Duration = Duration::from_millis(10);
 
 /// The number of concurrent requests, equal to the default of the relay's publisher.

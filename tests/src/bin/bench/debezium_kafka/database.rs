@@ -32,8 +32,8 @@ pub(super) const CREATE_SOURCE: &str = "CREATE TABLE public.outboxevent (
     id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype varchar(255) NOT NULL,
     aggregateid varchar(255) NOT NULL, type varchar(255) NOT NULL, payload jsonb)";
 
-/// The length of a payload without its number and padding. Payloads are written in the form in which `jsonb` prints
-/// them, so both tables yield identical records.
+/// The length of a payload without its number and padding. Payloads are spaced as `jsonb` prints them, so the relay's
+/// table and Debezium's yield identical Kafka records.
 pub(super) const PAYLOAD_OVERHEAD: usize = r#"{"n": , "pad": ""}"#.len();
 
 /// Extracts the event number from a payload.

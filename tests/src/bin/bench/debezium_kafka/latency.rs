@@ -18,13 +18,13 @@ use crate::report::{EVENTS_PER_SECOND, Figures};
 /// The rate at which events are committed, in events per second.
 const RATE: usize = 500;
 
-/// Returns the numbers of the measured events. The events before them warm up the publisher.
+/// Returns the range of event numbers to measure. The events before that range warm up the publisher.
 pub(super) fn events(quick: bool) -> Range<usize> {
     let (warm_up_seconds, measured_seconds) = if quick { (1, 1) } else { (2, 6) };
     warm_up_seconds * RATE..(warm_up_seconds + measured_seconds) * RATE
 }
 
-/// Returns the figures and the number of events in the topic.
+/// Commits events at `RATE`, and returns the measurements and the number of events in the topic.
 pub(super) async fn measure(
     database: &mut Database,
     topic: &Topic,
@@ -62,7 +62,8 @@ async fn produce(
     Ok(figures)
 }
 
-/// Commits each transaction at a random time within its interval, so that commits do not synchronize with a poll timer.
+/// Commits the events with the given numbers at `RATE`. Each transaction starts at a random point in its time slot, so
+/// that commits do not synchronize with a poll timer.
 async fn write(database: &mut Database, timeline: &Timeline, numbers: Range<usize>) -> Outcome {
     let interval = Duration::from_secs(1) / u32::try_from(RATE / EVENTS_PER_TRANSACTION)?;
     let mut interval_start = Instant::now();

@@ -57,7 +57,8 @@ impl<'a, B: Broker> Writers<'a, B> {
     }
 }
 
-/// Schedules an event at a random time within its interval, so that commits do not synchronize with any timer.
+/// Returns when to commit event `index`: at a random point in its slot of `1 / rate` seconds, so that commits do not
+/// synchronize with any timer.
 fn due(started: Instant, index: usize, rate: i64) -> Instant {
     // Both values are far below 2^53, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
