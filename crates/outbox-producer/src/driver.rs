@@ -35,7 +35,8 @@ pub struct Statement<'a> {
     pub parameters: Vec<Parameter<'a>>,
 }
 
-/// A statement parameter. Statements convert on the server, so drivers need no support for UUIDs, JSON or `NULL`.
+/// A statement parameter. The SQL converts text and bytes to the column types, so drivers need no support for UUIDs,
+/// JSON or `NULL`.
 pub enum Parameter<'a> {
     /// A `text` value.
     Text(&'a str),

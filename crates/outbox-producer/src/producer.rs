@@ -14,7 +14,8 @@ use crate::row::{self, Row};
 /// PostgreSQL silently truncates longer identifiers (`NAMEDATALEN` - 1).
 const MAX_IDENTIFIER_BYTES: usize = 63;
 
-/// The largest offset of a due time: about 3,000 years, well within PostgreSQL's timestamp range.
+/// The latest allowed due time, counted from now or from the Unix epoch: about 3,000 years, well within PostgreSQL's
+/// timestamp range.
 const MAX_OFFSET: Duration = Duration::from_secs(100_000_000_000);
 
 /// Writes events to the outbox of one schema, using the driver `D`. Cheap to clone; holds no connection.
@@ -80,7 +81,7 @@ impl<D: Driver> Producer<D> {
         Ok(row.id())
     }
 
-    /// Writes owned, borrowed or boxed events and returns their IDs. Both follow input order.
+    /// Writes owned, borrowed or boxed events in input order, and returns their IDs in the same order.
     ///
     /// All events are validated and serialized first. Each statement then inserts up to 2,000 events or 8 MiB.
     ///

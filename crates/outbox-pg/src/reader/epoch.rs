@@ -18,7 +18,7 @@ pub(super) struct Epoch {
 }
 
 impl Epoch {
-    /// When the server's process list was last requested.
+    /// When the lane last sent a sample that listed the server's background processes, which would reveal a crash.
     pub(super) fn verified_at(&self) -> Option<Instant> {
         self.verified_at
     }
@@ -28,7 +28,8 @@ impl Epoch {
         self.highest_id = self.highest_id.max(id);
     }
 
-    /// Compares a row of `sample.sql` with the previous one and returns the sequence value.
+    /// Returns the sequence value in a row of `sample.sql`. Fails if the row comes from a replica, or shows a server
+    /// restart or a sequence reset since the previous one.
     pub(super) fn verify(&mut self, schema: &SchemaName, sample: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
         if sample.try_get("is_replica")? {
             return Err(session::replica().into());

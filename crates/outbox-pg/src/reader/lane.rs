@@ -28,14 +28,14 @@ use crate::reader::watermark::{LockHolder, Snapshot};
 /// The timeout for one page of a sweep, which returns only IDs and keys.
 const SWEEP_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The maximum number of rows that one read by key scans. This takes tens of milliseconds.
+/// The maximum number of rows scanned by one read that reloads spilled events. Such a scan takes tens of milliseconds.
 const KEYS_SPAN: i64 = 100_000;
 
 /// Events up to this size are never compressed. PostgreSQL compresses values only in rows over about 2 kB
-/// (`TOAST_TUPLE_THRESHOLD`), and an event's accounted size exceeds that of its row.
+/// (`TOAST_TUPLE_THRESHOLD`), and `Envelope::bytes` exceeds the size of the event's row.
 const NEVER_COMPRESSED_BYTES: usize = 2000;
 
-/// A complete read with fewer events than this indicates a low event rate.
+/// The event rate counts as low after a read that catches up and returns fewer events than this.
 const LOW_RATE_EVENTS: usize = 50;
 
 /// The maximum number of rows in one page of a full sweep.
@@ -88,8 +88,8 @@ pub(crate) struct PgLane {
     large_rows: bool,
     /// The last read caught up, so the next one probably returns few events.
     is_low_rate: bool,
-    /// Whether the next read omits the separate query that checks if it can be skipped. Set when the most recent read
-    /// after an empty one found new IDs, because that check would probably be a wasted round trip again.
+    /// Disables the extra round trip in which an idle lane checks whether it can skip a read. Set if the last such read
+    /// could not be skipped, because the next check would probably be wasted too.
     bypass_idle_check: bool,
     epoch: Epoch,
 }
@@ -134,7 +134,7 @@ impl PgLane {
         if self.is_filtered() { &self.sql.matching } else { &self.sql.all }
     }
 
-    /// Reads the lowest unknown events.
+    /// Reads the next page of events, in ID order, that the lane has not returned yet.
     ///
     /// Cancel safe: the cursor and the watermark move only in [`Self::advance`], after the last `.await`.
     async fn forward(
@@ -271,8 +271,9 @@ impl PgLane {
         speculative: Option<&SpeculativeRead>,
     ) -> Result<Opening, CallError> {
         let was_idle = self.cursor.is_idle();
-        // A crash ends all sessions, so a working connection that predates this lane's last check of the server proves
-        // that no crash has happened since. A newer one proves nothing: another route may have opened it after a crash.
+        // A crash ends all sessions, so a working connection that predates this lane's last check of the server's
+        // process list proves that no crash has happened since. A newer connection proves nothing: another route may
+        // have opened it after a crash.
         let server_verified = self.epoch.verified_at().is_some_and(|verified_at| session.is_older_than(verified_at));
         let sent_at = Instant::now();
         if was_idle && !self.bypass_idle_check {

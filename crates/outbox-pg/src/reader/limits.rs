@@ -7,7 +7,7 @@ use outbox_core::Backoff;
 /// The timeout of a normal read. It allows for 16 MiB over a slow link, or a scan through many dead rows.
 pub(crate) const BASE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Timeouts grow to about 10 minutes, enough for the largest possible row at 2 MB/s.
+/// The read timeout grows with repeated timeouts to about 10 minutes, enough for the largest possible row at 2 MB/s.
 const TIMEOUTS: Backoff = Backoff::new(BASE_TIMEOUT, Duration::from_secs(640));
 
 /// The maximum number of times that timeouts reduce a read's byte limit. Each reduction divides it by four, so 12 take
@@ -36,7 +36,7 @@ impl ReadLimit {
         TIMEOUTS.delay(self.steps + 1)
     }
 
-    /// Whether reads need longer timeouts than those in `read_begin.sql`.
+    /// Whether earlier reads have timed out, so that reads need longer timeouts than those in `read_begin.sql`.
     pub(crate) fn is_slow(&self) -> bool {
         self.steps > 0
     }
@@ -45,7 +45,7 @@ impl ReadLimit {
         self.responded = true;
     }
 
-    /// Records a failed read. Only timeouts shrink the next one.
+    /// Records a failed read. If it timed out on a working connection, the next read is smaller and gets more time.
     pub(crate) fn failed(&mut self, after: Duration, server_timed_out: bool) {
         let responded = std::mem::take(&mut self.responded);
         if server_timed_out || (responded && after >= self.timeout() - self.timeout() / 10) {
@@ -65,10 +65,11 @@ impl ReadLimit {
     }
 }
 
-/// The initial and minimum range. Scanning this many dead rows or other routes' events takes tens of milliseconds.
+/// The initial and minimum number of IDs that one read may scan. Scanning this many dead rows or other routes' events
+/// takes tens of milliseconds.
 const MIN_RANGE: i64 = 100_000;
 
-/// The range doubles after a read that is faster than this, because most of its IDs had no rows.
+/// The ID range doubles after a read that is faster than this. Such speed suggests that most of the IDs had no rows.
 const FAST: Duration = Duration::from_millis(250);
 
 /// The range halves after a read that is slower than this.
@@ -99,7 +100,8 @@ impl ScanRange {
         }
     }
 
-    /// Records a read that scanned up to `covered`. Its range ended at `end`, and the whole scan ends at `through`.
+    /// Adapts the range after one read of a scan that takes several. The read reached the ID `covered` and was limited
+    /// to `end`; the whole scan ends at `through`.
     pub(crate) fn record_scan(&mut self, covered: i64, end: i64, through: i64, elapsed: Duration) {
         match covered >= end {
             true if end < through => self.adapt(elapsed),

@@ -27,8 +27,8 @@ impl Default for Page {
 }
 
 impl Page {
-    /// Decodes rows up to the first one without its payload and headers. The statement reports in the `page` column
-    /// whether the byte limit was reached.
+    /// Decodes rows into a page. Stops before the first row whose `page` column shows that it exceeded the byte limit,
+    /// because such a row has no payload or headers.
     pub(crate) fn from_rows(rows: &[PgRow], max_events: usize) -> Result<Self, sqlx::Error> {
         let mut page = Self { events: Vec::with_capacity(rows.len()), ..Self::default() };
         if rows.len() >= max_events {

@@ -16,7 +16,8 @@ use crate::db::session::Session;
 use crate::db::sqlstate;
 use crate::reader::cursor::Bounds;
 
-/// The row and byte limits of a speculative read. The server buffers the whole result before it sends the first row.
+/// The row and byte limits of a speculative read. They are low because the server buffers the whole result of this read
+/// before it sends the first row.
 const MAX_EVENTS: usize = 100;
 const MAX_BYTES: usize = 1024 * 1024;
 
@@ -115,7 +116,7 @@ impl Plans {
                     // may have started after a crash, so repeat the sample with the process list.
                     rollback = "ROLLBACK;\n";
                 }
-                // A pooler switched to a backend that lacks the statements or already has them.
+                // A pooler switched backends: `EXECUTE` found no such statement, or `PREPARE` found that it exists.
                 Err(error) if sqlstate::PREPARED_MISMATCH.matches(&error) => rollback = "ROLLBACK;\n",
                 Err(error) => return Err(error),
             }

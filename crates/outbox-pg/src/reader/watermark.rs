@@ -145,8 +145,8 @@ impl Watermark {
             held
         };
         self.samples.retain(&mut is_held);
-        // The current sample advances the watermark too if its lock holders have ended. It is kept in either case,
-        // because `sampled_sequence` reads it.
+        // Called for its side effect: `is_held` raises `low` if the current sample has no lock holder to wait for. The
+        // sample is kept in either case, because `sampled_sequence` reads it.
         is_held(&current);
         self.low = low;
         self.samples.push_back(current);

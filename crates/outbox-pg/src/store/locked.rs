@@ -6,7 +6,7 @@ use sqlx::AssertSqlSafe;
 use sqlx::postgres::PgConnection;
 use uuid::Uuid;
 
-/// Sets the short `lock_timeout` of a first attempt.
+/// Sets a short `lock_timeout`, so that a settle or write-back soon fails on a locked row and can retry without it.
 pub(crate) const SET_LOCK_TIMEOUT: &str = include_str!("sql/lock_timeout.sql");
 
 /// Locks the given rows of `retries` and `events` without waiting. Returns the IDs of the rows that other sessions have

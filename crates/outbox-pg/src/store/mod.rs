@@ -63,7 +63,8 @@ const CACHED_IDS: &str = "the sequence events_id_seq must allocate ids one at a 
 pub struct PgStore {
     pool: Arc<Pool>,
     config: PgConfig,
-    /// Each route's connection quota, created on first use, and the ID of its row in `relays` while on standby.
+    /// For each route: its connection quota, created on first use, and the ID that this relay's row in `relays` has
+    /// while the relay is on standby.
     routes: Mutex<HashMap<String, (Arc<Sessions>, Uuid)>>,
     /// The connection quota of the reader of unrouted events.
     unrouted: Arc<Sessions>,

@@ -98,7 +98,8 @@ pub(crate) struct JoiningRelay<'a> {
     /// Receives the route's pause state, so that a restarted relay does not publish on a paused route before its first
     /// renewal.
     pub(crate) pauses: &'a Pauses,
-    /// A relay on standby never renews, so it checks for crashes when it tries to join.
+    /// The crash detector, if enabled. It also runs on each attempt to join, because a standby relay has no lease
+    /// renewals during which to check for crashed relays.
     pub(super) detector: Option<&'a CrashDetector>,
 }
 

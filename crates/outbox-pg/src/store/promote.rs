@@ -21,17 +21,18 @@ use crate::db::sqlstate;
 /// starting batches, and 15 s for the last batch. The 5 s and 15 s are the statement timeouts in the SQL files.
 const DEADLINE: Duration = Duration::from_secs(25);
 
-/// A call starts no new batch after this time.
+/// A promotion call starts no new batch once it has run for this long.
 const TIME_BUDGET: Duration = Duration::from_secs(5);
 
-/// The maximum events per batch, which take tens of milliseconds. The size shrinks after a timeout, as caused by a slow
-/// user-defined trigger.
+/// The maximum number of events in a batch. A full batch normally takes tens of milliseconds. Batches shrink after a
+/// timeout, which a slow user-defined trigger can cause.
 const MAX_BATCH: u32 = 1_000;
 
 /// The batch size grows only after a batch that took less than this.
 const FAST_BATCH: Duration = Duration::from_secs(1);
 
-/// The maximum rejected batches per call. Each one writes an error to the server log.
+/// One promotion call stops after PostgreSQL has rejected this many batches, because each writes an error to the server
+/// log.
 const MAX_REJECTIONS: u32 = 100;
 
 /// The interval between retries of rejected events, when there are too many to retry in every call.

@@ -1,4 +1,5 @@
-//! The latest report of each route, which is added to the condition that a renewal stores.
+//! Keeps each route's latest `RouteReport`, its settings and speed for operator tools. A lease renewal stores the
+//! report together with the route's condition.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,7 +14,7 @@ impl Reports {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(route.to_owned(), report);
     }
 
-    /// Serializes the condition with the route's report as its member `report`, which older releases ignore.
+    /// Serializes the condition as JSON and adds the route's report in the field `report`, which older releases ignore.
     pub(crate) fn with_condition(&self, route: &str, condition: &Condition) -> String {
         let condition = condition.to_json();
         match self.0.lock().unwrap_or_else(PoisonError::into_inner).get(route) {

@@ -144,7 +144,8 @@ fn inline_parameters(statement: &str, values: &[String]) -> String {
     filled(statement, &parameters)
 }
 
-/// Attributes a server error to the history copy, so that the caller can try the delete without it.
+/// Converts a server error into `HistoryRefused`, so that the caller can retry the delete without the copy to
+/// `history`. Errors that are unrelated to the statement are returned unchanged.
 fn history_error(error: StoreError) -> StoreError {
     if server_error(&error).is_none_or(|cause| sqlstate::UNRELATED_TO_STATEMENT.matches(cause)) {
         return error;
@@ -152,7 +153,7 @@ fn history_error(error: StoreError) -> StoreError {
     StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed").with_source(error)
 }
 
-/// Returns the lowest and highest ID if the events make up at least half of that range.
+/// Returns the lowest and highest row ID if the events use at least half of the IDs in that range.
 fn dense_range(confirmed: &[Confirmed]) -> Option<(i64, i64)> {
     let ids = || confirmed.iter().map(|event| event.id);
     let (lowest, highest) = (ids().min()?, ids().max()?);

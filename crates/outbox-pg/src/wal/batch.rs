@@ -18,7 +18,7 @@ use crate::db::row::DEFECT_HEADER;
 /// The maximum length of a name or content type, which the constraints of the `events` table enforce.
 const MAX_NAME_BYTES: usize = 255;
 
-/// Buffer capacity that is kept between batches.
+/// The maximum capacity that each buffer keeps when the batch is cleared for reuse.
 const RETAINED_BYTES: usize = 1024 * 1024;
 
 /// The column names that correspond to the elements of [`Event::names`].

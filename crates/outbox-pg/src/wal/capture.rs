@@ -124,8 +124,8 @@ impl Capture {
         observed.require_server(&source.sender)?;
         observed.require_no_gap(Some(&source.sender))?;
         let report = checks::run(conn, schema, config, &source.sender.application_name, Purpose::Stream).await?;
-        // If every mapped column exists now, any earlier row that lacks one predates that column. The decoder may then
-        // read missing optional columns as NULL for rows up to the current end of the WAL.
+        // If every mapped column exists now, a streamed row that lacks one was written before that column was added.
+        // The decoder may then read missing optional columns as NULL for rows up to the current end of the WAL.
         let columns_added_by = if report.lacks_column { Lsn::default() } else { observed.flushed };
         let warnings = report.require_no_errors()?;
         for warning in warnings.iter().filter(|warning| !self.warnings.contains(warning)) {

@@ -17,7 +17,7 @@ pub(super) fn map(content: &[u8], origin: Origin, batch: &mut Batch) {
     let fields = match serde_json::from_slice(content) {
         Ok(fields) => Fields(fields),
         Err(error) => {
-            // Report only the position, because the parser's message can quote the payload.
+            // Report only the line and column of the error, because the parser's message can quote the payload.
             let reason = format!("message: not a JSON object (line {}, column {})", error.line(), error.column());
             return batch.push_defect(&Event { origin, id: origin.event_id(), ..Event::default() }, content, &reason);
         }

@@ -138,9 +138,10 @@ impl<'a> Reader<'a> {
         Ok(reply_requested)
     }
 
-    /// Returns the current batch if it should be handed to the writer now. An empty batch, which only stores the
-    /// position, is due only periodically: each write produces WAL that moves the position again, so the writes would
-    /// never stop.
+    /// Returns the current batch if it should be handed to the writer now.
+    ///
+    /// An empty batch only stores the position, and is normally returned once per `idle_checkpoint`. Without that limit
+    /// the writes would never stop, because each one produces WAL that moves the position again.
     fn take_batch(&mut self) -> Option<Batch> {
         let now = Instant::now();
         let is_due = !self.filling.is_empty() || self.halt.is_some() || now >= self.next_checkpoint;
@@ -175,8 +176,10 @@ impl<'a> Reader<'a> {
 struct Feedback(Option<Checkpoint>);
 
 impl Feedback {
-    /// Records a stored position, unless an earlier one still awaits its acknowledgement. If each new one replaced it,
-    /// the stream would never catch up under load and the slot would never advance.
+    /// Records a stored position, unless an earlier one still awaits its acknowledgement.
+    ///
+    /// If each new position replaced the pending one, the stream would never reach the pending `barrier` under load,
+    /// and the slot would never advance.
     fn stored(&mut self, checkpoint: Checkpoint) {
         self.0.get_or_insert(checkpoint);
     }

@@ -24,7 +24,7 @@ use crate::db::schema::SchemaName;
 /// interval is `idle_checkpoint`.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-/// The longest pause while waiting for a source transaction to become visible.
+/// The maximum delay between checks of whether a source transaction has become visible to other sessions.
 const MAX_VISIBILITY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The slowest expected write rate. The timeout for storing a batch is extended by its size divided by this rate.

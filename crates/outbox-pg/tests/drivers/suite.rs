@@ -7,7 +7,7 @@ use crate::services::postgres::test_database_or_skip;
 
 pub(crate) const SCHEMA: &str = "My \"outbox\" $1";
 
-/// Covers each nullable column, and each empty value that must not become `NULL`.
+/// Returns test events that cover each nullable column, and each empty value that must not become `NULL`.
 pub(crate) fn events() -> Vec<NewEvent> {
     let event = |payload| NewEvent::new("order", "Zoë's {\"17\", NULL}\\", "changed", payload);
     vec![
@@ -41,7 +41,8 @@ macro_rules! write_events {
 }
 pub(crate) use write_events;
 
-/// Calls `transact(url, commit)` once to roll back and once to commit. `Send` is required by web frameworks.
+/// Calls `transact(url, commit)` once to roll back and once to commit. Its future must be `Send`, because web
+/// frameworks require that of an application's handlers.
 pub(crate) async fn check<F: Future<Output = Vec<EventId>> + Send>(name: &str, transact: impl Fn(String, bool) -> F) {
     let Some(database) = test_database_or_skip(name) else { return };
     let outbox = Outbox::new(SchemaName::new(SCHEMA).unwrap());

@@ -82,7 +82,7 @@ async fn only_operator_role_can_discard_dead_letters() {
     assert!(denied.to_string().contains("permission denied"), "{denied}");
 }
 
-/// A full page of 1,000 large events would exceed the statement timeout.
+/// A row limit is not enough: a page of 1,000 large events would exceed the statement timeout.
 #[tokio::test]
 async fn redrive_and_skip_pages_are_limited_by_bytes() {
     let Some(database) = prepared("dead_large", 10).await else { return };

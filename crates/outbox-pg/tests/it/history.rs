@@ -181,7 +181,7 @@ async fn replay_enqueues_nothing_if_history_rows_were_rewritten_after_the_search
     assert_eq!((moved, number(&mut conn, "SELECT count(*) FROM outbox.events").await), (Some(9), 9));
 }
 
-/// A full page of 1,000 large events would exceed the statement timeout.
+/// A row limit is not enough: a page of 1,000 large events would exceed the statement timeout.
 #[tokio::test]
 async fn replay_pages_are_limited_by_bytes() {
     let Some(database) = Database::migrated("history_bytes").await else { return };
@@ -197,7 +197,7 @@ async fn replay_pages_are_limited_by_bytes() {
     assert_eq!(moved.unwrap(), Some(4));
 }
 
-/// The default partition is too large to scan while holding a lock that blocks writers.
+/// Attaching a partition must not scan a large default partition while it holds a lock that blocks writers.
 #[tokio::test]
 async fn large_default_partition_does_not_block_writers_and_is_purged_in_batches() {
     const FILL: &str = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
@@ -206,7 +206,7 @@ async fn large_default_partition_does_not_block_writers_and_is_purged_in_batches
                           FROM generate_series(1, 100000) AS i";
     let Some(database) = Database::migrated("history_large").await else { return };
     let (mut conn, mut writer) = (database.connect().await, database.connect().await);
-    // This many rows would trigger autovacuum, whose lock would make the steps below time out.
+    // Disable autovacuum: the 100,000 rows would trigger it, and its lock would make the steps below time out.
     run(&mut conn, "ALTER TABLE outbox.history_default SET (autovacuum_enabled = off)").await.unwrap();
     run(&mut conn, FILL).await.unwrap();
     // Simulate a constraint left by a relay that crashed long ago. It would reject newly published events.

@@ -28,7 +28,8 @@ const RECORD_STEPS: &str = "
     CREATE TRIGGER record_step AFTER INSERT OR DELETE ON outbox._sqlx_migrations
       FOR EACH ROW EXECUTE FUNCTION public.record_step()";
 
-/// Counts the sessions that wait for advisory lock 1 while holding a lock that blocks writers.
+/// Counts the migration runs that `park_after` has paused on advisory lock 1 while they hold a lock that blocks
+/// writers.
 const PARKED: &str = "
     SELECT count(DISTINCT pid) FROM pg_locks AS awaited JOIN pg_locks AS held USING (pid)
      WHERE NOT awaited.granted AND awaited.locktype = 'advisory' AND awaited.objid = 1

@@ -68,7 +68,8 @@ async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
         assert_eq!(events.len(), 5_000);
         reader.settle(&events).await;
     }
-    // Each read rescans the range of the previous one, so do two small reads before measuring.
+    // Each read rescans the ID range of the previous one. Do two small reads first, so that the measured read does not
+    // rescan the last 5,000 events.
     touched(&mut reader).await;
     touched(&mut reader).await;
     let during = touched(&mut reader).await;
@@ -76,7 +77,7 @@ async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
     let all = pages(&server, "SELECT count(*) FROM outbox.events");
     println!("pages of a read: {before} before, {during} with 50 000 dead rows on {all} pages");
     assert!(all > 500, "the table should still hold dead rows: {all} pages");
-    // Allow for one more index level, and for the events to span one more page in both the table and the index.
+    // The margin allows for one more index level, and for the events to span one more page in both table and index.
     assert!(during <= before + 6, "{before} before, {during} now");
 }
 

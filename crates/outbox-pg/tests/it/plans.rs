@@ -38,8 +38,8 @@ const BURY: (&str, &str) =
     (include_str!("../../src/store/sql/bury.sql"), "bigint[], uuid[], integer[], text[], text[]");
 const RETRY_STATES: (&str, &str) = (include_str!("../../src/store/sql/retry_states.sql"), "bigint[], uuid[]");
 
-/// Returns the `EXPLAIN ANALYZE` output for these parameter values. Forces a custom plan, as the store's statements
-/// use.
+/// Returns the `EXPLAIN ANALYZE` output for these parameter values. Forces a custom plan, because the store's unnamed
+/// statements are also planned for their actual values.
 pub(crate) async fn plan(conn: &mut PgConnection, begin: &str, (sql, kinds): (&str, &str), values: &str) -> String {
     let sql = sql.replace("{schema}", "outbox");
     let begin = begin.replace("{schema}", "outbox").replace("{limit_ms}", "15000").replace("{idle_ms}", "15000");
@@ -206,8 +206,8 @@ async fn reads_and_settles_use_expected_number_of_round_trips() {
     // A read takes three messages: the watermark sample together with `BEGIN`, the query, and `COMMIT`.
     assert_eq!((after_read - before, after_settle - after_read), (3, 1));
 
-    // The reader has caught up, and events now arrive one at a time. At first it uses a separate message to check the
-    // sequence for new events before each read.
+    // Events now arrive one at a time, and each read takes one message. The exception is the first read after an empty
+    // one, which spends an extra message on checking whether it can be skipped.
     let mut trickle = Vec::new();
     for _ in 0..4 {
         insert(&mut conn, "a").await;

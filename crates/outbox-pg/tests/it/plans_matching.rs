@@ -26,7 +26,8 @@ const SWEEP: (&str, &str) = (
 const EVENTS: u32 = 200_000;
 /// Filter parameters that select cart events, which are one in 1,000.
 const CARTS: &str = "'{cart}', '{%}', '{}', '{}', '{}', '{}', -1";
-/// Filter parameters for a catch-all route after earlier routes of each filter shape. Only cart events remain.
+/// Filter parameters for a catch-all route whose earlier routes match by aggregate type, by event type and by both.
+/// They leave only cart events.
 const LEFT_OVER: &str = "'{%}', '{%}', '{invoice,box%}', '{late,%.late}', '{order,order}', '{chan%,paid}', -1";
 const SCAN_RANGE: i64 = 100_000;
 

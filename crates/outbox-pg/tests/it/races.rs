@@ -42,7 +42,7 @@ async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
     let stores: Vec<_> = (0..8).map(|_| store(&database)).collect();
     let mut conn = database.connect().await;
     let mut last_token = 0;
-    // The first round also creates the bucket rows, and the third finds expired leases.
+    // The first round also creates the bucket rows. Later rounds follow a clean release or expired leases in turn.
     for round in 0..6 {
         let mut claims = JoinSet::new();
         for store in &stores {

@@ -1,5 +1,5 @@
-//! Tests that a lane reports events that invalidate its row IDs, such as a restart, and that a new lane reads from
-//! zero. Also covers very large IDs.
+//! Tests that a lane reports changes that invalidate its row IDs, such as a server restart, and that a new lane reads
+//! from zero. Also covers very large IDs.
 
 use std::time::Duration;
 

@@ -97,7 +97,7 @@ async fn publish(conn: &mut PgConnection, reader: &mut Reader, events: i64) {
     }
 }
 
-/// The last partition's range ends while no relay is creating new partitions.
+/// Simulates the last history partition's time range running out while no relay is creating new partitions.
 #[tokio::test]
 async fn missing_partition_does_not_block_settling_and_is_created_later() {
     const LAST: &str = "

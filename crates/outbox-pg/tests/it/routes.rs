@@ -216,7 +216,7 @@ async fn different_route_configurations_are_never_active_together() {
                 claims.spawn(async move { (Arc::clone(&store), store.acquire(&selection, LEASE).await.unwrap()) });
             }
         }
-        // Include members without buckets, because they may acquire some later.
+        // Keep every relay that joined, even without buckets, because it may acquire some later.
         let joined = |(store, won)| match won {
             Acquisition::Owned(ownership) => Some((store, ownership)),
             Acquisition::Lost | Acquisition::OtherRoutes { .. } => None,

@@ -216,7 +216,7 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
     run(&mut conn, bad).await.unwrap();
     Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("good")).await.unwrap();
     let store = store(&database);
-    // Once the store knows the rejected events, they no longer delay a new event.
+    // The first round needs two calls to get past the 120 rejected events. The second resumes after them and needs one.
     for calls in [vec![(0, true), (1, false)], vec![(1, false)]] {
         for (moved, more) in calls {
             let promotion = store.promote(ROUTE).await.unwrap();
@@ -229,7 +229,8 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
     }
 }
 
-/// On another connection, the next promotion could start before the failed one has released the advisory lock.
+/// If a failed promotion just dropped its connection, the next one could start on a new connection before the server
+/// had released the advisory lock.
 #[tokio::test]
 async fn failed_promotion_is_rolled_back_without_opening_a_new_connection() {
     let Some(database) = Database::migrated("scheduled_rollback").await else { return };

@@ -44,7 +44,7 @@ enum Variant {
     AcceptsStaleRows,
     /// Does not forget the IDs of a released bucket.
     KeepsReleasedIds,
-    /// Continues reloading spilled keys after gaining buckets.
+    /// Keeps its list of spilled aggregates after gaining buckets, although the rewound cursor rereads their events.
     KeepsSpillsOnGain,
 }
 
@@ -76,7 +76,7 @@ struct Schedule {
     cursor: Cursor,
     phase: Phase,
     limit: usize,
-    /// The scan range of a filtered read, or `None` without a filter.
+    /// The maximum number of IDs that a filtered read scans, or `None` if the route has no filter.
     range: Option<i64>,
     /// The number of routes. An aggregate belongs to the route under test if it is a multiple of this number.
     routes: u64,
@@ -272,7 +272,7 @@ impl Schedule {
         self.phase = match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Idle => match self.reread_from.filter(|_| self.random.one_in(2)) {
                 Some(after) => Phase::Keys { table: self.server.table.clone(), after },
-                // The sequence value alone shows that the read would find nothing.
+                // Skip the read if the sequence value alone shows that it would find nothing.
                 None if self.skips_read() => Phase::Idle,
                 None => Phase::SequenceRead(self.server.sequence),
             },

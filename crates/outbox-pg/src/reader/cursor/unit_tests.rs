@@ -1,4 +1,4 @@
-//! Example-based tests of the cursor: the exclusion limit, skipped reads and filtered scans.
+//! Example-based tests of the cursor: the limit on the row IDs that a read excludes, skipped reads and filtered scans.
 
 use super::*;
 

@@ -5,7 +5,7 @@
 -- A limit per row bounds the size of the page at a third of the cost of a running sum. `page` is 1 for a row that fits.
 -- It is 0 for a row that is too large, or that is compressed and so has an unknown size. Such a row is returned without
 -- its payload and headers, and the lane repeats the read with read_forward_sized.sql.
--- `IS NOT TRUE` instead of NOT lets PostgreSQL 14 hash the array too.
+-- The excluded IDs are tested with `IS NOT TRUE` instead of NOT, so that PostgreSQL 14 also uses a hash lookup.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN e.fits THEN e.payload END AS payload,
        CASE WHEN e.fits THEN e.payload_bytes END AS payload_bytes, e.content_type,

@@ -3,8 +3,8 @@
 -- Index: events_pkey and retries_pkey from $1, in a merge join. Locks: AccessShareLock.
 -- `Plans::new` derives the speculative read from this statement by replacing the text `e.created_at`.
 --
--- `IS NOT TRUE` instead of NOT lets PostgreSQL 14 hash the array too. The size of an uncompressed value is known
--- without fetching it, whereas a compressed value must be decompressed.
+-- The excluded IDs are tested with `IS NOT TRUE` instead of NOT, so that PostgreSQL 14 also uses a hash lookup. The
+-- size of an uncompressed value is known without fetching it, whereas a compressed value must be decompressed.
 --
 -- `page` is 1 for a row that fits, and 2 for a row that fits and reaches the byte limit, so that later rows are
 -- omitted. It is 0 for a row that would exceed the limit. That row is returned without its payload and headers, and is

@@ -16,11 +16,11 @@ use crate::db::error::store_error;
 /// The timeout for connecting and taking the lock, and for each ping.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Pings detect a connection that was lost without a TCP reset.
+/// How often the lock's connection is pinged, to detect that it was lost without a TCP reset.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The first delay before trying to take the lock again. It grows tenfold, so that two attempts fit into the grace
-/// period before other relays evict this one, and a long outage causes few further attempts.
+/// The first delay before retaking the lock. Each further delay is ten times longer, so two attempts fit into the grace
+/// period before other relays evict this one, and a long outage causes few attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
@@ -75,7 +75,7 @@ async fn hold(connector: Connector, key: i32, state: watch::Sender<State>) {
                 state.send_replace(State::Unavailable);
                 return;
             }
-            // The store's other calls report database outages.
+            // Log only at debug level, because the store's other calls already report database outages.
             Ok(Err(error)) => tracing::debug!(%error, "failed to take the liveness lock"),
             Err(_) => tracing::debug!("timed out taking the liveness lock"),
         }
@@ -85,7 +85,8 @@ async fn hold(connector: Connector, key: i32, state: watch::Sender<State>) {
     }
 }
 
-/// Returns `None` behind a transaction pooler, where the lock would belong to the pooler's session.
+/// Connects and takes the liveness lock. Returns `None` behind a transaction pooler, where the lock would belong to the
+/// pooler's session.
 async fn lock(connector: &Connector, key: i32) -> Result<Option<PgListener>, StoreError> {
     let failed = |error| store_error("taking the liveness lock", error);
     let (other, host) = connector.select_host().await?;

@@ -98,7 +98,7 @@ impl CrashDetector {
         Ok(Some(Marker(marker)))
     }
 
-    /// Starts the lock's task on first use.
+    /// Returns a receiver for the liveness lock's state. The first call starts the task that holds the lock.
     fn state(&self) -> watch::Receiver<State> {
         let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
         lock.get_or_insert_with(|| LivenessLock::spawn(self.config.listen_connector(), self.key)).state()

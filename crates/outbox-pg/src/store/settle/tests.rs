@@ -96,7 +96,7 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
             .await
             .unwrap_err();
     assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable);
-    // The client and the server both enforce a third of the lease; either may report first.
+    // The client and the server both time out after 4 s, a third of the 12 s lease. Either may report it first.
     let cause = format!("{timed_out:?}");
     assert!(cause.contains("within 4s") || cause.contains("canceling statement"), "{cause}");
     await_no_lock_waiters(&mut watch).await;

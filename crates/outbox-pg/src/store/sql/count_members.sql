@@ -1,6 +1,6 @@
 -- Called by: Store::acquire and Store::take_more, after lock_config.sql. Counts the active members that have this
--- relay's route and fingerprint. The second column counts those older than this relay, and is NULL while this relay is
--- new.
+-- relay's route and configuration fingerprint. The second column counts those that joined before this relay. It is NULL
+-- until this relay becomes active, which renew.sql decides.
 -- $1 owner ID.
 -- Index: none (one row per relay and route). Locks: AccessShareLock.
 SELECT count(other.id),

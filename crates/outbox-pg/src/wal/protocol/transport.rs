@@ -117,8 +117,8 @@ fn tls_error(problem: impl Display) -> CaptureError {
     CaptureError::refused(format!("replication connection: TLS: {problem}"))
 }
 
-/// Verifies the server's certificate as far as `sslmode` requires. For a remote server, a weak mode has already been
-/// raised to `verify-full` when the connection string was parsed.
+/// Verifies the server's certificate as far as `sslmode` requires. For a remote server, parsing the connection string
+/// has already raised `allow`, `prefer` and `require` to `verify-full`.
 #[derive(Debug)]
 struct Verifier {
     mode: PgSslMode,

@@ -1,9 +1,9 @@
 -- Called by: Observed::load. Returns the stored capture position, the slot's state and a fingerprint of the publication
 -- as one JSON object, or no row on a replica. $1 the name of the slot and the publication, or NULL for the stored name.
 -- The fingerprint changes if the publication is altered, a table is added, removed, renamed or replaced, or a partition
--- is unlogged. It includes the xmin of the publication's row, which a mere change of owner also updates. That case is
--- recognized and keeps the stored xmin: the same transaction also wrote the owner's pg_shdepend row or, for the
--- bootstrap superuser, which has no such row, the row type of a published table.
+-- is unlogged. It includes the xmin of the publication's row, but a harmless change of owner also updates that xmin.
+-- The fingerprint then keeps the stored xmin. A change of owner is recognized by another row with the same xmin: the
+-- pg_shdepend row of the owner or, for the bootstrap superuser, which has none, the row type of a published table.
 -- Columns that older servers lack are read through to_jsonb.
 -- Index: capture_position_pkey. Locks: none on source tables.
 WITH RECURSIVE stored AS (

@@ -8,7 +8,7 @@ use std::hash::BuildHasher;
 use super::server::{Server, Step, Transaction};
 use super::*;
 
-/// One of the three observations that a read makes.
+/// One of the three things that a read observes: the sequence value, the lock holders, or a snapshot of the rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Observation {
     Sequence,
@@ -82,7 +82,7 @@ impl State {
             self.cursor.update_known(&std::mem::take(&mut self.forget), &[]);
         }
         if let Some(observation) = order.get(self.read.observed) {
-            // The sequence value alone may show that the read would find nothing.
+            // Skip the read if the sequence value alone shows that it would find nothing.
             if self.read.observed == 0 && *observation == Sequence && self.cursor.can_skip_read(self.server.sequence) {
                 return true;
             }
