@@ -7,8 +7,8 @@ use outbox_core::{Change, Envelope, EventId, WriteBack};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-/// Queue capacity per observer, shared by all routes. Half of it holds two default windows of published events, and the
-/// other half is reserved for failures. Uses about 2 MB, or 40 MB with the longest names and errors.
+/// Queue capacity per observer, shared by all routes. Half is for published events, twice the default `window` of
+/// 2,000; half is reserved for failures. Uses about 2 MB, or 40 MB with the longest names and errors.
 const QUEUE_CAPACITY: usize = 8192;
 
 /// Capacity that notifications of published events may not use, so that a burst of them cannot displace a dead letter.

@@ -60,7 +60,8 @@ const ATOMIC_WRITE_BYTES: usize = if cfg!(target_os = "linux") { 4096 } else { 5
 
 struct Output {
     writer: Box<dyn Write + Send>,
-    /// Whole lines are combined into writes of at most this size. Zero unless the writer is known to be unbuffered.
+    /// Whole lines are combined into writes of at most this size. Zero, which writes each line separately, unless the
+    /// writer is known to be unbuffered.
     chunk_bytes: usize,
     /// The last line is incomplete, so the next write must start with a line break.
     has_partial_line: bool,

@@ -9,7 +9,7 @@ use crate::token::Token;
 pub struct Auth {
     pub(super) token: Option<Token>,
     pub(super) read_token: Option<Token>,
-    /// The binary listens on a loopback address, where it needs no token.
+    /// Whether the binary listens on a loopback address, where a token is optional.
     pub(super) is_loopback: bool,
     pub(super) is_external: bool,
 }

@@ -100,7 +100,7 @@ pub(super) fn router(Probes { relay, is_public, api }: Probes) -> Router {
     if is_public { router } else { router.route_layer(from_fn_with_state(api, hide_details)) }
 }
 
-/// Orchestrators need only the status code of a probe, so that stays public.
+/// Gives unauthorized callers only a probe's status code, which is all that orchestrators need, and no metrics.
 async fn hide_details(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
     match api.authorize(&request) {
         Ok(_) => next.run(request).await,

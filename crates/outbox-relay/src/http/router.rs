@@ -24,7 +24,7 @@ pub struct AdminRouter {
     /// The name and health of the relay in this process.
     relay: Option<(String, PgRelayHealth)>,
     figures: LatestFigures,
-    /// Runs with the router if there is no relay.
+    /// Queries the database for `figures`. Set only if there is no relay in this process to do so.
     sampler: Option<Sampler>,
     has_public_probes: bool,
     local: LocalConfig,

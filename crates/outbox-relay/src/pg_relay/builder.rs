@@ -18,7 +18,8 @@ use crate::{Relay, RouteConfig, RouteError};
 /// The default polling interval while the doorbell is listening. Polling is then a fallback for missed notifications.
 pub(crate) const DOORBELL_FALLBACK: Duration = Duration::from_secs(2);
 
-/// Valid retention periods. Retention runs hourly, and its cutoff must be a valid PostgreSQL timestamp.
+/// Valid retention periods: at least an hour, because retention runs hourly, and at most 100 years, so that the cutoff
+/// is a valid PostgreSQL timestamp.
 pub(crate) const RETENTION_PERIODS: RangeInclusive<Duration> =
     Duration::from_secs(3_600)..=Duration::from_secs(36_500 * 86_400);
 
@@ -179,7 +180,7 @@ impl PgRelayBuilder {
     }
 
     fn store(&self) -> Result<PgStore, ConfigError> {
-        // The engine's builder reports invalid routes.
+        // Ignore invalid routes here, because the engine's builder reports them.
         if let Ok(routes) = Routes::new(self.routes.iter().map(|(route, _)| (&route.name, route.filter.clone()))) {
             self.database.check_routes(&routes)?;
         }

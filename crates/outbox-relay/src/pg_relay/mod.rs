@@ -106,7 +106,7 @@ impl PgRelay {
         }
         let mut running = pin!(self.relay.run(self.health.shutdown.cancelled()));
         let result = tokio::select! {
-            // The engine returns `Ok` only after the token is cancelled, which the other branch does.
+            // The engine returns `Ok` only after `health.shutdown` is cancelled, which the other branch does.
             Err(error) = &mut running => Err(error),
             output = shutdown => {
                 self.health.shutdown.cancel();

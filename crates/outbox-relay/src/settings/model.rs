@@ -27,7 +27,8 @@ use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
 use crate::token::Token;
 use crate::{OnDead, Ordering, RouteConfig};
 
-/// The Debezium format defaults to the topics of Debezium's router, where existing consumers subscribe.
+/// Sets the default `topic` of routes with the Debezium format to that of Debezium's outbox event router, where
+/// existing consumers subscribe.
 pub(super) fn choose_topics(values: &mut Values, layers: &Layers) {
     for (route, name) in layers.brokers.keys() {
         let format = values.get(&Path::of_route(*route, "format"));
@@ -48,7 +49,8 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Invalid values fall back to their defaults, so that validation can continue.
+    /// Builds the settings and adds every error to `problems`. Invalid values fall back to their defaults, so that
+    /// validation can continue.
     pub(super) fn build(&self, needs: Needs, problems: &mut Vec<Problem>) -> Option<Settings> {
         let routes = self.routes(needs.route, problems);
         let all = self.all_routes(&routes, problems);
@@ -163,7 +165,7 @@ impl Reader<'_> {
         }
         problems.extend(config.validate().err().map(|error| self.problem(&path(&error.field), error.problem)));
         // Capture uses `relay.lease`, which is validated with the routes. Cap it, because routes allow longer leases
-        // than the server's timeout settings do.
+        // than fit in the PostgreSQL timeout settings that capture derives from it.
         if let Some(Value::Duration(lease)) = self.value(&relay("lease")) {
             config.lease = lease.min(Duration::from_hours(24));
         }
@@ -273,8 +275,8 @@ impl Reader<'_> {
                     let path = Path::of_route(index, &format!("{}.{name}", route.broker.name()));
                     problems.push(self.problem(&path, problem));
                 }
-                // Building the publisher validates its configuration without connecting. Other failures recur at
-                // startup.
+                // Building the publisher validates its configuration without connecting. Ignore failures other than
+                // configuration errors, because startup builds the publisher again and reports them.
                 if let Err(Failure::Config(own)) = connect(&route.broker, &route) {
                     problems.extend(own.into_iter().map(|problem| self.with_origin(problem)));
                 }

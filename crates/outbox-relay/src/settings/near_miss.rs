@@ -10,7 +10,8 @@ use super::registry::{Registry, compiled_in};
 use super::table::Broker;
 use crate::failure::problem::{MAX_PROBLEMS, Problem};
 
-/// Returns a hint for each such variable, unless the intended one is set too. Values are never read.
+/// Returns a hint for each variable that resembles a setting, unless the correct variable is set too. Values are never
+/// read.
 pub(crate) fn variables(env: &[(OsString, OsString)], brokers: &'static [Broker]) -> Vec<Problem> {
     let registry = Registry::new(brokers, &compiled_in(brokers));
     let mut keys = known_keys(&registry);

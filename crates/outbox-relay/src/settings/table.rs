@@ -25,12 +25,12 @@ pub(crate) struct Broker {
     pub(crate) about: &'static str,
     pub(crate) keys: &'static [Key],
     /// The keys whose values identify the destination. Relays of different releases compare a hash of the values, so a
-    /// released list must not change. An empty name stands for an empty value, which keeps the hash equal to that of
-    /// earlier releases.
+    /// released list must not change. Each `""` entry adds an empty value, as padding that keeps the hash equal to that
+    /// of earlier releases.
     pub(crate) destination_keys: &'static [&'static str],
     /// The keys that hold URLs, whose embedded credentials are redacted from errors.
     pub(crate) url_keys: &'static [&'static str],
-    /// The keys that could be mistaken for templates. A placeholder in one of them causes a warning.
+    /// The keys that are used literally but could be mistaken for templates. A placeholder in one causes a warning.
     pub(crate) literal_keys: &'static [&'static str],
     /// Whether the destination is a single stream of lines, which allows only one route and the `plain` format.
     pub(crate) is_line_stream: bool,
@@ -108,7 +108,7 @@ impl Table {
         }
     }
 
-    /// A value that changes when the content of a secret or certificate file does.
+    /// A hash of the table's text values and of the files that they name, to detect a changed secret or certificate.
     pub(crate) fn files_digest(&self) -> u64 {
         let mut digest = DefaultHasher::new();
         for key in self.broker.keys {

@@ -21,7 +21,7 @@ pub enum DestinationState {
     Up,
     /// Paused as a whole, with the reason.
     Paused(String),
-    /// Some topics are paused, with the first reason.
+    /// Some topics are paused: their number, and the reason for the first one.
     TopicsPaused(usize, String),
 }
 
@@ -29,7 +29,7 @@ pub enum DestinationState {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RouteStatus {
-    /// Whether this relay owns a share of the route. A relay waiting for a share is still ready.
+    /// Whether this relay owns any of the route's buckets. A relay that is waiting for buckets is still ready.
     pub owner: bool,
     /// How many of the route's 64 buckets this relay owns.
     pub buckets: usize,
@@ -115,9 +115,9 @@ pub struct Counters {
     pub dead_letters: AtomicU64,
     /// Events that failed permanently and blocked their aggregate.
     pub blocked: AtomicU64,
-    /// Late commits found by the look-back.
+    /// Events that committed after the cursor had passed their ID, and that a regular read found (the look-back).
     pub late_look_back: AtomicU64,
-    /// Late commits found only by the full sweep: a nonzero value indicates a bug.
+    /// Events that regular reads missed and only the periodic full sweep found. A nonzero value indicates a bug.
     pub late_full_sweep: AtomicU64,
     /// Published events deleted without a history row because the insert failed.
     pub history_lost: AtomicU64,

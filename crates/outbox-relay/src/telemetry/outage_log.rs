@@ -4,8 +4,8 @@ use tokio::time::Instant;
 
 use super::log_limit::{LogLimit, PERIOD};
 
-/// Outages per dependency that are logged in full in one period. Further outages of a flapping dependency are logged
-/// only if they persist.
+/// The limit on outages of one dependency that are logged from their start in each `PERIOD`. Further outages are logged
+/// only if they last a whole `PERIOD`.
 const OUTAGES: u32 = 2;
 
 /// Logs the outages of one dependency.

@@ -199,7 +199,7 @@ impl Reporter {
         }
     }
 
-    /// The number last passed to [`locked`](Self::locked).
+    /// The number of events that wait for row locks, as last passed to [`locked`](Self::locked).
     pub(crate) fn locked_events(&self) -> usize {
         self.status.borrow().locked
     }

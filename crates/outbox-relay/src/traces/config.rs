@@ -27,8 +27,8 @@ pub struct TracesConfig {
     pub authorization_source: Option<outbox_core::SecretSource>,
     /// The attribute `service.name` of all spans. Default `outbox-relay`.
     pub service_name: String,
-    /// Additional request headers, treated as secrets. An `authorization` header here is replaced by the field of that
-    /// name, and is also refused over plain HTTP to a remote host. Default: none.
+    /// Additional request headers, treated as secrets. The `authorization` field overrides a header of that name here.
+    /// Like the field, such a header is refused over plain HTTP to a remote host. Default: none.
     pub headers: Vec<(String, String)>,
     /// Additional resource attributes, such as `service.instance.id`. `service_name` takes precedence. Default: none.
     pub resource_attributes: BTreeMap<String, String>,

@@ -35,7 +35,7 @@ const ASSUMED_ROLE: &str = "<AssumeRoleResponse><AssumeRoleResult><Credentials>\
     <AccessKeyId>ROLEKEY</AccessKeyId><SecretAccessKey>mock</SecretAccessKey>\
     <SessionToken>session</SessionToken><Expiration>2100-01-01T00:00:00Z</Expiration>\
     </Credentials></AssumeRoleResult></AssumeRoleResponse>";
-/// Named after the SHA-1 of the session name.
+/// The SSO token cache file. Its name is the SHA-1 of the SSO session's name, `outbox`.
 const SSO_CACHE: &str = ".aws/sso/cache/e60b6dc4736695d6447692fb7151e3de39229d9f.json";
 
 #[test]

@@ -9,7 +9,7 @@ use outbox_testkit::services::{browser, require_or_skip};
 use crate::binary::relay;
 use crate::running::Running;
 
-/// Inserted into every user-controlled field. The script checks that no `<mark>` element ever appears.
+/// HTML for every user-controlled field. `console.cjs` checks that it is escaped: no `<mark>` element may appear.
 const MARKUP: &str = r#""><mark>&amp;</mark>"#;
 
 const FAILING: &str = "00000000-0000-4000-8000-000000000001";

@@ -93,7 +93,7 @@ fn compose_database_url_connects_to_a_remote_host_without_tls() {
     let Some(server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
     let directory = tempfile::tempdir().unwrap();
     let generated = fs::read_to_string(generate_secrets(directory.path()).join("database_url")).unwrap();
-    // The resolver reads `127.1` as 127.0.0.1, but the relay treats it as a host name, like `postgres`.
+    // `127.1` resolves to 127.0.0.1, but the relay treats it as a remote host name, as it does Compose's `postgres`.
     let url = generated.replace("@postgres/app", &format!("@127.1:{}/postgres", server.port()));
     assert_ne!(url, generated);
     let migrate = |url: &str| relay(directory.path(), &["migrate", "up"], &[("OUTBOX__DATABASE__URL", url)], "");

@@ -115,7 +115,7 @@ fn hook_weight(manifest: &Value) -> Option<i64> {
     annotations["helm.sh/hook"].is_string().then(|| weight.parse().unwrap())
 }
 
-/// Moves the paths of secrets below the pod's root directory.
+/// Prefixes each `/run/secrets/` path in `text` with `root`, the directory that stands in for the pod's file system.
 fn relocate(text: &str, root: &Path) -> String {
     text.replace("/run/secrets/", &format!("{}/run/secrets/", root.display()))
 }

@@ -17,7 +17,7 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
     let running = Running::start(directory.path(), &env);
     let api: Value =
         Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
-    // The documentation can stand in for the served metrics, because another test checks that the two match.
+    // Look up metric names in the documentation. Another test checks that it matches the metrics that the relay serves.
     let metrics = include_str!("../../../../docs/metrics.md");
     let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {

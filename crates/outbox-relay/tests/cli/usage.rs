@@ -160,7 +160,7 @@ fn aggregate_split_warning_is_printed_once_per_route() {
     assert!(warnings[10].contains("routes `r10` and `r11` may split"), "{}", warnings[10]);
 }
 
-/// This includes errors from clap's argument parsing.
+/// Errors from clap's argument parsing are printed as JSON too.
 #[test]
 fn usage_errors_are_printed_as_json_when_json_output_is_selected() {
     let directory = tempfile::tempdir().unwrap();

@@ -43,7 +43,8 @@ async fn failing_aggregates_do_not_slow_healthy_ones() {
         insert(&store, (50..150).map(|n| format!("bad{n}")));
         let (running, started) = (run(config().with_max_attempts(3), &store, &publisher), Instant::now());
         publisher.wait_for(200).await;
-        // Requests without a response do not raise the concurrency limit, so the first 50 are sent two at a time.
+        // Requests without a response do not raise the concurrency limit, so the first 50 events go two at a time,
+        // which takes 25 round trips.
         let slow_start = if kind == ErrorKind::Unconfirmed { 25 * LATENCY } else { Duration::ZERO };
         assert!(started.elapsed() < slow_start + 2 * 20 * LATENCY, "{kind}: {:?}", started.elapsed());
         // An occasional success shows that the topic works, so the failing events use up their attempts.

@@ -60,7 +60,7 @@ async fn permanently_failed_event_blocks_only_its_aggregate() {
     }
 }
 
-// This also holds when a batch may contain several events of one aggregate.
+// Successors are blocked whether or not a batch may contain several events of one aggregate.
 #[tokio::test(start_paused = true)]
 async fn undecodable_event_blocks_its_successors() {
     for keeps_order_in_batch in [false, true] {

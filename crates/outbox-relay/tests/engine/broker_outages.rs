@@ -84,7 +84,8 @@ fn invoice(aggregate: &str) -> NewEvent {
     NewEvent::new("invoice", aggregate, "invoice.sent", Payload::raw_json("{}"))
 }
 
-/// Detects a busy loop. Polling 20 times per second accounts for 40 loop iterations per second.
+/// Asserts that the route is not in a busy loop. Polling 20 times per second takes 40 loop iterations per second, and
+/// the limit of 60 leaves a margin.
 fn assert_polls_only(turns: u64, seconds: u64) {
     assert!(turns < 60 * seconds, "{turns} loop iterations in {seconds} s");
 }

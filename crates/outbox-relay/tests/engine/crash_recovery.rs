@@ -40,7 +40,7 @@ async fn crash_marker_is_written_for_the_in_flight_event_and_cleared_on_acknowle
     running.stop().await;
 }
 
-// If the relay crashes before an acknowledged event is deleted, two events must not both have a crash recorded.
+// Otherwise a crash before an acknowledged event is deleted would be counted against both that event and the next.
 #[tokio::test(start_paused = true)]
 async fn crash_recovery_settles_each_event_before_recording_the_next_as_in_flight() {
     let store = MemoryStore::new();

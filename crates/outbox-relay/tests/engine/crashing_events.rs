@@ -81,8 +81,8 @@ async fn crashing_event_is_dead_lettered_and_others_are_delivered() {
     }
 }
 
-// The crashing event is deep in a hot aggregate. More of its predecessors are acknowledged but undeleted than the next
-// owner initially loads.
+// The crashing event is the 300th of its aggregate. A crash leaves earlier events acknowledged but not deleted, more of
+// them than the next relay loads at first.
 #[tokio::test(start_paused = true)]
 async fn event_that_crashes_the_relay_is_dead_lettered_even_behind_hundreds_of_events_of_its_aggregate() {
     const CRASHING_ID: i64 = 300;
@@ -208,7 +208,7 @@ async fn shutdown_during_crash_recovery_does_not_raise_the_crash_count_of_the_in
     assert_eq!(store.view(|view| view.deaths(ROUTE)), 0, "a clean release resets the crash count");
 }
 
-// Writing the crash mark can be fenced, lose its response or be rejected by the database.
+// Nothing is sent until the crash marker is stored. Its write can be fenced, lose its response or be rejected.
 #[tokio::test(start_paused = true)]
 async fn crash_recovery_records_an_event_as_in_flight_before_sending_it() {
     let store = MemoryStore::new();

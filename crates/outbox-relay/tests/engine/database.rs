@@ -72,7 +72,7 @@ async fn failed_publish_is_counted_as_one_attempt_even_if_its_write_back_is_retr
     (config.retry_initial, config.retry_max) = (60 * SECOND, 60 * SECOND);
     let running = run(config, &store, &publisher);
     publisher.wait_for(1).await;
-    // After the batch is rejected, its two write-backs are retried individually.
+    // Wait for five calls: three for the batch of two write-backs, which the third fault rejects, then one for each.
     store.wait_until(|view| view.calls(Call::WriteBack) >= 5).await;
     elapse(SECOND).await;
     store.view(|view| {

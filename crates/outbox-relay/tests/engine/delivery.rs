@@ -42,7 +42,7 @@ async fn delivery_uses_the_expected_number_of_store_calls() {
     settled(&store).await;
     let calls = |call| store.calls(call);
     assert_eq!([calls(Call::Acquire), calls(Call::OpenLane), calls(Call::Renew)], [1, 1, 1]);
-    // The backlog takes two reads of at most one batch each. The second reaches its end, so no third read is needed.
+    // 1,500 events take two reads of at most 1,000. The second reaches the end of the backlog, so there is no third.
     assert_eq!(calls(Call::Read), 2);
     assert_eq!(calls(Call::Settle), 2);
     assert_eq!([calls(Call::WriteBack), calls(Call::RetryStates), calls(Call::Sweep), calls(Call::Release)], [0; 4]);

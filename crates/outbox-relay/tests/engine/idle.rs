@@ -56,7 +56,8 @@ async fn event_that_crashes_every_run_until_idle_call_is_eventually_dead_lettere
     assert_eq!(store.view(|view| (view.pending(), view.dead_letters().len())), (0, 2));
 }
 
-/// If promotion fails, for example for lack of a privilege on `scheduled`, other events are still published.
+/// If moving due scheduled events to the outbox fails, for example for lack of a privilege, other events are still
+/// published.
 #[tokio::test(start_paused = true)]
 async fn failed_promotion_does_not_block_run_until_idle() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));

@@ -69,7 +69,8 @@ impl LogCapture {
     }
 }
 
-/// Routes already log database outages, so promotion failures are logged only when nothing else is failing.
+/// A failure to move due scheduled events to the outbox is not logged during a database outage, which the routes
+/// already log.
 #[tokio::test(start_paused = true)]
 async fn promotion_failures_are_logged_a_few_times_per_minute() {
     let (lines, _guard) = LogCapture::begin();

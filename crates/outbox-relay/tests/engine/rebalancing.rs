@@ -116,7 +116,7 @@ async fn relays_beyond_the_bucket_count_stand_by() {
     assert_eq!(idle.len(), 2);
     assert!(idle.iter().all(|relay| relay.health.status().not_ready().is_none()));
     assert_eq!(publisher.view(|view| (view.delivered().len(), view.copies())), (1_000, 0));
-    // Each of the 66 relays renews about three times per lease.
+    // Each of the 66 relays renews its 15 s lease about every 5 s. Allow one renewal every 4 s.
     let renewals = || stores.iter().map(|store| store.calls(Call::Renew)).sum::<u64>();
     let before = renewals();
     elapse(60 * SECOND).await;

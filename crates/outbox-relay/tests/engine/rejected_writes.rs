@@ -29,7 +29,7 @@ struct RejectingStore {
     undeletable: Mutex<Option<i64>>,
     deletions: AtomicUsize,
     statements: Mutex<Vec<Vec<i64>>>,
-    /// Results are truncated to this length.
+    /// The results of `write_back` and `retry_states` are truncated to this length.
     max_results: usize,
     /// The number of upcoming `promote` calls that find only rejected scheduled events.
     rejected_promotions: AtomicUsize,
@@ -263,7 +263,8 @@ async fn no_event_is_lost_when_the_store_returns_too_few_write_back_results() {
     task.await.unwrap().unwrap();
 }
 
-/// Each `promote` call skips 100 rejected events.
+/// The first 20 `promote` calls find only scheduled events that the database rejects. With 100 skipped per call, that
+/// simulates 2,000 such events.
 #[tokio::test(start_paused = true)]
 async fn scheduled_event_behind_thousands_of_rejected_ones_is_promoted_in_seconds() {
     let store = MemoryStore::new();

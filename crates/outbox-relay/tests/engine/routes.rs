@@ -107,8 +107,7 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
     healthy.wait_for(1_000).await;
     assert!(begun.elapsed() < SECOND, "the healthy route took {:?}", begun.elapsed());
     for part in 1..=6 {
-        // Even the short form of this test lasts three minutes, so the backoff reaches its 2 s maximum in the first
-        // iteration.
+        // Even the 30 s of the test's short form are enough for the failing routes' backoff to reach its 2 s maximum.
         elapse(SECOND * if is_full() { 600 } else { 30 }).await;
         let (inserted, before) = (Instant::now(), 1_000 + (part - 1) * 100);
         for number in 0..400 {
@@ -245,7 +244,7 @@ async fn relay_with_changed_routes_waits_for_old_relays_to_stop() {
     after.stop().await;
 }
 
-/// One task promotes due events every two seconds, and each event then goes to its own route.
+/// One task moves due scheduled events to the outbox every two seconds, and each event then goes to its own route.
 #[tokio::test(start_paused = true)]
 async fn scheduled_events_go_to_their_routes_when_they_are_due() {
     let store = MemoryStore::new();
@@ -274,8 +273,8 @@ async fn scheduled_events_go_to_their_routes_when_they_are_due() {
     running.stop().await;
 }
 
-/// A promotion can be slow because of a large batch, a slow database or a paused process. The next one must still run
-/// on time.
+/// Moving due scheduled events to the outbox can be slow because of a large batch, a slow database or a paused process.
+/// The next `promote` call must still run on time.
 #[tokio::test(start_paused = true)]
 async fn slow_promotion_does_not_delay_the_next_one() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));

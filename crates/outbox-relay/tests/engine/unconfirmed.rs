@@ -156,7 +156,7 @@ async fn isolated_event_uses_no_attempts_during_a_broker_outage() {
     running.stop().await;
 }
 
-/// The topic has recovered, but remains paused because no other event has been published to it.
+/// The topic's error occurs only once, but the topic stays paused because no other event is published to it.
 #[tokio::test(start_paused = true)]
 async fn event_that_breaks_the_connection_is_dead_lettered_even_while_its_topic_is_paused() {
     let store = MemoryStore::new();

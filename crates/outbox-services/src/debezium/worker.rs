@@ -152,7 +152,7 @@ pub fn lint() -> Result<()> {
     compiled.map(drop)
 }
 
-/// Compiles the program into `dir` and returns its class path.
+/// Compiles `PrintEvents.java`, which runs the embedded engine, into `dir` and returns its class path.
 fn compile_embedded(home: &Path, dir: &Path) -> Result<String> {
     let class_path = format!("{}/libs/*:{}", home.display(), dir.display());
     let source = write(dir, "PrintEvents.java", include_str!("PrintEvents.java"))?;

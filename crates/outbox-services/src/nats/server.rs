@@ -23,7 +23,7 @@ const SPEC: Spec = Spec {
     retry_on: None,
 };
 
-/// The server logs the result of a reload within milliseconds.
+/// How long to wait for the server to log the result of a configuration reload. It normally takes milliseconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The certificates and key for a TLS server, in PEM.

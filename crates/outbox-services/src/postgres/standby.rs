@@ -8,7 +8,7 @@ use super::Postgres;
 use crate::process::{log_tail, run, unprivileged, wait_until};
 use crate::{Result, ServiceError};
 
-/// A standby retries a failed connection to its primary every 5 s.
+/// How long to wait for a standby to start streaming. It retries a failed connection to its primary only every 5 s.
 const STREAMING_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Postgres {
@@ -34,8 +34,8 @@ impl Postgres {
         fs::write(standby.data().join("standby.signal"), "")
             .map_err(|error| ServiceError::with_context("can't write standby.signal", error))?;
         standby.start_again()?;
-        // The standby accepts queries before it starts streaming, and a primary that shuts down waits only for
-        // connected standbys.
+        // Wait for streaming, which starts after the standby accepts queries. Otherwise a primary that shuts down would
+        // not wait for this standby to catch up.
         // tidy: controls a test server, not the outbox schema
         let query = "SELECT EXISTS (SELECT FROM pg_stat_replication \
                      WHERE application_name = 'standby' AND state = 'streaming')";

@@ -36,7 +36,8 @@ pub(crate) struct Access<'a> {
 }
 
 impl Access<'_> {
-    /// The weaker role comes first, in case a rotation makes both tokens equal.
+    /// The configured tokens and their roles. The read-only token comes first, so that it wins if a rotation makes the
+    /// two equal.
     pub(crate) fn tokens(&self) -> impl Iterator<Item = (Role, &Token)> {
         let tokens = [(Role::Reader, self.read_token), (Role::Operator, self.token)];
         tokens.into_iter().filter_map(|(role, token)| Some((role, token?)))
@@ -82,7 +83,7 @@ fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
 }
 
-/// Host names that DNS rebinding cannot produce.
+/// Whether the host is `localhost` or an IP address. A DNS rebinding attack cannot use either.
 fn is_address(named: &Authority) -> bool {
     let host = named.host();
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);

@@ -13,7 +13,7 @@ const MAX_BYTES: usize = 64 * 1024;
 /// An oversized body is drained up to this limit, because closing a socket with unread data loses the response.
 const MAX_DRAINED_BYTES: usize = 1024 * 1024;
 
-/// Browsers cannot send this content type across origins without a CORS preflight.
+/// Requires the content type `application/json`, which browsers cannot send across origins without a CORS preflight.
 pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let named = headers.get(CONTENT_TYPE).and_then(|named| named.to_str().ok()).unwrap_or_default();
     let kind = named.split(';').next().unwrap_or_default().trim();

@@ -86,9 +86,9 @@ pub(crate) struct Changed {
 /// One request's access to the admin service.
 pub(crate) struct Call {
     api: Arc<Api>,
-    /// Present in the binary, whose listener closes idle connections.
+    /// Extends the request timeout of the binary's listener. `None` if the router is mounted in an application.
     deadline: Option<Deadline>,
-    /// The name that the application has verified. It replaces the one in the request.
+    /// The user name that the application has authenticated. It overrides the request's `actor` in the audit log.
     actor: Option<String>,
 }
 
@@ -103,7 +103,7 @@ impl FromRequestParts<Arc<Api>> for Call {
 }
 
 impl Call {
-    /// Pass the service's futures to [`Self::run`].
+    /// Returns the admin service. Await its operations through [`Self::run`], which applies the API's limits.
     pub(crate) fn admin(&self) -> AdminService {
         AdminService::new(Some(self.api.database.clone()), Limits::HTTP, Arc::clone(&self.api.local))
     }

@@ -37,7 +37,7 @@ impl<S: Sync, T: DeserializeOwned + PartialSchema> FromRequest<S> for Body<T> {
     }
 }
 
-/// Only array parameters may be repeated.
+/// Parses a query string into `T`. Only array parameters may be repeated.
 pub(super) fn from_query<T: DeserializeOwned + PartialSchema>(query: &str) -> Result<T, Problem> {
     let pairs = form_urlencoded::parse(query.as_bytes());
     // The parser substitutes U+FFFD for invalid UTF-8.

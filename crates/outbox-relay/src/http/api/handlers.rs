@@ -26,7 +26,7 @@ use crate::admin::routes::{RouteChanged, RouteList};
 use crate::escape::excerpt;
 use crate::failure::problem::Problem;
 
-/// Builds the router and the document from one list, so that every route is documented.
+/// Builds the router and the OpenAPI document from one list, so that every endpoint is documented.
 macro_rules! routes {
     ($($method:ident $path:literal => $handler:ident,)*) => {
         #[derive(OpenApi)]
@@ -233,7 +233,7 @@ async fn purge_history(call: Call, Body(body): Body<Purge>) -> Reply<Changed> {
     call.change(Action::PurgeHistory, body.into()).await
 }
 
-/// The last path segment.
+/// Parses the last path segment as an event ID.
 fn event_id(uri: &Uri) -> Result<EventId, Problem> {
     let id = uri.path().rsplit('/').next().unwrap_or_default();
     id.parse().map_err(|_| Problem::new("event_id", format!("`{}` is not a valid event id; send a UUID", excerpt(id))))

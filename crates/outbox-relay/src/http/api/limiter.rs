@@ -8,12 +8,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::error::ApiError;
 
-/// Average interval between requests. Each opens a connection, which costs the server a few milliseconds.
+/// The rate limit, as the average interval between requests. Each request opens a database connection, which costs
+/// PostgreSQL a few milliseconds.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 const BURST: u32 = 20;
 
-/// Changes are serialized in the database, so this allows one change and one read.
+/// The limit on concurrent requests. The database runs changes one at a time, so two allow one change and one read.
 const MAX_CONCURRENT: usize = 2;
 
 /// How long a request waits for a permit.

@@ -30,7 +30,7 @@ pub(super) use self::error::ApiError;
 
 const PREFIX: &str = "/api/v1";
 
-/// Leaves room for the headers that proxies add.
+/// The size limit for a request's headers. It leaves room for those that proxies add.
 const MAX_HEADER_BYTES: usize = 16 * 1024;
 
 const UNKNOWN_PATH: &str = "path: not found; see /api/v1/openapi.json";
@@ -56,7 +56,8 @@ async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Res
     ([(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], escaped(response).await).into_response()
 }
 
-/// Responses are often printed to a terminal, where JSON's own escaping is not enough.
+/// Escapes the control and bidirectional formatting characters that JSON allows in strings, because responses are often
+/// printed to a terminal.
 async fn escaped(response: Response) -> Response {
     let (mut head, body) = response.into_parts();
     // The handlers produce the whole body in memory, so reading it cannot fail.

@@ -9,9 +9,10 @@ const DESCRIPTION: &str = "Responses match the CLI's `--output json`. A write re
 const TOKEN: &str = "The value of `admin.token`, or of `admin.read_token` for GET requests. Not required on a loopback listener with no token configured.";
 const FAILED: &str = "The request failed. Nothing was changed, except that a write may have been applied after a 503.";
 
-/// `base` is the path at which the API is mounted.
+/// Adds the parts that all operations share to the generated OpenAPI document. `base` is the API's mount path.
 pub(super) fn complete(generated: &OpenApi, base: &str) -> Value {
-    // Generated clients depend on the released names: utoipa's `Items_DeadLetter` is `DeadLetters`.
+    // Rename schemas such as utoipa's `Items_DeadLetter` to `DeadLetters`, because generated clients depend on the
+    // released names.
     let names = generated.components.iter().flat_map(|components| components.schemas.keys());
     let rename = |json: String, item| json.replace(&format!("Items_{item}\""), &format!("{item}s\""));
     let json = names.filter_map(|name| name.strip_prefix("Items_")).fold(json!(generated).to_string(), rename);

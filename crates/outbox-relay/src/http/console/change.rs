@@ -17,7 +17,7 @@ use crate::failure::problem::Problem;
 use crate::http::api::Call;
 
 struct Operation {
-    /// The `action` parameter.
+    /// The value of the `action` parameter that selects this operation.
     name: &'static str,
     action: Action,
     state: State,
@@ -101,7 +101,8 @@ impl Operation {
         found.ok_or_else(|| Problem::new("action", "is missing or unknown").into())
     }
 
-    /// The console discards pending events only if no route could be publishing them.
+    /// Whether the operation may be applied to the selection. Pending events can be discarded only if they are
+    /// unrouted, because a route could be publishing any others.
     fn accepts(&self, selection: &Params) -> bool {
         self.action != Action::DiscardEvents || selection.get("unrouted") == Some("true")
     }
@@ -175,7 +176,8 @@ pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params
     if let Some(selected) = params.get(SELECTED) {
         fixed = fixed.with(SELECTED, selected);
     }
-    // A retrying event may fail again before the operator confirms, so that cutoff is taken on submission.
+    // Limit the change to the previewed time range, except for an immediate retry: its events may fail again before the
+    // operator confirms, which would move them past the preview's `before` time.
     if operation.action != Action::RetryNow {
         fixed = fixed.with("before", preview.before);
     }
@@ -261,7 +263,7 @@ pub(super) async fn apply(call: Call, Extension(user): Extension<User>, mut para
     Ok(Page::new(operation.verb, body))
 }
 
-/// The form for the next batch. The script submits it, unless the last batch failed.
+/// A progress page with the form for the next batch. `console.js` submits the form, unless the last batch failed.
 fn progress(operation: &Operation, params: &Params, done: u64, total: Option<u64>, error: Option<&str>) -> Page {
     let body = html! {
         form.card.dialog.stack name=[error.is_none().then_some("batch")] method="post" action=(params.url("change")) {

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use super::format;
 use super::samples::INTERVAL;
 
-/// The time axis covers at least a minute.
+/// The minimum length of the time axis, in sample intervals: one minute.
 const MIN_STEPS: usize = 12;
 
 /// `values` are samples, oldest first; `None` leaves a gap. The vertical axis runs from zero to their peak.

@@ -30,7 +30,7 @@ const SHORT_ID_CHARS: usize = 12;
 pub(super) async fn search(params: Params) -> Redirect {
     let wanted = params.get("q").unwrap_or_default().trim();
     let bare = wanted.trim_start_matches('…');
-    // Twelve decimal digits are more likely to be an aggregate ID.
+    // A search for twelve decimal digits is more likely an aggregate ID than a shortened event ID.
     let is_short = bare.len() == SHORT_ID_CHARS
         && bare.bytes().all(|byte| byte.is_ascii_hexdigit())
         && !wanted.bytes().all(|byte| byte.is_ascii_digit());

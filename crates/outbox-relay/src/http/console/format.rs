@@ -27,7 +27,7 @@ pub(super) fn counted(amount: &Count, noun: &str) -> String {
     format!("{} {noun}{}", count(amount), if amount.rows == 1 && amount.exact { "" } else { "s" })
 }
 
-/// A count that is an estimate rather than a lower bound.
+/// Formats a count with `~` if it is inexact. Use it for estimates, not for lower bounds.
 pub(super) fn estimate(count: &Count) -> String {
     format!("{}{}", if count.exact { "" } else { "~" }, number(count.rows))
 }

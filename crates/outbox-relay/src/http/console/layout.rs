@@ -1,4 +1,4 @@
-//! The document and navigation around each page, and error pages.
+//! The HTML document and navigation around each page, and error pages.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ const SECTIONS: [(&str, Icon, &[&str]); 5] = [
 /// A page, or the page that explains an error.
 pub(super) type Reply = Result<Page, Page>;
 
-/// The content of a page. As a response, it is an extension that the authentication middleware renders.
+/// The content of a page. A handler returns it in the response's extensions, and the authentication middleware renders
+/// it as HTML.
 #[derive(Debug, Clone)]
 pub(super) struct Page {
     title: &'static str,
@@ -49,7 +50,7 @@ impl Page {
         Self { is_live: true, ..self }
     }
 
-    /// Explains an error, and keeps reloading if it may pass.
+    /// Builds an error page that refreshes itself if the error is a server error (5xx), which may be temporary.
     pub(super) fn live_if_transient(error: ApiError) -> Self {
         Self { is_live: error.status.is_server_error(), ..error.into() }
     }
@@ -58,7 +59,7 @@ impl Page {
         Self { status, ..self }
     }
 
-    /// Renders the page for a visitor who is not authorized.
+    /// Renders the page without navigation, for a visitor who is not authorized.
     pub(super) fn unframed(self) -> Response {
         self.document(&html! { main.centered { (brand()) (self.body) } })
     }

@@ -17,7 +17,7 @@ use crate::http::api::Api;
 
 const MAX_NAME_CHARS: usize = 64;
 
-/// `next` is the page to return to, relative to the console.
+/// Renders the sign-in form. `next` is the page to return to, relative to the console.
 pub(super) fn form(next: &str, error: Option<&str>) -> Response {
     let body = html! {
         form.card.dialog.stack method="post" action=(Params::of("next", next).url("login")) {
@@ -55,7 +55,7 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, headers: HeaderMap, par
     let Some(mut cookie) = session::open(&api.access(), token, name, SystemTime::now()) else {
         return form(next, Some("The token is not valid."));
     };
-    // The listener has no TLS, but a proxy in front of it may.
+    // The listener has no TLS, so use `Origin` to detect a browser that connects over HTTPS through a proxy.
     if headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:")) {
         cookie += "; Secure";
     }

@@ -89,7 +89,7 @@ fn below(uri: &Uri, path: &str) -> Redirect {
     }
 }
 
-/// The address that release 0.1.1 used.
+/// Redirects `/ui/routes/change`, the address in release 0.1.1, to `/ui/route-change`.
 async fn moved(uri: Uri) -> Redirect {
     Redirect::temporary(&format!("../route-change?{}", uri.query().unwrap_or_default()))
 }

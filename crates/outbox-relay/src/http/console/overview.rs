@@ -18,10 +18,10 @@ use crate::admin::response::{Count, Owner, Status};
 use crate::admin::routes::RouteList;
 use crate::http::api::Call;
 
-/// An older backlog is reported even if no cause is known.
+/// A backlog whose oldest event exceeds this age is reported as a problem, even if no cause is known.
 const LATE_SECONDS: f64 = 60.0;
 
-/// What this process knows beyond the database.
+/// The overview's data that comes from this process's memory instead of a database query.
 #[derive(Debug)]
 pub(crate) struct Host {
     /// The name and health of the relay in this process.
@@ -68,7 +68,8 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
         (card("Routes", "", routes::list(&routes, &user)))
         @match &capture {
             Ok(capture) if capture.state != CaptureState::Off || problem.is_some() => (capture_card(capture, problem.as_ref())),
-            // Roles that predate capture cannot read its state, which matters only where it is configured.
+            // A database role created before capture existed cannot read the capture state. Show the error only if this
+            // relay has capture configured.
             Err(error) if health_here.is_some_and(|health| health.capture.is_some()) => (notice(Tone::Warn, format!("Capture: {error}"))),
             _ => {}
         }
@@ -133,7 +134,8 @@ struct CaptureProblem {
     cause: String,
 }
 
-/// The database shows a gap or an idle slot. Only a relay knows why it cannot read the slot.
+/// Returns why capture is not working, if it is not. The database shows a gap or an idle slot, but only the relay's
+/// health gives the reason why it cannot read the slot.
 fn capture_problem(capture: Option<&CaptureStatus>, relay: Option<&PgRelayHealth>) -> Option<CaptureProblem> {
     if let Some(cause) = capture.and_then(|capture| capture.gap_reason.clone()) {
         return Some(CaptureProblem { state: "halted", cause });

@@ -77,7 +77,8 @@ impl<S: Sync> FromRequest<S> for Params {
                 list.extend([if list.is_empty() || value.is_empty() { "" } else { "," }, &value]);
                 continue;
             }
-            // Forms submit their blank fields. Errors come only from links, and an error text can be empty.
+            // Ignore empty values, because forms submit their blank fields. The `error` filters are the exception: they
+            // come only from links, and can select events whose error text is empty.
             if (!value.is_empty() || key.starts_with("error")) && params.0.insert(key, value.into_owned()).is_some() {
                 return Err(Problem::new(key, "duplicate parameter").into());
             }

@@ -18,7 +18,7 @@ use crate::http::api::{ApiError, Call};
 
 const MAX_FAILURES: u32 = 10;
 
-/// The latest failures of a route, and why there may be others.
+/// The latest failures of a route. `gap` is the reason if the list may be incomplete.
 #[derive(Default)]
 struct Failures {
     events: Vec<Event>,

@@ -16,7 +16,7 @@ const CAPACITY: usize = 361;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sample {
-    /// Events per second, of all relays. `None` while the database is unavailable, like the other fields.
+    /// Events published per second by all relays. Each field is `None` while the database is unavailable.
     pub(super) throughput: Option<f64>,
     pub(super) backlog: Option<f64>,
     pub(super) oldest_seconds: Option<f64>,
@@ -26,13 +26,13 @@ pub(super) struct Sample {
 #[derive(Debug)]
 pub(crate) struct Samples {
     recorded: Arc<Mutex<VecDeque<Sample>>>,
-    /// The sources, until a runtime is available to read them.
+    /// The arguments of `new`, kept until a Tokio runtime is available to start recording.
     sources: Mutex<Option<(LatestFigures, Option<Sampler>)>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
 impl Samples {
-    /// Also runs `sampler`, if nothing else feeds `figures`.
+    /// Starts recording `figures`. Pass a `sampler` if no relay updates them; it then runs in the background too.
     pub(crate) fn new(figures: LatestFigures, sampler: Option<Sampler>) -> Self {
         let samples =
             Self { recorded: Arc::default(), sources: Mutex::new(Some((figures, sampler))), tasks: Mutex::default() };
@@ -46,7 +46,8 @@ impl Samples {
         lock(&self.recorded).clone()
     }
 
-    /// A router can be built outside a runtime. Recording then starts with the first page.
+    /// Starts recording, once, if a Tokio runtime is available. For a router that was built outside a runtime, this
+    /// happens on the first call to `recent`.
     fn start(&self) {
         let Some((figures, sampler)) = lock(&self.sources).take_if(|_| Handle::try_current().is_ok()) else { return };
         let mut tasks = lock(&self.tasks);

@@ -16,7 +16,8 @@ use crate::token::Token;
 
 const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 const COOKIE_PREFIX: &str = "outbox_session=";
-/// Without `Path`, the browser limits the cookie to the directory of the sign-in form, whatever its prefix.
+/// The session cookie's attributes. `Path` is omitted, so the browser limits the cookie to the directory of the sign-in
+/// form, wherever the console is mounted.
 const ATTRIBUTES: &str = "HttpOnly; SameSite=Lax";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,12 +52,14 @@ pub(super) fn authenticate(
     if let Some(user) = sessions.find_map(|session| verify(access, session, now)) {
         return Ok(user);
     }
-    // Without a token, the API rejects every `Origin`; the console's own forms send one.
+    // Hide a same-origin `Origin` from the API's check, which rejects the header if no token is configured. The
+    // console's own forms always send it.
     let mut headers = headers.clone();
     if require_same_origin(&headers).is_ok() {
         headers.remove(ORIGIN);
     }
-    // A link from another site cannot read the page, and a form on another site still sends its `Origin`.
+    // Allow navigation from another site, which cannot read the page that it links to. A cross-site form is still
+    // rejected by its `Origin`.
     if headers.get("sec-fetch-dest").is_some_and(|destination| destination == "document") {
         headers.remove("sec-fetch-site");
     }

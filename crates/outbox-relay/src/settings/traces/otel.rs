@@ -13,7 +13,7 @@ use crate::settings::path::Path;
 use crate::settings::resolve::Values;
 use crate::traces::TracesConfig;
 
-/// Unlike the general endpoint, this is the complete URL.
+/// The variable with the complete URL for spans. Unlike with `OTEL_EXPORTER_OTLP_ENDPOINT`, no path is appended.
 const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 
 // The trace-specific variable takes precedence over the general one.
