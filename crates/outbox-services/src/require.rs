@@ -1,12 +1,13 @@
-//! Skips or fails a test whose service is unavailable, and records the outcome in the ledger.
+//! Skips or fails a test whose service is unavailable, and records the outcome for the summary of `cargo xtask test`.
 
 use crate::ledger::append;
 use crate::{Result, ServiceError};
 
-/// Comma-separated services (`pg,amqp`) whose absence fails a test instead of skipping it.
+/// The environment variable that lists the services (`pg,amqp`) whose absence fails a test instead of skipping it.
 pub const REQUIRE_VARIABLE: &str = "OUTBOX_TEST_REQUIRE";
 
-/// Comma-separated services whose tests are skipped, for example because a cached tool's runtime is not installed.
+/// The environment variable that lists the services (`pg,amqp`) whose tests are skipped, for example because a
+/// downloaded server needs a runtime that is not installed.
 pub const SKIP_VARIABLE: &str = "OUTBOX_TEST_SKIP";
 
 /// Returns the service. If it is unavailable, prints a skip message and returns `None`.

@@ -89,7 +89,8 @@ fn pooler_runs_consecutive_transactions_on_different_backends() {
     let url = pooler.url_of("postgres");
     let (psql, query) = (server.binaries().path("psql"), "SELECT pg_backend_pid()");
     let mut pids = String::new();
-    // PgBouncer opens its server connections one at a time, so the pool may have only one at first.
+    // Retry until two queries run on different backends. PgBouncer opens its server connections one at a time, so the
+    // pool may have only one at first.
     let changes = wait_until(Duration::from_secs(20), || {
         let result = Command::new(&psql).args(["-XqAt", "-d", &url, "-c", query, "-c", query]).output().unwrap();
         pids = String::from_utf8(result.stdout).unwrap();

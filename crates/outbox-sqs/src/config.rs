@@ -8,13 +8,15 @@ use outbox_core::wire::Format;
 use outbox_core::{ConfigError, units};
 use serde::Deserialize;
 
-/// The default request timeout. SQS normally responds within tens of milliseconds. Together with an equal wait for a
-/// free request slot, this stays below the relay's publish timeout of 30 s.
+/// The default request timeout. SQS normally responds within tens of milliseconds.
+///
+/// A publish may first wait equally long for a free request slot. The total of 20 s is below the relay's publish
+/// timeout of 30 s.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default connect timeout, which allows for slow DNS resolution and the three round trips of TCP and TLS.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The default limit on concurrent requests. It allows 160 events in flight, or 8,000 events per second at 20 ms per
-/// request. Each request uses one connection.
+/// The default limit on concurrent requests, each of which uses one connection. At 10 events per request, it allows 160
+/// events in flight, or 8,000 events per second at 20 ms per request.
 pub const DEFAULT_MAX_IN_FLIGHT: usize = 16;
 /// The SQS size limit for both a message and a batch:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>.
@@ -54,12 +56,14 @@ pub struct SqsConfig {
     /// PEM file of CA certificates to trust in addition to the system's; read once, when the publisher is made. Default
     /// none.
     pub ca_file: Option<PathBuf>,
-    /// Total request timeout, including connecting, 100 ms to 1 h. Events without a response by then are unconfirmed. A
-    /// call also waits this long for a free slot. A low value causes duplicates when the destination is slow; a high
-    /// value delays detection of lost acknowledgements. Default [`DEFAULT_REQUEST_TIMEOUT`].
+    /// Total request timeout, including connecting, 100 ms to 1 h. Events without a response by then are unconfirmed.
+    ///
+    /// If `max_in_flight` is reached, a publish first waits up to this long for another request to finish. A low value
+    /// causes duplicates when the destination is slow; a high value delays detection of lost acknowledgements. Default
+    /// [`DEFAULT_REQUEST_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub request_timeout: Duration,
-    /// How long a connection with its TLS handshake may take, at most `request_timeout`. Default
+    /// The timeout for connecting, including the TLS handshake. Must not exceed `request_timeout`. Default
     /// [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,

@@ -50,7 +50,7 @@ pub(crate) fn encode(event: &Envelope, config: &SqsConfig) -> Result<Message, Pu
     let rendered = config.format.render(event, CLOUDEVENTS_PREFIX);
     let max = config.max_message_bytes;
     if rendered.body.len() > max {
-        // Report the size without copying a potentially huge body.
+        // Reject the event before encoding its body, which would copy a potentially huge payload.
         let attributes = attributes::bytes(&attributes::attributes(&rendered, false)?);
         return Err(too_large(rendered.body.len(), attributes, max));
     }

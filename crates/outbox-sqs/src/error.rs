@@ -136,7 +136,7 @@ pub(crate) fn classify(fault: Fault<'_>, stage: Stage) -> Classification {
         return event_fault(Rejected);
     }
     match fault {
-        // SQS reports a server-side fault, so the event is not the cause, whatever the code.
+        // SQS reports a server-side fault, so an error code not matched above does not count against the event.
         Fault::Entry { sender_fault: false, .. } => of_kind(Throttled),
         Fault::Entry { .. } => event_fault(Failed),
         _ if is(&INTERNAL) => of_kind(no_response),
@@ -215,7 +215,7 @@ fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (d
     std::iter::successors(Some(error), |&error| error.source())
 }
 
-/// The source of an SDK error, without the response headers and body.
+/// The underlying cause of an SDK error. Unlike the SDK error, it does not hold the response headers and body.
 #[derive(Debug, Error)]
 #[error(transparent)]
 pub(crate) struct Cause(BoxError);

@@ -120,7 +120,8 @@ impl SqsPublisher {
         };
         let outcomes = self.transmitter.send(messages, &self.config).await;
         drop(slot);
-        // `Failed` means an unknown error code. It is ambiguous, because SQS might return it for every event.
+        // `Failed` means that the error code is unrecognized. Mark it as ambiguous (not proof that the event is at
+        // fault), because SQS might return that code for every event.
         let mark = |error: PublishError| if error.kind() == ErrorKind::Failed { error.ambiguous() } else { error };
         outcomes.into_iter().map(|outcome| outcome.map_err(mark)).collect()
     }

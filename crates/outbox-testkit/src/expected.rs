@@ -27,7 +27,7 @@ const MAX_SHOWN: usize = 50;
 /// The maximum number of payload characters in a failure message.
 const MAX_PAYLOAD: usize = 300;
 
-/// An event type that [`Expected`] can match.
+/// A representation of an event, such as an enqueued or a delivered one, that [`Expected`] can match.
 pub trait Observed {
     /// Returns the fields to match.
     fn observed(&self) -> Observation<'_>;

@@ -46,7 +46,8 @@ pub fn events() -> Vec<(&'static str, Envelope)> {
                     ("TraceState", "vendor=1"),
                     ("tenant", "blue"),
                     ("note", "ü, 100%"),
-                    // These must not override or be mistaken for the format's own headers.
+                    // The following forged headers must not override or be mistaken for the message format's own
+                    // headers.
                     ("Content-Type", "forged/type"),
                     ("Event-Id", "forged"),
                     ("ID", "forged"),

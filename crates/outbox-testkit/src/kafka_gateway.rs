@@ -101,10 +101,10 @@ impl Rewriter {
     }
 }
 
-/// Encodes `host:port` as responses do: a compact string followed by a 32-bit port.
+/// Encodes `host:port` as Kafka responses do: the host prefixed with its length plus one, then a 32-bit port.
 fn endpoint(address: &str) -> io::Result<Vec<u8>> {
     let (host, port) = address.rsplit_once(':').ok_or_else(|| io::Error::other("the address has no port"))?;
-    // The length is a varint, which takes one byte up to 127.
+    // The length prefix is a varint. Only values up to 127, which take one byte, are supported here.
     let mut bytes = i8::try_from(host.len() + 1).map_err(io::Error::other)?.to_be_bytes().to_vec();
     bytes.extend_from_slice(host.as_bytes());
     bytes.extend(port.parse::<i32>().map_err(io::Error::other)?.to_be_bytes());

@@ -38,11 +38,13 @@ pub const FULL_EVENT_TYPE: &str = "full";
 #[doc(alias = "timeout")]
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long [`PublisherHarness::impatient`] may take to time out, including connecting.
+/// The time within which a call to a publisher from [`PublisherHarness::impatient`] must return, including connecting,
+/// even if the broker does not respond.
 #[doc(alias = "short_timeout")]
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
-/// The one-way latency to a broker on another continent. Opening a connection takes about a dozen one-way trips.
+/// Simulates the one-way latency to a broker on another continent. Opening a connection takes about a dozen one-way
+/// trips, or 1.2 s.
 const HIGH_LATENCY: Duration = Duration::from_millis(100);
 
 /// Provides a fresh destination for one check. A panic in these methods is a harness failure, not a publisher failure.
@@ -65,7 +67,8 @@ pub trait PublisherHarness: Send + Sync {
     #[doc(alias = "with_short_timeouts")]
     async fn impatient(&self) -> Arc<dyn Publisher>;
 
-    /// Creates a publisher for a nonexistent destination. `None` reports the dependent checks as *not claimed*.
+    /// Creates a publisher for a nonexistent destination. With `None`, the checks that need one are skipped and
+    /// reported as *not claimed*.
     #[doc(alias = "with_missing_destination")]
     async fn lost(&self) -> Option<Arc<dyn Publisher>>;
 
@@ -76,13 +79,15 @@ pub trait PublisherHarness: Send + Sync {
     }
 
     /// A publisher whose destination is reachable but answers every event with an error that names no cause, such as
-    /// HTTP 500 or an unknown error code. The default, `None`, skips that part of the check.
+    /// HTTP 500 or an unknown error code.
+    ///
+    /// The default, `None`, skips the part of the check `an_outage_blames_no_event` that needs it.
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
         None
     }
 
-    /// Whether `check` waits for a response. Return `false` if the protocol has no harmless request, so that `check`
-    /// only connects and cannot notice a destination that hangs.
+    /// Whether `Publisher::check` waits for a response. Return `false` if the protocol has no harmless request, so that
+    /// `check` only connects and cannot notice a destination that hangs.
     fn check_awaits_response(&self) -> bool {
         true
     }

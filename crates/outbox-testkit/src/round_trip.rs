@@ -40,7 +40,7 @@ const KNOWN_NAMES: [&str; 22] = [
     "traceparent",
 ];
 
-/// Header values that reach deeper into the decoder than random bytes do.
+/// Header values that get further through a decoder's validation than random bytes do.
 const KNOWN_VALUES: [&str; 12] = [
     "1.0",
     "0190a6e4-0000-7000-8000-000000000001",
@@ -56,7 +56,7 @@ const KNOWN_VALUES: [&str; 12] = [
     "%4",
 ];
 
-/// Complete and truncated bodies that reach deeper into the decoder than random bytes do.
+/// Complete and truncated bodies that get further through a decoder's validation than random bytes do.
 const KNOWN_BODIES: [&str; 7] = [
     "",
     "{",

@@ -40,7 +40,7 @@ pub trait StoreHarness: Send + Sync {
     /// Opens a transaction that locks the event and its retry row, if any, against deletes and updates until it ends.
     async fn lock(&self, id: i64) -> Box<dyn OpenTransaction>;
 
-    /// Makes every relay of the route eligible for its share of the buckets, as if it had been running long enough.
+    /// Makes every relay of the route eligible for its share of the buckets, skipping the wait for newly joined relays.
     async fn age_relays(&self, route: &str);
 
     /// Expires every lease on the route, by the database clock.
@@ -283,7 +283,7 @@ async fn read(lane: &mut dyn Lane, request: ReadRequest) -> ReadBatch {
     batch
 }
 
-/// Reads forward until a batch is complete.
+/// Reads new events until the lane reports that it has no more.
 async fn read_all(lane: &mut dyn Lane) -> Vec<Claimed> {
     let mut events = Vec::new();
     for _ in 0..1000 {

@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout_at};
 use self::grant::{Grant, parse_response};
 use crate::connection::Connector;
 
-/// The maximum wait for a token. It counts toward the 8 s wait for a request slot, so OAuth does not lengthen a
-/// publish.
+/// The maximum wait for an OAuth token. It counts toward the 8 s that an event may wait for a request slot
+/// (`TURN_PATIENCE`), so OAuth does not raise the maximum duration of a publish.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The minimum delay before the token is refreshed again, in two cases: a refresh failed while the old token was still
 /// valid, or a token was fetched because the endpoint answered its predecessor with 401.

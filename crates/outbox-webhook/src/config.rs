@@ -79,10 +79,14 @@ pub enum PlainHttp {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct WebhookConfig {
-    /// `https://host/path`. The path may hold `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`;
-    /// data is percent-encoded and never leaves its segment. Path and query are always redacted. No default.
+    /// The endpoint, as `https://host/path`. Path and query are always redacted. No default.
+    ///
+    /// The path may contain `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`. Their values are
+    /// percent-encoded, so they cannot add path segments.
     pub url: String,
-    /// Secrets of Standard Webhooks (`whsec_` and base64 of 24 to 64 bytes), separated by white space; up to eight.
+    /// Up to eight Standard Webhooks signing secrets, separated by whitespace. Each is `whsec_` followed by the base64
+    /// of 24 to 64 bytes.
+    ///
     /// Each request carries one signature per secret, to allow rotation. No default.
     pub secret: String,
     /// Whether requests are signed. Default [`Signing::Standard`].
@@ -364,7 +368,7 @@ impl WebhookConfig {
         if errors.is_empty() { Ok((policy, network, tokens)) } else { Err(errors) }
     }
 
-    /// Reports the settings that need the publisher's own connector.
+    /// Returns an error for each setting that cannot work with an HTTP client supplied by the application.
     pub(crate) fn check_supplied_client(&self) -> Vec<ConfigError> {
         let mut errors = Vec::new();
         if self.private_addresses == PrivateAddresses::Refuse {

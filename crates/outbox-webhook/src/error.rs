@@ -48,8 +48,8 @@ pub(crate) fn classify(end: RequestEnd, is_template: bool) -> Option<Classificat
         0..=199 | 300..=399 | 401 | 402 | 405 | 407 | 421 | 426 | 501 | 505 | 511 => {
             Classification { only_url: true, ..proven(Misconfigured) }
         }
-        // The request is too large. With `Retry-After` the limit is temporary, so the event is not rejected
-        // permanently.
+        // The request is too large. With `Retry-After` the limit is temporary, so that case falls through to the last
+        // arm instead of rejecting the event.
         413 | 431 if !retry_after => proven(Rejected),
         // 509 and 529 are not standard, but commonly mean overload.
         425 | 429 | 503 | 507 | 509 | 529 if is_template => Classification { only_url: true, ..ambiguous(Throttled) },

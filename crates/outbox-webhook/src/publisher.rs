@@ -28,9 +28,10 @@ use crate::retry_after::Delays;
 use crate::sign::Keys;
 use crate::transmit::{RequestResult, Transmitter};
 
-/// The maximum time that an event waits for a free request slot. A publish takes at most this plus the connect and
-/// request timeouts. The value fits within the relay's publish timeout of 30 s and lets a typical receiver process a
-/// full window of events.
+/// The maximum time that an event waits to be sent while `max_in_flight` requests are in progress.
+///
+/// A publish takes at most this plus the connect and request timeouts, which by default fits within the relay's publish
+/// timeout of 30 s. It is long enough for a typical receiver to process all the events that a relay has in flight.
 #[doc(alias = "slot_wait_timeout")]
 pub const TURN_PATIENCE: Duration = Duration::from_secs(8);
 /// How long an idle connection stays in the pool. Servers close idle connections after five seconds or more
@@ -134,7 +135,9 @@ impl WebhookPublisher {
     }
 
     /// Extends [`Publisher::check`] for operator commands by verifying that the endpoint speaks HTTP, which detects a
-    /// wrong port. Sends `OPTIONS *` and no event. With a supplied client, it is the same as the check.
+    /// wrong port. Sends `OPTIONS *` and no event.
+    ///
+    /// A publisher created with `from_client` runs only `check`.
     ///
     /// # Errors
     /// Returns the errors of the check, or `Misconfigured` if the response is not HTTP.
@@ -276,7 +279,8 @@ impl Publisher for WebhookPublisher {
         let mut report = PublishReport::unfilled(events.len());
         let mut batch = Batch::of(events);
         if !events.is_empty() {
-            // The deadline for starting requests was set above, so the wait for a token counts toward `TURN_PATIENCE`.
+            // `Batch::of` has already set the deadline for starting requests, so the wait for a token counts toward
+            // `TURN_PATIENCE`.
             match self.token().await {
                 Ok(token) => batch.token = token,
                 Err(error) => return PublishReport::all_failed(events.len(), &error),

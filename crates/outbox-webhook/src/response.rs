@@ -33,7 +33,8 @@ pub(crate) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Durati
 pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<Item = &'a String>) -> Option<String> {
     let text = String::from_utf8_lossy(body);
     let text = text.replace(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER, " ");
-    // Collapse whitespace before searching. Extra whitespace would hide a secret from the search but not from a reader.
+    // Collapse whitespace before searching for secrets and event data. Extra whitespace would hide them from the search
+    // but not from a reader.
     let mut line = collapse_whitespace(&text);
     if contains_event_data(text.as_bytes(), event) || contains_event_data(line.as_bytes(), event) {
         return Some("response body omitted because it contains event data".to_owned());

@@ -6,8 +6,8 @@ use std::time::Duration;
 use outbox_core::{ErrorKind, PublishError};
 use tokio::time::Instant;
 
-/// The maximum delay per response, so that a wrong value or a daily quota cannot keep the relay from noticing a
-/// recovery.
+/// The longest `Retry-After` delay that is honoured, so that a wrong value or a daily quota cannot keep the relay from
+/// noticing a recovery.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
 /// The maximum number of URLs to track, equal to the number that the relay can pause individually.

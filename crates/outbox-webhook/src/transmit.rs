@@ -26,7 +26,8 @@ use crate::sign::Keys;
 /// The maximum number of response body bytes to read. A connection is reusable only if the body is read to its end, so
 /// a longer body closes the connection.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024;
-/// The number of body bytes to keep. It exceeds the excerpt so that a secret at the cutoff can still be redacted.
+/// The number of response body bytes to keep. It exceeds the length of the excerpt shown in errors, so that a secret
+/// that spans the end of the excerpt can still be recognized and redacted.
 const READ_FOR_EXCERPT_BYTES: usize = 2 * MAX_EXCERPT_BYTES;
 /// The maximum wait for the response body. It is short, because the status already determines the outcome and the
 /// request still holds its slot.
@@ -34,8 +35,9 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// A request is resent only if its reused connection closes within this time. An idle close that raced with the request
 /// is seen within one round trip; a later close is treated as the endpoint's reaction to the request.
 const STALE_CONNECTION_WINDOW: Duration = Duration::from_secs(1);
-/// Added to `connect_timeout` for the outer wait for a connection, so that the connector's own timeout expires first.
-/// The outer timeout is needed for a client supplied by the application, which may have no connect timeout.
+/// Added to `connect_timeout` when the transmitter waits for a connection, so that the connector times out first.
+///
+/// The transmitter needs its own timeout, because a client supplied by the application may have none.
 const CONNECT_MARGIN: Duration = Duration::from_millis(500);
 
 type Send = dyn Fn(Request<Full<Bytes>>) -> ResponseFuture + std::marker::Send + Sync;
@@ -119,7 +121,7 @@ impl Transmitter {
                 Ok(response) => return self.read(response, &body, event_headers, token).await,
                 // An endpoint may close a keep-alive connection without notice while the next request is in transit.
                 // The event is not at fault, so resend it. Each iteration discards one stale connection, and the loop
-                // ends at the first new one.
+                // ends once a request uses a newly opened connection.
                 Err(result)
                     if is_isolated
                         && was_reused

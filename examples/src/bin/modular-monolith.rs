@@ -40,7 +40,7 @@ async fn bill(pool: PgPool, inbox: Inbox, event: Envelope) -> Result<(), Handler
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let database = std::env::args().nth(1).ok_or("the first argument is the database's URL")?;
-    // Shorter than the handler timeout, so that the handler can report an outage.
+    // The acquire timeout is shorter than the relay's timeout for a handler, so that `bill` can report an outage.
     let pool = PgPoolOptions::new().acquire_timeout(Duration::from_secs(5)).connect(&database).await?;
     let (outbox, inbox) = (Outbox::default(), Inbox::default());
     let mut conn = pool.acquire().await?;

@@ -66,8 +66,8 @@ async fn emit(tx: &mut PgTransaction<'_>, aggregate_type: &str, event_type: &str
     Ok(())
 }
 
-/// Commits the event's effect, the next event and the inbox record in one transaction. The saga therefore resumes
-/// after a crash, and duplicates have no effect.
+/// Consumes events. For each, one transaction commits its effect, the saga's next event and the inbox record, so the
+/// saga resumes after a crash and duplicates have no effect.
 async fn listen(service: &str, pool: &PgPool, mut deliveries: Consumer) -> Done {
     while let Some(delivery) = deliveries.next().await {
         let delivery = delivery?;

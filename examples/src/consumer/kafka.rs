@@ -98,7 +98,7 @@ impl Destination for Kafka {
     }
 }
 
-/// Kafka acknowledges a new topic before the brokers have applied the metadata change.
+/// Waits until the topic appears in the metadata. Kafka acknowledges its creation before the brokers know of it.
 async fn wait_for_topic(client: &krafka::Kafka, topic: &str) -> krafka::Result<()> {
     let admin = client.admin();
     while admin.describe_topics([topic], DescribeTopicsOptions::default()).await?.values().any(Result::is_err) {

@@ -9,7 +9,8 @@ use crate::{Result, ServiceError, cache};
 /// The version installed from conda-forge.
 pub const VERSION: &str = "4.2.5";
 
-/// Selects an installation: a conda prefix, or a tree containing `usr/lib/rabbitmq` and `usr/lib/erlang`.
+/// The environment variable that selects an installation: a conda prefix, or a tree containing `usr/lib/rabbitmq` and
+/// `usr/lib/erlang`.
 pub const ROOT_VARIABLE: &str = "OUTBOX_TEST_RABBITMQ_ROOT";
 
 /// The paths of a RabbitMQ installation and its Erlang runtime.

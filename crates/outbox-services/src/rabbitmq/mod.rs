@@ -15,8 +15,9 @@ pub use node::{Detached, RabbitMq};
 pub use shared::{shared, shared_management, shared_or_skip};
 pub use tls::{ClientCertificates, Tls};
 
-/// Holds the AMQP URL of an existing broker.
+/// The environment variable that holds the AMQP URL of an existing broker.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_AMQP_URL";
 
-/// Optionally holds the URL of that broker's management API, such as `http://guest:guest@127.0.0.1:15672`.
+/// The optional environment variable that holds the URL of the existing broker's management API, such as
+/// `http://guest:guest@127.0.0.1:15672`.
 pub const MANAGEMENT_URL_VARIABLE: &str = "OUTBOX_TEST_AMQP_MGMT_URL";

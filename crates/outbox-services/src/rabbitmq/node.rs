@@ -25,7 +25,7 @@ const SPEC: Spec = Spec {
     retry_on: Some("already running"),
 };
 
-/// The shared secret of a cluster, which Erlang generates when the first node starts.
+/// The file with the cluster's shared secret, which Erlang generates when the first node starts.
 const COOKIE_FILE: &str = "home/.erlang.cookie";
 
 /// The management plugin and the `rabbitmq_*` applications that it and the server depend on.
@@ -260,8 +260,8 @@ impl RabbitMq {
 
     fn write_config(&self, tls: Option<&Tls<'_>>, peers: &[Self]) -> Result<()> {
         let Ports { amqp, management, .. } = self.ports;
-        // The memory limit is high because a queue without consumers exceeds 512 MB at about 20,000 messages, after
-        // which publishers would be blocked repeatedly.
+        // The memory limit is 3 GB because a queue without consumers exceeds 512 MB at about 20,000 messages. With a
+        // limit that low, the broker would block publishers repeatedly.
         let mut config = format!(
             "listeners.tcp.default = 127.0.0.1:{amqp}\n\
              management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {management}\n\
@@ -287,7 +287,8 @@ impl RabbitMq {
             .map_err(|error| ServiceError::with_context("can't write the broker's configuration", error))
     }
 
-    /// Hides the unused plugins. RabbitMQ loads even disabled ones at startup, which doubles its CPU time.
+    /// Creates a plugin directory that links only to the needed plugins. RabbitMQ loads even disabled plugins, which
+    /// doubles the CPU time of its startup.
     fn link_plugins(&self) -> std::io::Result<()> {
         let links = self.dir().join("plugins");
         fs::create_dir(&links)?;

@@ -33,7 +33,8 @@ pub fn shared_or_skip() -> Option<String> {
     require_or_skip("amqp", shared())
 }
 
-/// Starts the node on first use. Statics are never dropped, so the watchdog kills it when this process exits.
+/// Starts the node on first use. Statics are never dropped, so a watchdog process kills the node when this process
+/// exits.
 fn local() -> &'static Result<RabbitMq> {
     static SERVER: OnceLock<Result<RabbitMq>> = OnceLock::new();
     SERVER.get_or_init(RabbitMq::start)

@@ -16,6 +16,6 @@ pub use shared::{shared, shared_or_skip};
 
 pub use crate::process::Detached;
 
-/// Holds the endpoint of an existing SQS-compatible server that accepts any credentials, such as
-/// `http://127.0.0.1:4566`.
+/// The environment variable that holds the endpoint of an existing SQS-compatible server, such as
+/// `http://127.0.0.1:4566`. The server must accept any credentials.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_SQS_URL";

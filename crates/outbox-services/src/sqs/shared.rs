@@ -19,7 +19,8 @@ pub fn shared_or_skip() -> Option<String> {
     require_or_skip("sqs", shared())
 }
 
-/// Starts the emulator on first use. Statics are never dropped, so the watchdog kills it when this process exits.
+/// Starts the emulator on first use. Statics are never dropped, so a watchdog process kills the emulator when this
+/// process exits.
 fn local() -> &'static Result<Sqs> {
     static SERVER: OnceLock<Result<Sqs>> = OnceLock::new();
     SERVER.get_or_init(|| Sqs::start(Emulator::Fauxqs))

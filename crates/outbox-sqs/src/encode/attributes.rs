@@ -46,7 +46,8 @@ pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attr
     let system = message.system.iter().map(|(name, value)| (&**name, &**value)).filter(present);
     let mut system: Vec<(&str, &str)> = system.collect();
     let fits = |name: &str, value: &str| {
-        // A custom `content-encoding` must not conflict with the base64 marker or be mistaken for it.
+        // A custom `content-encoding` header must not clash with, or be mistaken for, the attribute of that name that
+        // marks a base64 body.
         let is_coding = name.eq_ignore_ascii_case(CONTENT_ENCODING) && (base64 || value.eq_ignore_ascii_case(BASE64));
         let reserved = name.eq_ignore_ascii_case(HEADERS) || is_coding;
         !reserved && !value.is_empty() && is_legal_name(name)

@@ -62,7 +62,7 @@ async fn invalid_events_are_rejected_or_encoded_without_affecting_the_batch() {
     }
 }
 
-/// Reads the IDs back from the queue. Messages in a standard queue must have neither.
+/// Reads the group and deduplication IDs back from the queue. Messages in a standard queue must have neither ID.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifo_group_and_deduplication_ids_come_from_the_event() {
     use aws_sdk_sqs::types::MessageSystemAttributeName::{MessageDeduplicationId, MessageGroupId};

@@ -20,7 +20,7 @@ async fn publisher_uses_a_client_supplied_by_the_application_until_the_publisher
     assert_eq!(queue.taken_ids(batch.len()).await, ids(&batch));
 }
 
-/// By default, the SDK makes three attempts and has no request timeout.
+/// The publisher must override the SDK's defaults, which are three attempts and no request timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sdk_retries_are_disabled_on_a_client_supplied_by_the_application() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();

@@ -68,7 +68,7 @@ impl Queue {
     }
 }
 
-/// Decodes a message by following the documented steps for consumers.
+/// Decodes a message without `outbox_sqs::receive`, by following the steps that the manual gives to consumers.
 pub(crate) fn read(message: &Message) -> Arrived {
     let attributes = message.message_attributes().unwrap();
     let value = |name: &str| attributes.get(name).and_then(|value| value.string_value());

@@ -10,33 +10,33 @@ use super::Hold;
 /// A method of `Store` or `Lane`. Each corresponds to one statement on a real database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Call {
-    /// `Store::acquire`.
+    /// `Store::acquire`, which joins a route and acquires free buckets.
     Acquire,
-    /// `Store::take_more`.
+    /// `Store::take_more`, which acquires more free buckets.
     TakeMore,
-    /// `Store::renew`.
+    /// `Store::renew`, which extends the lease.
     Renew,
-    /// `Store::give_back`.
+    /// `Store::give_back`, which releases some buckets and keeps the others.
     GiveBack,
-    /// `Store::release`.
+    /// `Store::release`, which releases all buckets and leaves the route.
     Release,
-    /// `Store::open_lane`.
+    /// `Store::open_lane`, which opens a reader of the outbox.
     OpenLane,
-    /// `Lane::read`.
+    /// `Lane::read`, which reads one batch of events.
     Read,
-    /// `Lane::sweep`.
+    /// `Lane::sweep`, which scans for events that reads have missed.
     Sweep,
-    /// `Store::settle`.
+    /// `Store::settle`, which deletes acknowledged events.
     Settle,
-    /// `Store::settle_without_history`.
+    /// `Store::settle_without_history`, which deletes acknowledged events without recording them in the history.
     SettleWithoutHistory,
-    /// `Store::promote`.
+    /// `Store::promote`, which moves due scheduled events into the outbox.
     Promote,
-    /// `Store::write_back`.
+    /// `Store::write_back`, which records retries and dead letters.
     WriteBack,
-    /// `Store::forget_deaths`.
+    /// `Store::forget_deaths`, which resets the crash counts of buckets.
     ForgetDeaths,
-    /// `Store::retry_states`.
+    /// `Store::retry_states`, which reads the stored state of events that are waiting for a retry.
     RetryStates,
 }
 

@@ -15,7 +15,7 @@ use super::connection::Connection;
 use super::faults::Call;
 use super::tables::{Row, Tables, bucket};
 
-/// The maximum number of rows scanned by one page of a sweep.
+/// The maximum number of rows scanned by one call of `sweep`, the search for events that reads have missed.
 const SWEEP_PAGE: usize = 10_000;
 
 /// The sequence's last value, and the transactions that held the table lock just after it was read. Every ID up to
@@ -52,14 +52,14 @@ pub(super) struct MemoryLane {
     event_filter: EventFilter,
     /// Only events in these buckets are returned.
     buckets: Buckets,
-    /// Forward reads have scanned all IDs up to this one.
+    /// Forward reads, which look for new events, have scanned all IDs up to this one.
     cursor: i64,
     /// The low watermark: no new event can appear at or below this ID.
     watermark: i64,
     samples: VecDeque<LockSample>,
     known: HashSet<i64>,
-    /// The IDs of events that the relay evicted from memory. Forward reads skip them, even when the look-back covers
-    /// them; the relay reloads them with a read by key.
+    /// The IDs of events that the relay evicted from memory. Forward reads skip them, even when rescanning their range
+    /// for late commits; the relay reloads them by ordering key.
     dropped: HashSet<i64>,
 }
 
@@ -100,8 +100,8 @@ impl MemoryLane {
 
     fn read_forward(&self, tables: &mut Tables, request: &ReadRequest, now: Instant) -> ForwardRead {
         let sample = LockSample { last_id: tables.last_id(), holders: tables.holders.clone() };
-        // Scan the look-back range and the new IDs together, so that a read returns the lowest IDs of one snapshot that
-        // the lane has not returned yet.
+        // Rescan the IDs between the watermark and the cursor for late commits (the look-back) in the same pass as the
+        // new IDs, so that a read returns the lowest IDs of one snapshot that the lane has not returned yet.
         let from = self.watermark.min(self.cursor);
         let mut rows_scanned = 0;
         let rows = tables.rows.range((Excluded(from), Included(i64::MAX))).map(|(_, row)| row);
@@ -112,7 +112,8 @@ impl MemoryLane {
 
         let last_read = batch.events.last().map_or(self.cursor, |event| event.envelope.id);
         let highest = if batch.complete { tables.rows.last_key_value().map_or(0, |(id, _)| *id) } else { last_read };
-        // If a limit truncated the look-back, the watermark must not advance past the last row read.
+        // If the row or byte limit ended this read below the cursor, late commits may remain unread, so the watermark
+        // must not advance past the last row read.
         let watermark_limit = if !batch.complete && last_read < self.cursor { last_read } else { i64::MAX };
 
         // If all lock holders of an earlier sample have ended, their committed rows were visible to this read, so the
@@ -145,7 +146,7 @@ impl MemoryLane {
         batch
     }
 
-    /// Collects the first matching, unknown rows, up to the request's row and byte limits.
+    /// Collects the first rows that match the lane and are not in `known`, up to the request's row and byte limits.
     fn collect_batch<'a>(
         &self,
         tables: &Tables,

@@ -29,8 +29,8 @@ struct Member {
     lease_end: Instant,
     joined: u64,
     started_at: Instant,
-    /// Until this time, the relay is counted when the buckets are divided among relays. `None` while it has not been
-    /// running long enough.
+    /// Until this time, the relay is counted when the buckets are divided among relays. `None` for a new relay, until
+    /// it renews its lease at least a third of a lease period after joining.
     shares_until: Option<Instant>,
     /// The relay's complete route configuration.
     routes: Routes,

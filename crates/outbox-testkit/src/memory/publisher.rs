@@ -94,8 +94,8 @@ impl MemoryPublisher {
         self
     }
 
-    /// Accepts [ordered batches](Publisher::publish_in_order). Each stores up to `max_run` events of an aggregate,
-    /// stops at the first failure, and defers the rest.
+    /// Accepts [ordered batches](Publisher::publish_in_order). A batch delivers each aggregate's events up to the first
+    /// failure, at most `max_run` of them, and reports the rest as deferred.
     #[must_use]
     pub const fn with_ordered_batches(mut self, max_run: usize) -> Self {
         self.max_run = Some(max_run);

@@ -99,7 +99,8 @@ impl MemoryStore {
         Inserted { id, event_id }
     }
 
-    /// Writes an event that is due after this delay, and commits. Each promotion moves at most ten events.
+    /// Commits a scheduled event that is due after this delay. Each call of `Store::promote` moves at most ten due
+    /// events into the outbox.
     ///
     /// # Panics
     /// If the event is invalid.
@@ -124,7 +125,7 @@ impl MemoryStore {
         MemoryTransaction { database, holder: None, rows: Vec::new(), locked: Vec::new(), created_at }
     }
 
-    /// Queues a fault for this relay's next unscripted call of this kind.
+    /// Queues a fault for this relay's calls of this kind. Each call consumes one queued fault, in order.
     pub fn script(&self, call: Call, fault: Fault) {
         self.connection.script(call, fault);
     }
@@ -149,7 +150,7 @@ impl MemoryStore {
         self.connection.database.set_paused(route, paused);
     }
 
-    /// Makes every relay of the route eligible for its share of the buckets, as if it had been running long enough.
+    /// Makes every relay of the route eligible for its share of the buckets, skipping the wait for newly joined relays.
     pub fn age_relays(&self, route: &str) {
         self.statement(|tables, _| tables.owners.age_relays(route));
     }

@@ -21,7 +21,7 @@ pub struct Inserted {
     pub event_id: EventId,
 }
 
-/// The state recorded by earlier attempts.
+/// A row of the `retries` table: the state recorded by earlier attempts to publish an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetryRow {
     /// The row ID.
@@ -53,7 +53,8 @@ pub struct DeadLetter {
     pub reason: String,
 }
 
-/// The number of scheduled events promoted per call. Kept small so that tests with few events need several calls.
+/// The maximum number of due scheduled events that one `promote` call moves into the outbox. Kept small so that tests
+/// with few events need several calls.
 const PROMOTION_BATCH: u64 = 10;
 
 #[derive(Debug, Clone)]

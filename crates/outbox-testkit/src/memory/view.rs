@@ -74,7 +74,7 @@ impl StoreView<'_> {
         self.tables.settled
     }
 
-    /// The total number of rows scanned by forward reads, including rows of other routes.
+    /// The total number of rows scanned by reads for new events, including rows of other routes.
     #[must_use]
     #[doc(alias = "rows_scanned")]
     pub const fn looked_at(&self) -> u64 {
@@ -94,7 +94,8 @@ impl StoreView<'_> {
         self.tables.owners.shares(route, self.now)
     }
 
-    /// The number of consecutive owners that stopped without releasing the route and left events pending.
+    /// The highest crash count among the route's buckets. A bucket's crash count is the number of consecutive owners
+    /// that stopped without releasing it.
     #[must_use]
     #[doc(alias = "unclean_exits")]
     pub fn deaths(&self, route: &str) -> u32 {

@@ -107,8 +107,10 @@ pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
     assert_eq!(arrived_ids(&harness.arrived(batch.len()).await), ids(&batch));
 }
 
-/// If batch order is declared, an aggregate's events in one call arrive in order, and none is sent after a failure.
-/// Otherwise the relay never puts two events of an aggregate in one call.
+/// If `keeps_order_in_batch` is declared, an aggregate's events in one call arrive in order, and none is sent after a
+/// failure.
+///
+/// Otherwise the check is skipped, because the relay never puts two events of an aggregate in one `publish` call.
 #[doc(alias = "batch_order_matches_declared_capability")]
 pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness) {
     if !harness.claims().keeps_order_in_batch {
@@ -139,8 +141,8 @@ pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness)
     assert!(!arrived.contains(&batch[2].event_id.to_string()), "event sent after its predecessor failed");
 }
 
-/// If deduplication is declared, a repeated event ID is dropped; otherwise it is delivered. It is reported as a
-/// duplicate only if reporting is declared.
+/// If the publisher declares `deduplicates`, a repeated event ID is dropped; otherwise it is delivered. The receipt
+/// marks it as a duplicate only if the publisher declares `reports_duplicates`.
 #[doc(alias = "deduplication_matches_declared_capability")]
 pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;

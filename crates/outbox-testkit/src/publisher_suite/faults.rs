@@ -7,7 +7,8 @@ use super::{
     partly_not_claimed, publish_all, publish_until_confirmed, publish_within, sorted,
 };
 
-/// If the broker is unavailable from the start, nothing is sent, and both `publish` and `check` fail in time.
+/// If the broker is unavailable from the start, nothing is sent, and both `publish` and `check` fail as `Unavailable`.
+/// `publish` must return within `IMPATIENCE` (10 s).
 #[doc(alias = "unreachable_broker_returns_unavailable")]
 pub async fn a_broker_that_is_away_is_unavailable(harness: &dyn PublisherHarness) {
     if !harness.set_fault(Fault::Refuse).await {
@@ -50,7 +51,7 @@ pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     let first = event("one", 1);
     publish_until_confirmed(&*publisher, &first).await;
-    // This can exceed one if an attempt timed out but was still delivered.
+    // The number of deliveries so far. It can exceed one if an attempt timed out but was still delivered.
     let before = harness.arrived(1).await.len();
     if !harness.set_fault(Fault::CutReplies).await {
         return not_claimed("faults");
@@ -62,7 +63,8 @@ pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
     assert_eq!(sorted(arrived), sorted(ids(&batch)), "the unconfirmed events must have been delivered");
 }
 
-/// If the broker hangs with open connections, events are reported as unconfirmed in time.
+/// If the broker keeps connections open but stops responding, `publish` reports every event as `Unconfirmed` within
+/// `IMPATIENCE` (10 s).
 #[doc(alias = "unresponsive_broker_times_out_as_unconfirmed")]
 pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;

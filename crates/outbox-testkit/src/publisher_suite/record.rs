@@ -17,8 +17,10 @@ tokio::task_local! {
     static REMARKS: RefCell<Vec<Remark>>;
 }
 
-/// Runs a check and records its result, for the tests that [`publisher_suite!`](crate::publisher_suite!) generates. The
-/// last segment of `module` names the variant. A failing check panics and records nothing.
+/// Runs a check and records its result, for the tests that [`publisher_suite!`](crate::publisher_suite!) generates.
+///
+/// The last segment of `module` distinguishes several runs of the suite in one package, such as with and without TLS. A
+/// failing check panics and records nothing.
 #[doc(hidden)]
 pub async fn recorded(package: &str, module: &str, check: &str, run: impl Future<Output = ()>) {
     let checked = async {

@@ -176,8 +176,8 @@ pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHar
     assert_eq!(second.write_back(&again, &changes[..1]).await.expect("write_back failed"), [done]);
 }
 
-/// A lane returns only the events of its buckets. After gaining buckets, it returns their unknown events in order from
-/// the start, and no known events.
+/// A lane returns only the events of its buckets. After gaining buckets, it reads them from the lowest ID, in order,
+/// without repeating events that the relay still holds.
 #[doc(alias = "acquired_bucket_is_read_from_the_start")]
 pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..300).map(|number| event(&(number % 100).to_string(), number)).collect()).await;
@@ -338,7 +338,7 @@ pub async fn a_stale_token_changes_nothing(harness: &dyn StoreHarness) {
     assert_eq!(statuses, [WriteBackStatus::Done; 2]);
 }
 
-/// An acknowledgement after a takeover still deletes its event, which was delivered.
+/// A former owner can still delete an acknowledged event after a takeover, because the event was delivered.
 #[doc(alias = "former_owner_can_delete_acknowledged_events")]
 pub async fn a_stale_owner_still_settles(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;

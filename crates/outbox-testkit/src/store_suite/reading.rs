@@ -67,7 +67,7 @@ pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
     assert!(store.retry_states(ROUTE, &[]).await.expect("empty retry_states failed").is_empty());
 }
 
-/// A lane does not return an event twice, even when the look-back covers it.
+/// A lane does not return an event twice, even when it rescans the event's ID range for late commits.
 #[doc(alias = "lane_does_not_return_event_twice")]
 pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
@@ -79,7 +79,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
-    // Neither the settled and forgotten event nor the one that is still tracked is returned again.
+    // Settle the first event and tell the lane to forget its ID. Neither it nor the unsettled one is returned again.
     settle(&*store, &events[..1]).await;
     let request = ReadRequest { forget: vec![events[0].envelope.id], ..forward(10) };
     assert!(read(&mut *lane, request).await.events.is_empty());
@@ -92,11 +92,12 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     assert_eq!(event_ids(&read_all(&mut *second).await), inserted[1..]);
 }
 
-/// An evicted event is omitted from forward reads, and returned once by a read of its key.
+/// An event that the relay evicted from memory is omitted from reads for new events, and returned once by a read of its
+/// ordering key.
 #[doc(alias = "evicted_event_is_reloaded_only_by_key")]
 pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
-    // An open transaction holds back the low watermark, so that the look-back covers the evicted event.
+    // An open transaction holds back the low watermark, so that each read rescans the evicted event's ID.
     let mut open_below = harness.begin().await;
     open_below.insert(event("slow", 1)).await;
     harness.insert(vec![event("a", 1), event("b", 1), event("a", 2)]).await;
@@ -150,7 +151,8 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
     assert!(read_all(&mut *lane).await.is_empty());
 }
 
-/// A read by key returns only those keys' unknown events in the range, paged in ID order.
+/// A read by key returns only the events with the given ordering keys and ID range that the relay does not already
+/// hold, paged in ID order.
 #[doc(alias = "read_by_key_filters_and_paginates")]
 pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
@@ -170,7 +172,8 @@ pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
     assert_eq!(event_ids(&second.events), [a[2].envelope.event_id]);
     assert!(second.complete && second.covered_through == through);
 
-    // Tracked events are omitted, `after` is exclusive, and an empty key list or range returns nothing.
+    // Events that the relay still holds (aggregate `c`) are omitted, `after` is exclusive, and an empty key list or
+    // range returns nothing.
     let both = vec![b[0].key, c[0].key];
     let last = events[11].envelope.id;
     let batch = read_keys(&mut *lane, both, b[0].envelope.id, last, 10).await;
@@ -211,7 +214,7 @@ pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
     assert_eq!(seen, inserted);
 }
 
-/// After complete reads, a sweep reports neither tracked nor settled events.
+/// Once reads have returned every event, a sweep reports no missed events, whether or not they have been settled.
 #[doc(alias = "sweep_ignores_tracked_and_settled_events")]
 pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) {
     let (store, _, mut lane) = reader(harness).await;

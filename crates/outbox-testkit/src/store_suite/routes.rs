@@ -147,7 +147,8 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
     assert_eq!(event_ids(&seen), [first[0], last[0]]);
     assert!(reads <= 5, "{reads} reads to cross {BACKLOG} events");
     settle(&*store, &seen).await;
-    // Without concurrent writers, two more reads advance the low watermark to the end of the table.
+    // Without concurrent writers, two more reads advance the low watermark to the end of the table. The loop makes one
+    // extra read.
     for _ in 0..3 {
         let batch = read(&mut *carts, forward(100)).await;
         assert!(batch.complete && batch.events.is_empty());
@@ -160,7 +161,7 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
     assert_eq!((batch.events.len(), batch.complete), (1000, false));
 }
 
-/// If a filter splits an aggregate, a read by key returns only the route's own events.
+/// If only some of an aggregate's events match a route, that route's read by ordering key returns only those events.
 #[doc(alias = "read_by_key_applies_route_filter")]
 pub async fn a_read_of_keys_keeps_to_its_route(harness: &dyn StoreHarness) {
     let routes = two_routes();
@@ -250,8 +251,8 @@ pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
     acquire(&*second, &routes, "carts").await;
 }
 
-/// While any active route has an owner, a relay with different or reordered routes acquires nothing, not even a free
-/// or new route. The response contains the active routes.
+/// While any route has an owner, a relay configured with different or reordered routes acquires nothing, not even a
+/// free or new route. The response contains the owners' route configuration.
 #[doc(alias = "changed_route_config_waits_for_all_releases")]
 pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     let routes = two_routes();
@@ -276,7 +277,7 @@ pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     refused("all are owned").await;
     first.release(&carts).await.expect("release failed");
     refused("one is owned").await;
-    // A relay with the active routes can still acquire one.
+    // A relay with the same route configuration as the current owner can still acquire the free route.
     let carts = acquire(&*second, &routes, "carts").await;
     first.release(&orders).await.expect("release failed");
     refused("the other one is owned").await;

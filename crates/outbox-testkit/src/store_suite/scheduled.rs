@@ -1,4 +1,4 @@
-//! Checks of when and in what order scheduled events are promoted.
+//! Checks of when and in what order scheduled events are promoted, that is, moved into the outbox.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::{ROUTE, StoreHarness, event, event_ids, read_all, reader};
 
-/// Calls `promote` once and returns the number of events promoted.
+/// Calls `promote` once and returns the number of scheduled events that it moved into the outbox.
 async fn promote(store: &dyn Store) -> u64 {
     store.promote(ROUTE).await.expect("promote failed").events
 }
@@ -30,7 +30,8 @@ pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dy
     assert_eq!(created, [ago(30), ago(20), ago(20)].map(rfc3339_micros), "`created_at` must be the due time");
 }
 
-/// With concurrent promoters, each event is promoted once and every aggregate stays in order.
+/// When several relays move due scheduled events into the outbox concurrently, each event is moved once and every
+/// aggregate stays in order.
 #[doc(alias = "concurrent_relays_promote_each_event_once_in_order")]
 pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn StoreHarness) {
     const EVENTS: usize = 1_500;

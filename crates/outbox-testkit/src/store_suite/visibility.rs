@@ -88,7 +88,8 @@ pub async fn a_late_transaction_of_several_events_is_read_whole(harness: &dyn St
     let third = slow.insert(event("a", 3)).await;
     slow.commit().await;
 
-    // The row limit truncates the look-back, so the watermark must not advance past the events not yet returned.
+    // Each read stops after one row, before it has found all the late commits. The low watermark must not advance past
+    // the events not yet returned.
     let mut seen = Vec::new();
     for _ in 0..8 {
         seen.extend(event_ids(&read(&mut *lane, forward(1)).await.events));

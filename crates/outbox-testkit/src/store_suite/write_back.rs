@@ -142,7 +142,8 @@ fn assert_waits(retrying: Option<Retrying>, attempts: u32) {
     assert!(due_in <= DELAY && due_in > DELAY - Duration::from_secs(300), "due in {due_in:?}");
 }
 
-/// Write-backs are idempotent: a repeated attempt counts once, and a later attempt replaces it.
+/// Write-backs are idempotent: recording the same failed attempt twice counts once, and recording a later attempt
+/// replaces the retry row.
 #[doc(alias = "repeated_retry_write_counts_one_attempt")]
 pub async fn a_repeated_retry_is_counted_once(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1)]).await;

@@ -19,7 +19,8 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
 /// Caps the token lifetime so that deadline arithmetic cannot overflow.
 const MAX_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// The error codes of RFC 6749, section 5.2. No other part of a response is shown, because it may contain secrets.
+/// The error codes of RFC 6749, section 5.2, each with advice for the operator. Errors show no other part of the
+/// response body, because it may contain secrets.
 const REMEDIES: [(&str, &str); 6] = [
     ("invalid_client", "check oauth_client_id and oauth_client_secret"),
     ("invalid_grant", "check oauth_client_id and oauth_client_secret"),

@@ -118,7 +118,7 @@ async fn status_429_without_retry_after_does_not_delay_requests() {
     assert_eq!(receiver.received().len(), 3);
 }
 
-/// The endpoint's size limit is below `max_message_bytes`.
+/// Simulates an endpoint whose size limit is below `max_message_bytes`, so the publisher's own size check passes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_413_rejects_the_event_and_reports_its_size() {
     let (error, _) = error_for_reply(Reply::status(413)).await;

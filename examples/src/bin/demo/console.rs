@@ -19,7 +19,8 @@ use tokio::sync::Mutex;
 
 use crate::relay::Relay;
 
-/// How many times the endpoint rejects a faulty event. This exhausts its attempts; a manual retry or redrive succeeds.
+/// The number of times that the endpoint rejects a faulty event, enough to exhaust the event's attempts. The next
+/// delivery, after a manual retry or redrive, succeeds.
 const ATTEMPTS: u32 = 3;
 
 /// The events of one purchase, and the error with which the endpoint sometimes refuses each.

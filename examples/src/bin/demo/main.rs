@@ -27,7 +27,8 @@ use self::args::Args;
 use self::relay::{Relay, Target, WINDOW};
 use self::report::{Results, report};
 
-/// Enough writers to contend for the same order, while staying well below the default `max_connections`.
+/// The number of concurrent writers: enough to contend for the same order, but well below PostgreSQL's default
+/// `max_connections`.
 const WRITERS: usize = 40;
 const WRITER_CONNECTIONS: u32 = 40;
 
@@ -54,7 +55,7 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<bool, Failure> {
     let started = Instant::now();
-    // Declared before the runtime, so that they outlive every task that uses them.
+    // Declared before the runtime, so that the server and the database are dropped after every task that uses them.
     let (server, database);
     let url = if args.capture {
         server = Postgres::start(Options::default().with_setting("wal_level", "logical"))?;
@@ -73,7 +74,7 @@ fn run(args: &Args) -> Result<bool, Failure> {
             interrupted = tokio::signal::ctrl_c() => { interrupted?; "interrupted" }
             _ = terminate.recv() => "asked to stop",
         };
-        // A signal is the only way to end `--ui`.
+        // A signal is the only way to end `--ui`, so in that mode it counts as success.
         if args.ui { Ok(true) } else { Err(stopped.into()) }
     })
 }
@@ -173,7 +174,7 @@ async fn watch(
         arrivals: arrivals.to_vec(),
         unreadable: arrivals.unreadable(),
         left,
-        // A killed relay can truncate a line of output, but not a broker message.
+        // Each kill can truncate one line of the relay's standard output, but never a broker message.
         unreadable_allowed: if destination.is_none() { kills } else { 0 },
         kills,
         duplicates_allowed: kills * WINDOW,

@@ -112,7 +112,7 @@ impl Relay {
             .stdin(Stdio::null())
             .stdout(if *reads_stdout { Stdio::piped() } else { Stdio::null() })
             .stderr(log)
-            // Only the demo receives Ctrl-C; it then stops the relay.
+            // A separate process group keeps Ctrl-C from reaching the relay; the demo receives it and stops the relay.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()

@@ -89,7 +89,7 @@ fn system_headers_come_first_and_empty_ones_are_omitted() {
     assert_eq!(bytes(&found), "s1a%00bown50%25%07%EF%BF%BF".len() + 2 * "String".len());
 }
 
-/// Overflow is realistic, because CloudEvents uses eight of the ten attributes.
+/// This can happen in practice, because the CloudEvents format already uses eight of the ten attributes.
 #[test]
 fn system_headers_beyond_the_attribute_limit_are_packed_into_one_json_attribute() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], last: (&str, &str), rest: Option<&str>| {
