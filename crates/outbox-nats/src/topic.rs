@@ -5,7 +5,7 @@
 /// A token with a placeholder becomes `*`. A `:tokens` placeholder can add tokens, so the filter ends there with `>`.
 pub(crate) fn subject_filter(template: &str) -> String {
     let mut in_placeholder = false;
-    // A header name may contain dots.
+    // Do not split at dots inside a placeholder, where they can be part of a header name.
     let is_separator = |character: char| {
         in_placeholder = character == '{' || (in_placeholder && character != '}');
         character == '.' && !in_placeholder

@@ -32,7 +32,7 @@ pub(crate) enum SendResult {
     TimedOut(Message),
 }
 
-/// Sends the messages of all calls of one publisher, at most `max_in_flight` at a time.
+/// Sends the messages of all concurrent publish calls on one publisher, with at most `max_in_flight` unacknowledged.
 pub(crate) struct Transmitter {
     config: Arc<NatsConfig>,
     /// One permit for each unacknowledged message.
@@ -146,8 +146,8 @@ impl Transmitter {
                 Err(classified_error(Fault::PublishDenied, &message, detail))
             }
             Reply::RepliesDenied(_) => Err(self.error_for(Fault::RepliesDenied, &message, session)),
-            // These reply kinds never reach a waiter for a single event. If one did, it would not be an
-            // acknowledgement.
+            // Raw and batch replies are never delivered to the sender of a single event. If one were, it would not be
+            // an acknowledgement, so report a timeout.
             Reply::Raw { .. } | Reply::Batch(_) => Err(self.error_for(Fault::TimedOut, &message, session)),
         };
         SendResult::Completed(outcome)
@@ -169,8 +169,8 @@ impl Transmitter {
         };
         let diagnoses: HashMap<_, _> =
             subjects.into_iter().map(diagnose).collect::<FuturesUnordered<_>>().collect().await;
-        // A subject beyond the lookup limit has no diagnosis. If another subject's stream was found to be unresponsive
-        // while the server responded, assume the same for it.
+        // Subjects beyond `MAX_STREAM_LOOKUPS` were not looked up. If a lookup found an unresponsive stream on a
+        // responsive server, assume that their streams are unresponsive too.
         let fallback = diagnoses.values().find(|diagnosis| matches!(diagnosis, Diagnosis::StreamUnresponsive(_)));
         for (index, message) in timed_out {
             let mut error = self.error_for(Fault::TimedOut, &message, session);

@@ -90,7 +90,7 @@ impl PublisherHarness for Harness {
         Some(connect(self.config.clone().with_topic("{event_type}")))
     }
 
-    /// A core NATS subscriber imitates a stream that returns an unknown error code.
+    /// Returns a publisher whose events all fail with an unknown JetStream error code, sent by a core NATS subscriber.
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
         let client = self.namespace.jetstream.client();
         let mut requests = client.subscribe("failing.>").await.unwrap();

@@ -30,7 +30,7 @@ pub(crate) struct Namespace {
 }
 
 impl Namespace {
-    /// Picks the names without creating a stream.
+    /// Connects and picks a unique stream name and subject prefix, without creating the stream.
     pub(crate) async fn bare(url: &str) -> Self {
         Self::from_client(url, async_nats::connect(url).await.unwrap())
     }
@@ -40,7 +40,7 @@ impl Namespace {
         Self { url: url.to_owned(), prefix, jetstream: jetstream::new(client) }
     }
 
-    /// Picks the names and creates a stream that captures all subjects of the test.
+    /// Creates a namespace with a stream that captures all of its subjects.
     pub(crate) async fn with_stream(url: &str) -> Self {
         let namespace = Self::bare(url).await;
         namespace.create_stream(|_| {}).await;

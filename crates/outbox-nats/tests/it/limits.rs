@@ -76,7 +76,7 @@ async fn lowered_max_payload_is_applied_after_reconnect() {
     assert_all_ok(&publish(&publisher, &batch[1..]).await);
 }
 
-/// The stream's own limit is smaller than the server's.
+/// The stream has a message size limit below the server's `max_payload`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_size_limit_rejects_only_the_oversized_event() {
     for version in VERSIONS {

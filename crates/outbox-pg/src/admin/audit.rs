@@ -16,13 +16,13 @@ pub struct Entry {
     pub id: i64,
     /// When the transaction that made the change began.
     pub done_at: SystemTime,
-    /// The database login.
+    /// The database user that made the change.
     pub login: String,
-    /// The name that the client supplied. It is not verified.
+    /// The operator's name, as supplied by the client. It is not verified.
     pub actor: Option<String>,
     /// The command, such as `dead-letters redrive`.
     pub action: String,
-    /// The selection, as JSON.
+    /// The filter that selected what to change, as JSON.
     pub filter: Option<String>,
     /// The number of events or routes changed.
     pub affected: u64,

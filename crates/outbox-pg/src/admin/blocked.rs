@@ -1,8 +1,8 @@
 //! Blocked events. With `on_dead = "block"`, a permanently failed event holds up its aggregate until an operator
 //! retries or skips it.
 //!
-//! A running relay notices changes within its poll interval, or within a second if that interval is longer or many
-//! events wait.
+//! A running relay notices a retry or skip within its poll interval. It takes up to a second instead if that interval
+//! is longer than a second, or if many events are waiting.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub const MAX_CHANGED: u32 = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Blocked {
-    /// The row id, which orders pages.
+    /// The row id, by which listings are sorted and paginated.
     pub id: i64,
     /// The event id.
     pub event_id: EventId,
@@ -32,7 +32,7 @@ pub struct Blocked {
     pub event_type: String,
     /// The number of failed attempts.
     pub attempts: u32,
-    /// The number of crashes attributed to this event.
+    /// The number of relay crashes attributed to this event.
     pub crashes: u32,
     /// The kind of the last error.
     pub kind: String,

@@ -41,7 +41,7 @@ pub struct Facts {
     /// Privileges that a relay needs and this role lacks.
     #[doc(alias = "missing_privileges")]
     pub missing_rights: Vec<MissingRight>,
-    /// Problems with the data that prevent ordered delivery, each with its fix.
+    /// Problems with stored data, such as an id sequence that is behind its table. Each message includes the fix.
     pub data_problems: Vec<String>,
 }
 

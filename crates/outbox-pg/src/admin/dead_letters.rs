@@ -42,7 +42,7 @@ pub struct Reason {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeadLetter {
-    /// The original row id, which orders pages.
+    /// The row id that the event had in `events`. Listings are sorted and paginated by it.
     pub id: i64,
     /// The event id.
     pub event_id: EventId,
@@ -185,7 +185,9 @@ pub async fn size(conn: &mut PgConnection, schema: &SchemaName, event_id: EventI
 }
 
 /// Moves dead letters with ids above `after` back to the end of `events`, keeping their relative order and resetting
-/// attempts. Limited by `most`, [`MAX_CHANGED`] and 16 MiB. Writes an audit record.
+/// attempts. Writes an audit record.
+///
+/// One call stops at `most` events, [`MAX_CHANGED`] events or 16 MiB of headers and payloads, whichever comes first.
 ///
 /// # Errors
 /// Returns the database error. Nothing was changed, unless the connection was lost during commit.
@@ -222,8 +224,8 @@ pub async fn discard(
 ) -> Result<Changed, sqlx::Error> {
     let change = Change {
         action: "dead-letters discard",
-        // Retention calls this with the relay's role, which cannot read payloads or error texts. Use the statement that
-        // avoids those columns unless the selector has a filter that it lacks.
+        // Retention calls this with the relay's role, which cannot read payloads or error texts. The first statement
+        // avoids those columns, but does not support these four filters.
         select: match (&selector.error, &selector.error_pattern, &selector.event_id_suffix, &selector.route) {
             (None, None, None, None) => include_str!("sql/dead_letters_discard_lock.sql"),
             _ => include_str!("sql/dead_letters_lock.sql"),

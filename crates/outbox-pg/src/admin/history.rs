@@ -23,9 +23,9 @@ pub struct Published {
     pub id: i64,
     /// The event id.
     pub event_id: EventId,
-    /// The `ctid` within its partition.
+    /// The row's physical location within its history partition.
     ctid: String,
-    /// The body size.
+    /// The stored size of the headers and payload.
     bytes: i64,
 }
 

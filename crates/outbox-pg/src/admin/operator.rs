@@ -23,11 +23,13 @@ use crate::reader::matching::Matching;
 /// The statement timeout, which includes waiting for another operator's change.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(20);
 
-/// A transaction stops adding events once their headers and payloads reach this size. Moving an event rewrites them,
-/// which must finish well within [`STATEMENT_LIMIT`]. Promotion uses the same limit.
+/// A change stops adding events to its transaction once their headers and payloads reach this size. Moving events to
+/// another table copies that data, which must finish well within [`STATEMENT_LIMIT`].
+///
+/// `promote.sql` uses the same limit when it moves due scheduled events into `events`.
 const MAX_BYTES: i64 = 16 * 1024 * 1024;
 
-/// The maximum attempts after deadlocks and serialization failures.
+/// The maximum number of times that a change is tried when it fails with a deadlock or serialization failure.
 const MAX_ATTEMPTS: usize = 5;
 
 /// Selects the events that match all conditions. The default matches every event.
@@ -59,7 +61,7 @@ pub struct Selector {
     /// Matches event ids that end with this lower-case text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub event_id_suffix: Option<String>,
-    /// Matches the events of one route, or those of none.
+    /// Matches the events of one route, or the events that no route matches.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<RouteScope>,
     /// Matches events that failed, were scheduled or were published at or after this database time.
@@ -99,7 +101,7 @@ pub struct Operator {
     pub reason: Option<String>,
 }
 
-/// The result of one page of a change.
+/// The result of one transaction of an operator's change. A large change takes several, one per page of events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Changed {
@@ -126,7 +128,7 @@ impl Operator {
 }
 
 impl Changed {
-    /// Creates a result.
+    /// Creates a result from the number of events changed and the `after` value for the next page.
     #[must_use]
     pub const fn new(affected: u64, next: Option<i64>) -> Self {
         Self { affected, next }
@@ -148,7 +150,7 @@ pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, sqlx::Error> {
 /// Returns the database error.
 #[doc(alias = "begin_read_only")]
 pub async fn begin_looking(conn: &mut PgConnection, limit: Duration) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
-    // A timeout of zero would disable the limit.
+    // Use at least 1 ms, because PostgreSQL treats a timeout of zero as no timeout.
     let begin = include_str!("sql/operator_read_only.sql").replace("{limit_ms}", &limit.as_millis().max(1).to_string());
     conn.begin_with(AssertSqlSafe(begin)).await
 }
@@ -271,7 +273,7 @@ pub(crate) struct Change {
     pub(crate) last_id: Option<i64>,
     /// The statement that changes the events and returns their count.
     pub(crate) change: &'static str,
-    /// The parameter $3 of `change`, if it has one.
+    /// The parameter $3 of `change`, if it has one: whether a redrive assigns new event ids.
     pub(crate) option: Option<bool>,
     /// The maximum events per transaction, chosen so that locks are held for about a second at most.
     pub(crate) most: u32,

@@ -16,7 +16,7 @@ pub const MAX_CHANGED: u32 = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Waiting {
-    /// The row id, which orders pages.
+    /// The row id, by which listings are sorted and paginated.
     pub id: i64,
     /// The event id.
     pub event_id: EventId,
@@ -28,7 +28,7 @@ pub struct Waiting {
     pub event_type: String,
     /// The number of failed attempts.
     pub attempts: u32,
-    /// The number of crashes attributed to this event.
+    /// The number of relay crashes attributed to this event.
     pub crashes: u32,
     /// The kind of the last error.
     pub kind: String,

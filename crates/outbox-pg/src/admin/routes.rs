@@ -14,7 +14,7 @@ use crate::admin::operator::{self, Operator, system_time};
 use crate::admin::status::COUNT_LIMIT;
 use crate::db::session;
 
-/// The pages that [`estimate_backlog`] samples: 16 MiB with the default page size.
+/// The number of pages of `events` that [`estimate_backlog`] samples: 16 MiB with the default page size.
 const SAMPLED_PAGES: i64 = 2_048;
 
 /// The routes of an outbox and the relays that run them.
@@ -53,7 +53,7 @@ pub struct Member {
     pub name: String,
     /// The relay's version.
     pub version: String,
-    /// `false` for an older relay, which keeps publishing on a paused route.
+    /// Whether the relay obeys pauses. An older version does not, and keeps publishing on a paused route.
     pub supports_pause: bool,
     /// The relay's latest health report, or the default if it has sent none.
     pub condition: Condition,
@@ -63,7 +63,7 @@ pub struct Member {
     pub renewed: SystemTime,
     /// Whether the relay has missed a renewal. It may have crashed.
     pub is_late: bool,
-    /// Whether the relay is waiting for relays with other routes to stop.
+    /// Whether the relay is waiting for relays with a different route configuration to stop.
     pub is_standby: bool,
     /// How the relay runs the route. `None` before its first renewal, and for releases before 0.1.2.
     pub report: Option<RouteReport>,
@@ -158,7 +158,8 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
     })
 }
 
-/// Counts up to [`COUNT_LIMIT`] of the oldest and newest undelivered events by type, largest group first.
+/// Counts undelivered events by type, largest group first. At most [`COUNT_LIMIT`] are counted: half from the oldest
+/// events and half from the newest.
 ///
 /// # Errors
 /// Returns the database error.

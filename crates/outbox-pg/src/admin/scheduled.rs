@@ -16,7 +16,7 @@ pub const MAX_CHANGED: u32 = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Scheduled {
-    /// The row id, which orders pages by insertion.
+    /// The row id, which follows insertion order. Listings are sorted and paginated by it.
     pub id: i64,
     /// The event id.
     pub event_id: EventId,
@@ -33,7 +33,7 @@ pub struct Scheduled {
 type Row = (i64, Uuid, String, String, String, i64);
 
 /// Lists up to `most` scheduled events with ids above `after` (0 for the first page). `since` and `before` select by
-/// creation time. Scheduled events have no error kind.
+/// creation time. A selector with an error filter matches nothing.
 ///
 /// # Errors
 /// Returns the database error.

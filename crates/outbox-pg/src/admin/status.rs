@@ -36,7 +36,7 @@ pub struct Pending {
     pub oldest_age: Option<Duration>,
 }
 
-/// One relay's share of a route and its reported condition.
+/// The buckets that one relay owns on a route, and the health that it last reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouteOwner {
@@ -52,15 +52,15 @@ pub struct RouteOwner {
     pub buckets: u64,
     /// The time until the lease expires, by the database clock. Zero if it has expired, `None` without a relay.
     pub lease_left: Option<Duration>,
-    /// The highest number of consecutive unclean exits among these buckets' owners.
+    /// How many owners in a row stopped without releasing a bucket, as in a crash. The maximum over these buckets.
     #[doc(alias = "crashes")]
     pub deaths: u32,
     /// The fingerprint of the relay's routes, if it is still registered. The relay is on standby unless this equals
     /// [`Status::in_force`].
     pub fingerprint: Option<String>,
-    /// The last reported condition, or `None` if the relay's version reports none that this one can read.
+    /// The relay's last health report, or `None` if it sends none or uses a format that this version cannot read.
     pub condition: Option<Condition>,
-    /// The age of the last reported condition.
+    /// The time since the relay reported `condition`.
     #[doc(alias = "report_age")]
     pub told_ago: Option<Duration>,
 }
@@ -145,7 +145,8 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     Ok(Status { migrations, owners, in_force, pending, scheduled, retries, blocked, dead_letters })
 }
 
-/// Counts pending events with ids greater than `above`. Pass a low watermark to skip dead rows, or 0 to count all.
+/// Counts pending events with ids greater than `above`. Pass 0 to count all, or an id just below the first pending
+/// event to avoid scanning deleted rows that are not yet vacuumed.
 ///
 /// # Errors
 /// Returns the database error: `RowNotFound` or SQLSTATE 42P01 if `events` does not exist.
@@ -158,7 +159,7 @@ pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -
     Ok(Pending { count: Count { rows, exact: counted.exact }, first, oldest_age: oldest.map(micros) })
 }
 
-/// Counts the failed events, including blocked ones, and the blocked aggregates, up to [`COUNT_LIMIT`].
+/// Returns two counts, each capped at [`COUNT_LIMIT`]: retrying and blocked events together, and blocked aggregates.
 ///
 /// # Errors
 /// Returns the database error.

@@ -12,8 +12,8 @@ use crate::db::connect::Connector;
 use crate::db::password::PasswordSource;
 use crate::db::session::{PER_ROUTE, SHARED};
 
-/// The valid range of [`PgConfig::max_connections`]. One route needs three (see [`min_connections`]). A relay cannot
-/// use more than 100, and would only take connection slots from other clients.
+/// The valid range of [`PgConfig::max_connections`]. One route needs three (see [`min_connections`]). More than 100
+/// would not help a relay, and would only take connection slots from other clients.
 const MAX_CONNECTIONS: RangeInclusive<u32> = 3..=100;
 
 /// The fewest connections that isolate these routes from each other.
@@ -49,7 +49,7 @@ pub struct PgConfig {
     /// Replaces `url`, and is called on every connect so that credentials can be rotated. Default `None`.
     #[serde(skip)]
     pub url_source: Option<SecretSource>,
-    /// Replaces `listen_url` in the same way. Default `None`.
+    /// Replaces `listen_url`, and is called on every connect so that credentials can be rotated. Default `None`.
     #[serde(skip)]
     pub listen_url_source: Option<SecretSource>,
     /// Supplies the password for every connection string that contains none, including `listen_url` and capture's. It

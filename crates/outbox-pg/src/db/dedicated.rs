@@ -6,7 +6,7 @@ use sqlx::{Connection as _, Executor, Postgres, Row as _};
 /// How many times [`is_pooled`] samples the backends of its two connections.
 const SAMPLES: usize = 10;
 
-/// Opens a dedicated connection. If it is lost, the listener reports that instead of silently reconnecting.
+/// Opens a dedicated connection as a `PgListener` that reports a lost connection instead of silently reconnecting.
 pub(crate) async fn connect(host: PgConnectOptions) -> Result<PgListener, sqlx::Error> {
     let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
     let mut listener = PgListener::connect_with(&pool.connect_with(host).await?).await?;
@@ -24,7 +24,8 @@ pub(crate) async fn configure(listener: &mut PgListener) -> Result<(), sqlx::Err
 pub(crate) async fn is_pooled(listener: &mut PgListener, mut other: PgConnection) -> Result<bool, sqlx::Error> {
     let mut previous = None::<(i32, i32)>;
     for sample in 0..SAMPLES {
-        // Alternate the order, or a round-robin pooler could assign the same backends every time.
+        // Alternate which connection queries first, or a round-robin pooler could give each the same backend every
+        // time.
         let backends = if sample.is_multiple_of(2) {
             let first = backend_pid(&mut *listener).await?;
             (first, backend_pid(&mut other).await?)

@@ -19,7 +19,7 @@ impl fmt::Debug for RedactedError {
 impl fmt::Display for RedactedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            // The driver would append a line number in PostgreSQL's source code.
+            // Print only the message. The driver's `Display` would append a line number in PostgreSQL's source code.
             sqlx::Error::Database(error) => write!(f, "error returned from database: {}", error.message()),
             other => fmt::Display::fmt(other, f),
         }

@@ -10,7 +10,7 @@ use sqlx::postgres::PgRow;
 use sqlx::{Row as _, ValueRef as _};
 use uuid::Uuid;
 
-/// PostgreSQL counts microseconds from 2000-01-01.
+/// The offset between the Unix epoch and 2000-01-01, from which PostgreSQL counts its timestamps.
 pub(crate) const SECONDS_1970_TO_2000: u64 = 946_684_800;
 
 /// The header that marks a row as unpublishable, even after a redrive. Capture sets it to `{"reason": "…"}` for
@@ -21,8 +21,8 @@ pub(crate) const DEFECT_HEADER: &str = "outbox-defect";
 /// before the cap is reached.
 const MAX_DUE_IN: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Column indexes of `read_forward.sql`, `read_forward_sized.sql` and `read_keys.sql`. Indexes avoid a lookup by name
-/// for every row.
+/// Column positions in the results of `read_forward.sql`, `read_forward_sized.sql` and `read_keys.sql`. Using positions
+/// avoids a lookup by name for every row.
 mod column {
     pub(super) const ID: usize = 0;
     pub(super) const EVENT_ID: usize = 1;
@@ -40,7 +40,7 @@ mod column {
     pub(super) const PAGE: usize = 16;
 }
 
-/// A row's position relative to the limits of its page.
+/// Where a returned row lies relative to the row and byte limits of the read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
     /// The row is past the limit. It has no payload and only signals that more rows exist.

@@ -18,7 +18,8 @@ pub(crate) async fn problems(conn: &mut PgConnection, schema: &SchemaName) -> Re
     Ok(problems)
 }
 
-/// Evaluates a condition. It is false if a table or a privilege is missing, which other checks report.
+/// Runs a query that returns one boolean. Returns `false` if a table or privilege is missing, which other checks
+/// report.
 pub(crate) async fn is_true(conn: &mut PgConnection, sql: &str) -> Result<bool, sqlx::Error> {
     let mut savepoint = session::looking(conn).await?;
     let result = sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(&mut *savepoint).await;
@@ -29,7 +30,8 @@ pub(crate) async fn is_true(conn: &mut PgConnection, sql: &str) -> Result<bool, 
     }
 }
 
-/// Describes the problem, with a fix that never moves the sequence backwards while writers are stopped.
+/// Returns the message for a sequence that is behind `table`. The `setval` that it suggests never moves the sequence
+/// backwards, provided that writers are stopped.
 pub(crate) fn problem(schema: &SchemaName, table: &str) -> String {
     let (sequence, schema) = (schema.literal(&format!("{table}_id_seq")), schema.quoted());
     // tidy: this text is printed, not executed

@@ -20,7 +20,8 @@ use crate::db::schema::SchemaName;
 /// The timeout for opening a connection, including authentication.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The timeout for obtaining an idle or new connection. It allows no time for waiting on other calls' connections.
+/// The timeout for obtaining an idle or new connection. It covers a ping and a connection attempt, but not a long wait
+/// for another call to return its connection.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(15);
 
 /// A connection that has been idle for this long is pinged before use. The server (`idle_session_timeout`), a pooler or
@@ -66,7 +67,7 @@ impl Pool {
         Arc::new(Self { connector, idle: Mutex::default(), shared, is_pooled })
     }
 
-    /// Raises the limit on shared connections, which any route may use.
+    /// Adds `connections` to the number of shared connections, which any route may use.
     pub(crate) fn share(&self, connections: u32) {
         self.shared.add_permits(usize::try_from(connections).unwrap_or(0));
     }
@@ -135,7 +136,7 @@ impl Begin {
     }
 
     pub(crate) fn sql(&self, limit: Duration) -> String {
-        // A timeout of zero would disable the limit.
+        // Use at least 1 ms, because PostgreSQL treats a timeout of zero as no timeout.
         let text = |limit: Duration| limit.as_millis().max(1).to_string();
         self.0.replace("{limit_ms}", &text(limit)).replace("{idle_ms}", &text(limit.min(MAX_IDLE)))
     }
@@ -342,7 +343,8 @@ pub(crate) async fn fetch_one<T: for<'r> FromRow<'r, PgRow>>(
 
 type Query<'q> = sqlx::query::Query<'q, Postgres, PgArguments>;
 
-/// A replica's view of events and locks is stale. It counts as unavailable, since a failover resolves it.
+/// The error for a connection to a replica, whose view of events and locks is stale. Its kind is `Unavailable`, because
+/// a failover resolves it.
 pub(crate) fn replica() -> StoreError {
     unavailable("the server is a replica; a relay needs the primary".to_owned())
 }

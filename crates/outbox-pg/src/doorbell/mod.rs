@@ -47,10 +47,10 @@
 //! 6. **Every later commit notification causes another read.** That read starts after the event is visible (F3). At a
 //!    low commit rate, the relay repeats step 5 and the lock stays held. Otherwise the relay wakes, releases the lock
 //!    if it is the holder, and polls until it returns to step 3.
-//! 7. **The relay that holds the lock unlocks first and then notifies the other relays.** Producers stop notifying once the lock is free,
-//!    so relays that sleep under another relay's lock must wake. Each of them saw the lock held at its own `T`, so the
-//!    release notification is sent after it discarded notifications, and wakes it (F3, F4). In the opposite order, a
-//!    relay could wake, see the lock still held and sleep again, with no notification to follow.
+//! 7. **The relay that holds the lock unlocks first and then notifies the other relays.** Producers stop notifying
+//!    once the lock is free, so relays that sleep under another relay's lock must wake. Each of them saw the lock held
+//!    at its own `T`, so the release notification is sent after it discarded notifications, and wakes it (F3, F4). In
+//!    the opposite order, a relay could wake, see the lock still held and sleep again, with no notification to follow.
 //!
 //! ## Failures
 //!
@@ -61,7 +61,8 @@
 //! - If the trigger does not fire, the fallback poll finds the events. The holder's health check detects a missing or
 //!   disabled trigger and a replaced table.
 //! - If the relay's own session fails, its routes poll until it has reconnected.
-//! - A lane that tracks too many IDs limits its reads to the look-back, so the fallback poll finds newer events.
+//! - A lane that must exclude too many already returned IDs reads only below its cursor. Its empty read then does not
+//!   rule out newer events, which the fallback poll finds.
 //!
 //! PostgreSQL refuses to prepare a transaction that has notified, so two-phase commit cannot be used with the doorbell.
 //!
@@ -116,7 +117,7 @@ pub struct Doorbell {
     fallback: Duration,
 }
 
-/// The state of a [`Doorbell`]. Cheap to clone; never queries the database.
+/// A handle that reports whether a [`Doorbell`] is listening. Cheap to clone; never queries the database.
 #[derive(Debug, Clone)]
 pub struct DoorbellHealth {
     routes: Arc<Routes>,
@@ -173,7 +174,7 @@ impl Doorbell {
         Box::new(RouteWakeup::new(&self.routes))
     }
 
-    /// Returns a state handle.
+    /// Returns a handle that reports whether this doorbell is listening for notifications.
     #[must_use]
     pub fn health(&self) -> DoorbellHealth {
         DoorbellHealth { routes: Arc::clone(&self.routes) }
@@ -223,7 +224,8 @@ impl Doorbell {
     /// Runs the state machine until the session fails.
     async fn serve(&self, listener: &mut Listener) -> ListenError {
         let mut state = State::Awake;
-        // A notification wakes all relays at once, so a random phase keeps their fallback polls apart.
+        // A notification wakes all relays at once, which would synchronize ordinary timers. Give this relay's fallback
+        // polls a fixed random offset within the interval instead.
         let (opened, beat) = (Instant::now(), Beat::new(self.fallback, fastrand::f64()));
         let mut rate = NotifyRate::default();
         let (mut attempt, mut found) = (1_u32, self.routes.found_count());

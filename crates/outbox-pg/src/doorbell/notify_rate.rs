@@ -4,24 +4,27 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The commit rate is low if commits are at least this far apart on average, per active route. A notification then
-/// costs producers little, and polling between commits would cost the database more than sleeping.
+/// The commit rate is low if the average time between commits, divided by the number of active routes, reaches this.
+///
+/// A notification then costs producers little, and polling between commits would cost the database more than sleeping.
 const LOW_RATE_INTERVAL: Duration = Duration::from_millis(4);
 
-/// Longer intervals are capped at this value, so that a few notifications reveal a burst after a long idle period.
+/// The cap on one measured interval between notifications. It keeps the average small during a long idle period, so
+/// that a few notifications are enough to reveal a burst.
 const MAX_INTERVAL: Duration = Duration::from_millis(16);
 
-/// The number of notifications per contention check, which gives at most about 30 checks per second.
+/// One in this many notifications triggers a check for commits that wait for the `NOTIFY` lock. Checks run only at a
+/// low commit rate (up to 250 per second), so there are at most about 30 per second.
 const CONTENTION_CHECK_PERIOD: u32 = 8;
 
-/// The weight of the previous average relative to a new interval.
+/// In the moving average, the previous average counts this many times as much as a newly measured interval.
 const HISTORY_WEIGHT: u32 = 3;
 
 /// An exponential moving average of the interval between commit notifications, measured while a relay holds the lock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NotifyRate {
     average: Duration,
-    /// The start of the current interval, or `None` while the relay is awake.
+    /// When the relay began waiting for the next commit notification, or `None` while it is awake.
     quiet_since: Option<Instant>,
     /// The number of notifications since the relay was last awake.
     notifications: u32,
@@ -34,12 +37,12 @@ impl Default for NotifyRate {
 }
 
 impl NotifyRate {
-    /// Starts an interval unless one is in progress. Called when commits begin to notify.
+    /// Starts timing the wait for the next notification, unless already timing. Called when commits begin to notify.
     pub(super) fn start_measuring(&mut self, now: Instant) {
         self.quiet_since.get_or_insert(now);
     }
 
-    /// Discards the current interval. Called when the relay wakes and stops tracking notifications.
+    /// Abandons the timing of the wait for the next notification. Called when the relay wakes and stops tracking them.
     pub(super) fn stop_measuring(&mut self) {
         (self.quiet_since, self.notifications) = (None, 0);
     }

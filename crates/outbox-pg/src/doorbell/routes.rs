@@ -21,7 +21,7 @@ struct Signal {
     generation: u64,
     /// Whether the routes poll on their own.
     awake: bool,
-    /// The reason for the latest increment.
+    /// The reason for the latest increment of `generation`.
     cause: WakeCause,
 }
 

@@ -86,9 +86,10 @@ impl From<Notification> for Input {
 }
 
 impl Input {
-    /// Maps an input to the one to apply at a low commit rate, where it is acceptable for every commit to notify. The
-    /// relay then reads without waking or releasing the lock, so an event costs a relay that does not own it only one
-    /// read.
+    /// Maps an input to the one to apply at a low commit rate, where it is acceptable for every commit to notify.
+    ///
+    /// The relay then reads without waking or releasing the lock. An event in another relay's buckets therefore costs
+    /// this relay only one read.
     #[must_use]
     pub(super) const fn at_low_rate(self) -> Self {
         match self {

@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// Consecutive failures before a warning; a brief lock conflict is normal.
+/// The number of consecutive failed runs at which a warning is logged. A single failure on a lock conflict is normal.
 const WARN_AFTER: u32 = 3;
 
 /// The timeout for one step, which deletes a few megabytes or drops one partition.
@@ -113,7 +113,7 @@ pub struct Purged {
     pub partition: Option<String>,
     /// The number of events deleted, estimated above [`COUNT_LIMIT`].
     pub events: u64,
-    /// The start of the next step, or `None` after the last.
+    /// The `page` argument for the next call to `purge`, or `None` if the purge is complete.
     pub next: Option<i64>,
 }
 
@@ -122,7 +122,8 @@ pub struct Purged {
 enum Failure {
     Rejected(String),
     Unavailable(String),
-    /// Another session holds the maintenance lock. Its relay may have crashed, so the run must be retried.
+    /// Another session holds the maintenance lock. That session's relay may crash or have crashed before finishing the
+    /// work, so this run must be retried.
     Busy,
 }
 
@@ -154,7 +155,7 @@ impl Retention {
         self
     }
 
-    /// Returns a progress handle.
+    /// Returns a handle that reports the time since the last successful run and the number of rows deleted.
     #[must_use]
     pub fn health(&self) -> RetentionHealth {
         RetentionHealth(Arc::clone(&self.progress))
@@ -189,7 +190,7 @@ impl Retention {
                 tracing::warn!(error, "retention cleanup or partition maintenance failed; will retry");
                 self.logged = Some(error);
             }
-            // The routes already log outages.
+            // Log at debug level, because the routes already warn about outages and a rejection is warned about above.
             Failure::Rejected(error) | Failure::Unavailable(error) => {
                 tracing::debug!(error, "retention cleanup failed");
             }
@@ -203,7 +204,7 @@ impl Retention {
             _ => Failure::Rejected(error.to_string()),
         })?;
         let now = within(STEP_TIMEOUT, operator::now(&mut conn)).await?;
-        // A dead-letter failure must not prevent history maintenance.
+        // Hold back an error from deleting dead letters until the end, so that the history is still maintained.
         let letters = match self.dead_letters {
             Some(keep) => self.dead_letters(&mut conn, now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)).await,
             None => Ok(()),

@@ -21,7 +21,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 /// An idle connection that does not respond within this time is replaced.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for one sample: six statements of at most 2 s each, plus network latency.
+/// The timeout for one sample: enough for six queries at their 2 s statement timeout, plus 2 s for network latency and
+/// the queries about capture.
 const ROUND_DEADLINE: Duration = Duration::from_secs(14);
 
 /// Every fourth sample counts pending events from ID zero. The others start at the previous first pending ID, to skip
@@ -38,7 +39,7 @@ const MAX_WRITERS: i64 = 1_000;
 pub struct Figures {
     /// Events of all routes that are committed but not yet acknowledged by the broker.
     pub pending: Option<Pending>,
-    /// Failed events, including blocked ones, and blocked aggregates.
+    /// Two counts: retrying and blocked events together, and blocked aggregates.
     pub retries: Option<(Count, Count)>,
     /// Events that failed permanently.
     pub dead_letters: Option<Count>,
@@ -131,7 +132,7 @@ impl Sampler {
                 Err(error) => Some(error),
             };
             if let Some(error) = failed {
-                // The routes already log outages.
+                // Log at debug level, because the routes already warn about database outages.
                 tracing::debug!(error, "database sampling failed");
             }
             self.figures.send_replace(figures);

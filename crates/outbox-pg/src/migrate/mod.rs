@@ -324,7 +324,8 @@ async fn apply_settings(conn: &mut PgConnection, schema: &SchemaName, wait: Dura
     settings.bind(format!("{}ms", wait.as_millis())).execute(conn).await.map(drop)
 }
 
-/// Returns how much of the lock wait budget is left for a run that began migrating at `started`.
+/// Returns how much of `TABLE_LOCK_TIMEOUT` is left for a run that began migrating at `started`, but at least
+/// `MIN_LOCK_TIMEOUT`.
 fn remaining_wait(started: Instant) -> Duration {
     TABLE_LOCK_TIMEOUT.saturating_sub(started.elapsed()).max(MIN_LOCK_TIMEOUT)
 }

@@ -1,4 +1,5 @@
-//! Restores the bookkeeping rows that a schema-only dump or a test cleaner's TRUNCATE leaves out.
+//! Restores the migration records and the `config_in_force` row, which are missing after a schema-only dump or after a
+//! test cleanup tool has truncated all tables.
 
 use std::collections::BTreeSet;
 

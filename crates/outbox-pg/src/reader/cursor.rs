@@ -28,7 +28,8 @@ pub(crate) struct Cursor {
     /// The ID up to which the table has been scanned. The look-back finds events that commit at or below it later.
     position: i64,
     watermark: Watermark,
-    /// Returned IDs that the relay still holds, or has deleted but not yet reported.
+    /// IDs that reads have returned, and whose events the relay still holds or has deleted without yet telling the
+    /// lane.
     known: BTreeSet<i64>,
     /// IDs that the relay dropped from memory and that are still within the range of forward reads. Those reads must
     /// exclude them, because the relay reloads them by key.
@@ -42,8 +43,8 @@ pub(crate) struct Cursor {
 pub(crate) struct Bounds {
     pub(crate) after: i64,
     pub(crate) excluded: Vec<i64>,
-    /// The inclusive upper bound. It is the cursor if `look_back_only` is set, the end of the ID range if the read is
-    /// limited to one, and otherwise `i64::MAX`.
+    /// The inclusive upper bound. It is the cursor if `look_back_only` is set, the last ID to scan if the number of IDs
+    /// scanned is limited, and otherwise `i64::MAX`.
     pub(crate) through: i64,
     /// The read ends at the cursor, because more than [`MAX_EXCLUDED`] IDs are excluded.
     pub(crate) look_back_only: bool,
@@ -63,7 +64,8 @@ pub(crate) enum ReadEnd {
 }
 
 impl Cursor {
-    /// Applies the `forget` and `dropped` lists of a request. The lane calls this before any step that can fail.
+    /// Stops tracking the IDs in `forget`, and records that the relay has dropped those in `dropped` from memory. The
+    /// lane calls this before any step of a read that can fail.
     pub(crate) fn update_known(&mut self, forget: &[i64], dropped: &[i64]) {
         for id in forget {
             self.known.remove(id);
@@ -100,7 +102,7 @@ impl Cursor {
         self.can_skip_read(self.watermark.sampled_sequence())
     }
 
-    /// Adds the sample for the next forward read.
+    /// Records the sequence value and the holders of the write lock on `events`, sampled for the next forward read.
     pub(crate) fn add_sample(&mut self, sequence: i64, holders: Vec<LockHolder>, now: Instant) {
         self.watermark.add_sample(sequence, holders, now);
     }
@@ -121,10 +123,10 @@ impl Cursor {
 
     fn bounds(&self, look_back: i64, range: Option<i64>) -> Bounds {
         let after = look_back.min(self.position);
-        // Choose the ID from which `range` is counted. Normally that is the cursor: every read repeats the look-back
-        // while the watermark is held back, so a range that included it might never reach new events. The look-back
-        // after a long-running writer has ended runs only once, so it does count towards the range and can span several
-        // reads.
+        // Choose the ID from which `range` is counted. Normally that is the cursor, not the start of the look-back (the
+        // rescan below the cursor). Every read repeats the look-back while the watermark is held back, so a range that
+        // included it might never reach new events. The look-back after a long-running writer has ended runs only once,
+        // so it does count towards the range and can span several reads.
         let from = if look_back < self.watermark.low() { after } else { self.position };
         // A range that reaches the sequence value is extended to the end of the table, because rows can have
         // arbitrarily higher IDs after the sequence was set back. Other routes' rows above the sequence value are
@@ -198,8 +200,8 @@ impl Cursor {
         }
     }
 
-    /// Returns the highest ID that a sweep may check. Every event up to it has been returned, and no new one can
-    /// appear.
+    /// Returns the highest ID that the full sweep, a periodic scan for missed events, may check. Every event up to that
+    /// ID has been returned, and no new one can appear there.
     pub(crate) fn sweep_limit(&self) -> i64 {
         self.watermark.final_through().min(self.position)
     }

@@ -12,10 +12,10 @@ use crate::db::schema::filled;
 /// The minimum number of rows in a chunk, however sparse the ids are.
 const MIN_ROWS: i64 = 1_000;
 
-/// The size of the id range that a chunk covers in addition to its first [`MIN_ROWS`] rows.
+/// A chunk covers its first [`MIN_ROWS`] rows, and then this many further ids, whether or not they are in use.
 const IDS: i64 = 50_000;
 
-/// History pages per chunk: 2 MiB with the default page size.
+/// The number of table pages in one chunk of the history: 2 MiB with the default page size.
 const PAGES: i64 = 256;
 
 /// The multiplier in the position of a history row, which is `page * PAGE + item`; see `from_history.sql`.
@@ -109,8 +109,8 @@ pub(super) async fn starts(
         if let Some(cursor) = resume.take_if(|cursor| cursor.partition == top.partition) {
             top.position = top.position.min(cursor.position);
         }
-        // When resuming, skip the dated partitions until the cursor's partition is reached. If that one has been
-        // purged, so have all older ones, and only the default partition remains to be searched.
+        // When resuming, skip the dated partitions that are newer than the cursor's, which were already searched. If
+        // the cursor's partition has been purged, so have all older ones, and only the default partition remains.
         let is_done = resume.is_some() && begins.is_some();
         let since = selector.since.max(begins.map(system_time));
         let before = selector.before.into_iter().chain(ends.map(system_time)).min();

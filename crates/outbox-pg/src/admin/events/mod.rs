@@ -38,7 +38,7 @@ pub struct Search {
     /// The page size. Dead letters that share the last one's id are returned as well.
     pub limit: u32,
     /// The time limit. Once it has passed, the search stops after the current chunk of rows. The first chunk of each
-    /// table is always searched, so a small table never ends the search.
+    /// table is always searched, so a table that fits in one chunk is searched completely.
     pub budget: Duration,
 }
 
@@ -54,7 +54,8 @@ impl Search {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Page {
-    /// Failing, dead, scheduled, pending and then published events, each newest first.
+    /// The events, grouped in this order: retrying or blocked, dead, scheduled, pending, published. Each group is
+    /// newest first.
     pub records: Vec<Record>,
     /// Where to continue; `None` when everything has been searched.
     pub next: Option<Cursor>,
@@ -148,7 +149,7 @@ pub async fn content(
     max_length: u32,
 ) -> Result<Content, sqlx::Error> {
     let (selector, sql) = (Selector::default().with_event_ids([record.event_id]), include_str!("sql/content.sql"));
-    // PostgreSQL values are smaller than 1 GiB.
+    // Cap the length so that it fits in an SQL `int`. This cuts nothing off, as PostgreSQL values are under 1 GiB.
     let rows = Chunk::at(record.cursor).query(conn, schema, sql, &selector, None, max_length.min(1 << 30)).await?;
     let (headers, payload, payload_bytes, content_type, size, truncated): (_, _, _, _, i32, _) =
         FromRow::from_row(rows.first().ok_or(sqlx::Error::RowNotFound)?)?;

@@ -72,7 +72,7 @@ pub struct Record {
     pub state: State,
     /// The row id, which determines delivery order. Scheduled events are numbered separately.
     pub id: i64,
-    /// The deduplication key.
+    /// The event id, which consumers use for deduplication.
     pub event_id: EventId,
     /// The aggregate type.
     pub aggregate_type: String,
@@ -82,7 +82,7 @@ pub struct Record {
     pub event_type: String,
     /// The event's bucket, while it awaits delivery.
     pub bucket: Option<u16>,
-    /// Attempts counted so far.
+    /// The number of failed attempts so far.
     pub attempts: u32,
     /// The kind of the last error.
     pub kind: Option<String>,

@@ -10,7 +10,8 @@ use crate::db::session;
 /// The maximum events deleted per transaction, which keeps locks under a second.
 const MAX_CHANGED: u32 = 10_000;
 
-/// The rows scanned per page. No index supports the filters, so an unbounded scan could reach the statement timeout.
+/// The maximum rows scanned per page. No index supports the filters, so an unbounded scan could reach the statement
+/// timeout.
 const MAX_SCANNED: i64 = 100_000;
 
 const SELECT_PAGE: &str = include_str!("sql/undelivered_select.sql");

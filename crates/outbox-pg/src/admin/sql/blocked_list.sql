@@ -1,7 +1,7 @@
 -- Called by: blocked::list. Lists blocked events with their attempts and last error.
 -- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $7 error
 -- kind, $8 since and $9 before in microseconds, $10 exact error text. A NULL filter matches everything.
--- $11 regular expression for the error, $12 end of the event ID, $13 to $18 as in in_route.sql.
+-- $11 regular expression for the error, $12 event ID suffix, $13 to $18 the route filter (see in_route.sql).
 -- Index: retries_pkey from $1 on. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attempts, r.crashes,
        coalesce(r.last_error_kind, ''), coalesce(r.last_error, ''),

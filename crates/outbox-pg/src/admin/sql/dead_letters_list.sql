@@ -2,7 +2,7 @@
 -- last ID, so that the next page misses none.
 -- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $7 error
 -- kind, $8 since and $9 before in microseconds, $10 exact error text. A NULL filter matches everything.
--- $11 regular expression for the error, $12 end of the event ID, $13 to $18 as in in_route.sql.
+-- $11 regular expression for the error, $12 event ID suffix, $13 to $18 the route filter (see in_route.sql).
 -- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: AccessShareLock.
 SELECT d.id, d.event_id, d.aggregate_type, d.aggregate_id, d.event_type, d.attempts, d.reason_kind, d.reason,
        CASE WHEN isfinite(d.died_at)

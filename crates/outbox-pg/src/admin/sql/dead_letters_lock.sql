@@ -1,5 +1,5 @@
--- Called by: dead_letters::redrive, and dead_letters::discard when it filters by error text. Locks the selected dead
--- letters and returns their stored sizes.
+-- Called by: dead_letters::redrive, and dead_letters::discard when it filters by error text or pattern, event ID suffix
+-- or route. Locks the selected dead letters and returns their stored sizes.
 -- $1 to $18 as in dead_letters_list.sql.
 -- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: the selected rows, FOR UPDATE, in ID order.
 SELECT d.id, d.event_id,

@@ -3,7 +3,7 @@
 -- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $8 since
 -- and $9 before in microseconds. A NULL filter matches everything. Published events have no error, so nothing matches
 -- if $7 (error kind) or $10 (error text) is set.
--- $11 regular expression for the error, $12 end of the event ID, $13 to $18 as in in_route.sql.
+-- $11 regular expression for the error, $12 event ID suffix, $13 to $18 the route filter (see in_route.sql).
 -- Index: none; the matches are sorted. Partitions outside $8 and $9 are pruned. Locks: AccessShareLock.
 SELECT h.id, h.event_id, h.ctid::text,
        coalesce(pg_column_size(h.payload), 0)::bigint + coalesce(pg_column_size(h.payload_bytes), 0)

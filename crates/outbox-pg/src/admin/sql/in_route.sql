@@ -1,5 +1,5 @@
--- Called by: Selector::sql, as the condition {in_route}. Matches the events of one route, or those of none. $13 to $18
--- are the LIKE patterns of `Matching`, as in read_forward_matching.sql, or NULL to match every event.
+-- Called by: Selector::sql, as the condition {in_route}. Matches the events of one route, or the unrouted events.
+-- $13 to $18 are the LIKE patterns of `Matching`, as in read_forward_matching.sql, or NULL to match every event.
 -- Index: none. Locks: none.
 ($13::text[] IS NULL
  OR (aggregate_type LIKE ANY ($13::text[]) AND event_type LIKE ANY ($14::text[])

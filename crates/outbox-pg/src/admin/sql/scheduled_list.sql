@@ -3,7 +3,7 @@
 -- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $8 created
 -- since and $9 created before in microseconds. A NULL filter matches everything. Scheduled events have no error, so
 -- nothing matches if $7 (error kind) or $10 (error text) is set.
--- $11 regular expression for the error, $12 end of the event ID, $13 to $18 as in in_route.sql.
+-- $11 regular expression for the error, $12 event ID suffix, $13 to $18 the route filter (see in_route.sql).
 -- Index: scheduled_pkey from $1 on, or scheduled_event_id. Locks: AccessShareLock.
 SELECT s.id, s.event_id, s.aggregate_type, s.aggregate_id, s.event_type,
        least(extract(epoch FROM s.due_at) * 1000000, 9223372036854775807)::bigint

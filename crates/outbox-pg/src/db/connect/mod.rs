@@ -30,7 +30,8 @@ pub(crate) struct Connector {
     url: SecretSource,
     ca_file: Option<PathBuf>,
     password: Option<PasswordSource>,
-    /// The host to try first. It changes only on failure, so a former primary that comes back is not used again.
+    /// The index of the host to try first. It changes only when that host fails, so after a failover new connections do
+    /// not return to a former primary that comes back.
     preferred: AtomicUsize,
 }
 
@@ -84,8 +85,8 @@ impl Connector {
     }
 }
 
-/// Sets the host to try first when it is dropped. The next connection therefore skips an unresponsive host even if the
-/// caller's deadline cancelled the attempt to reach it.
+/// When dropped, this guard stores `index` as the host to try first. The next connection therefore skips
+/// an unresponsive host even if the caller's deadline cancelled the attempt to reach it.
 struct PreferOnDrop<'a> {
     preferred: &'a AtomicUsize,
     index: usize,

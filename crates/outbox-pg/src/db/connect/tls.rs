@@ -42,7 +42,7 @@ const REMEDIES: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Appends the requirement and the remedy to a TLS error. Returns other errors unchanged.
+/// Appends what `mode` requires, and a fix, to a TLS error. Returns other errors unchanged.
 pub(crate) fn explain(error: &str, mode: PgSslMode) -> String {
     let requirement = match mode {
         PgSslMode::Disable | PgSslMode::Allow => return error.to_owned(),
@@ -59,7 +59,8 @@ pub(crate) fn explain(error: &str, mode: PgSslMode) -> String {
     }
 }
 
-/// As in libpq, `prefer` retries without TLS after a failed handshake. Only loopback hosts have this mode.
+/// Whether to retry without TLS. As in libpq, `prefer` does so after a failed handshake. Only loopback hosts have this
+/// mode.
 pub(super) fn may_fall_back(error: &sqlx::Error, mode: PgSslMode) -> bool {
     // A failed TLS handshake surfaces as an I/O error of kind `InvalidData`, which is how rustls reports errors.
     matches!(mode, PgSslMode::Prefer)

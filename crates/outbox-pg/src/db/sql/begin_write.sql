@@ -12,10 +12,12 @@
 -- relay long before TCP would. Otherwise a relay that froze during a renewal would keep its row locked, and so block a
 -- takeover, beyond the end of its lease.
 --
--- Sequential scans are disabled because the planner chooses one to find 1,000 IDs among 200,000 rows. JIT is disabled
--- because the cost penalty on unavoidable sequential scans would trigger about 100 ms of compilation. Bitmap scans are
--- disabled so that rows are locked in ID order: `id = ANY (...)` then scans the primary key in order. The statements
--- wrap `(id, event_id) IN (...)` in `IS TRUE` so that the planner cannot drive a join from that list, in another order.
+-- Sequential scans are disabled because the planner would scan 200,000 rows to find 1,000 IDs. That setting inflates
+-- the cost of unavoidable sequential scans, which would trigger about 100 ms of JIT compilation, so JIT is disabled.
+--
+-- Bitmap scans are disabled so that rows are locked in ID order: `id = ANY (...)` then scans the primary key in order.
+-- For the same reason, the statements wrap `(id, event_id) IN (...)` in `IS TRUE`. Otherwise the planner could turn it
+-- into a join that visits the rows in the order of that list.
 --
 -- Index: none. Locks: none.
 BEGIN ISOLATION LEVEL READ COMMITTED;

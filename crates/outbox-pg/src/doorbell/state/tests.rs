@@ -292,7 +292,7 @@ impl World {
     }
 }
 
-/// Returns the number of visited worlds, or a final world with a lost wakeup.
+/// Explores every interleaving. Returns the number of model states visited, or a final state with a lost wakeup.
 fn search(producers: usize, relays: usize, fallbacks: u8, defect: Defect) -> Result<usize, Box<World>> {
     let start = World::new(producers, relays, fallbacks);
     let (mut visited, mut open) = (HashSet::from([start.clone()]), vec![start]);

@@ -1,5 +1,5 @@
--- Called by: migrate::up, to compare two schemas. $1 schema. One line per object, independent of the schema's name.
--- Function bodies are compared without comments and white space, which some dump tools change.
+-- Called by: migrate::up, to compare two schemas. Describes each object of schema $1 in one row, without the schema
+-- name. Function bodies are compared without comments and white space, which some dump tools change.
 -- Index: catalogs only. Locks: none.
 WITH relation AS (
   SELECT c.* FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE n.nspname = $1

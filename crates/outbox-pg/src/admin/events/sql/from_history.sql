@@ -1,6 +1,7 @@
--- Called by: search.sql and content.sql. The history has no index, but rows are appended, so the physical position
--- (page * 65536 + item) follows publication order. Roles have privileges only on the parent table; the caller
--- narrows $8 and $9 to prune the other partitions.
+-- Called by: search.sql and content.sql, as a subquery. Returns the published events in partition $21 with positions
+-- from $19 up to, but excluding, $1. The history has no index, but rows are appended, so the physical position
+-- (page * 65536 + item) follows publication order. The query names the parent table, because roles have no privileges
+-- on partitions. The caller narrows the time range in $8 and $9, so that the planner skips the other partitions.
 -- Index: none, a TID range scan. Locks: AccessShareLock.
 SELECT h.*, (h.ctid::text::point)[0]::bigint * 65536 + (h.ctid::text::point)[1]::bigint AS position,
        'published' AS state, NULL::smallint AS bucket, NULL::text AS kind, NULL::text AS error,

@@ -1,4 +1,5 @@
--- Called by: search.sql and content.sql. Finds failing events without scanning the backlog.
+-- Called by: search.sql and content.sql, as a subquery. Returns the retrying and blocked events with IDs from $19 up
+-- to, but excluding, $1. It starts from retries, so the backlog is not scanned.
 -- Index: retries_pkey, events_pkey. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, r.bucket, e.*, r.id AS position,
        CASE WHEN r.blocked THEN 'blocked' ELSE 'retrying' END AS state,
