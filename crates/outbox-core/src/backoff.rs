@@ -23,7 +23,7 @@ impl Backoff {
         (1..attempt.min(65)).fold(self.initial, |delay, _| delay.saturating_mul(2)).min(self.max)
     }
 
-    /// Returns a delay between that of the first attempt and that of `attempt`. `random` is uniform in 0..1.
+    /// Returns a random delay between `delay(1)` and `delay(attempt)`. The caller supplies `random`, uniform in 0..1.
     #[must_use]
     pub fn jittered(self, attempt: u32, random: f64) -> Duration {
         let (low, high) = (self.delay(1), self.delay(attempt));

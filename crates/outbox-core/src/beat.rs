@@ -15,7 +15,7 @@ pub struct Beat {
 }
 
 impl Beat {
-    /// Creates a schedule whose offset is chosen by `random`, from 0 to 1.
+    /// Creates a schedule that fires `random × interval` after the start of each interval. `random` is from 0 to 1.
     #[must_use]
     pub fn new(interval: Duration, random: f64) -> Self {
         Self { interval, offset: interval.mul_f64(random.clamp(0.0, 1.0)) }

@@ -81,8 +81,10 @@ impl fmt::Debug for Buckets {
     }
 }
 
-/// Returns how many buckets a relay should own when `sharing` relays share the route and `before` of them precede it.
-/// Shares differ by at most one and sum to 64, so every bucket has an owner.
+/// Returns how many buckets a relay should own, given that `sharing` relays divide the route's 64 buckets and `before`
+/// of them come before it in a common order.
+///
+/// The results differ by at most one and sum to 64, so every bucket has an owner.
 ///
 /// `before` is `None` for a relay that joined too recently to be given a share, because it may be crash-looping. Such a
 /// relay keeps its `owned` buckets and acquires more only if no other relay can.

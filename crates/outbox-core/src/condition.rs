@@ -41,7 +41,7 @@ impl BreakerState {
 #[serde(default)]
 #[doc(alias = "health")]
 pub struct Condition {
-    /// How the relay's routes differ from the active ones, if that keeps it on standby.
+    /// How this relay's route configuration differs from that of the active relays, if that keeps it on standby.
     pub difference: Option<String>,
     /// The current database error, if any.
     pub database_error: Option<String>,
@@ -53,7 +53,7 @@ pub struct Condition {
     pub destination_error: Option<String>,
     /// How many topics are paused.
     pub paused_topics: u64,
-    /// One paused topic and the reason.
+    /// The name of one of the paused topics, and why it is paused.
     pub paused_topic: Option<String>,
     /// Whether the relay is listening for commit notifications; `None` if it is configured to poll.
     pub listener_up: Option<bool>,
@@ -80,8 +80,8 @@ impl Condition {
     }
 }
 
-/// How a relay runs a route, and how fast. Stored beside the [`Condition`], so that operator tools need none of the
-/// relay's configuration.
+/// A route's destination, settings and publish rate on one relay. Stored beside the [`Condition`], so that operator
+/// tools need none of the relay's configuration.
 ///
 /// The JSON field names are stable.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ pub struct RouteReport {
     pub destination: String,
     /// Whether the route publishes each aggregate's events in order.
     pub is_ordered: bool,
-    /// Whether published events are kept. The store sets this.
+    /// Whether published events are kept in the history table. The store sets this field, not the relay.
     pub keeps_history: bool,
     /// The number of events per minute that this relay has published on the route since its previous report.
     pub published_per_minute: u64,
@@ -104,7 +104,7 @@ pub struct RouteReport {
 }
 
 impl RouteReport {
-    /// The limit on [`paused_topics`](Self::paused_topics).
+    /// The maximum number of entries in [`paused_topics`](Self::paused_topics).
     pub const MAX_TOPICS: usize = 10;
 
     /// Serializes to ASCII JSON, like [`Condition::to_json`].

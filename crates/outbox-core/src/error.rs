@@ -82,7 +82,8 @@ impl PublishError {
     /// not safely follow its predecessor. The relay resends it immediately, without counting an attempt or pausing
     /// anything.
     ///
-    /// The error's kind is `Unavailable`. The relay handles it as such if the event has no predecessor in the batch.
+    /// The error's kind is `Unavailable`. If the event has no predecessor in the batch, the relay handles the error as
+    /// an ordinary `Unavailable` failure.
     #[must_use]
     pub fn deferred() -> Self {
         Self { is_deferred: true, ..Self::new(ErrorKind::Unavailable, "not sent behind an earlier event") }

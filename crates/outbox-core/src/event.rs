@@ -208,7 +208,7 @@ pub trait Event {
 // This is a separate trait because implementing `Event` itself for `&E` and `Box<E>` would conflict with applications'
 // own implementations.
 pub trait AsEvent<Via> {
-    /// The event type.
+    /// The type that implements `Event`, without any reference, `Box` or `Arc` around it.
     type Event: Event + ?Sized;
 
     /// Borrows the event.

@@ -68,8 +68,8 @@ pub struct ReadRequest {
     pub scope: ReadScope,
     /// The maximum number of events, at least 1.
     pub max_events: usize,
-    /// The byte limit. The read stops no later than after the event that exceeds it, and always includes the first
-    /// event.
+    /// The size limit of the batch in bytes. The last event returned may take the batch over the limit, and the first
+    /// event is returned whatever its size.
     pub max_bytes: usize,
     /// Row IDs that the lane no longer needs to exclude from reads, because their deletion committed before this
     /// request or their bucket was released.
@@ -81,9 +81,11 @@ pub struct ReadRequest {
     pub unwanted: Unwanted,
 }
 
-/// Events that the relay has no memory for, and that a forward read may therefore skip. The relay has dropped earlier
-/// events of the same ordering keys, and will reload all of them with [`ReadScope::Keys`]. A read that skips such
-/// events must report the last one of each key in [`ReadBatch::passed_over`].
+/// Events that a forward read may skip, because the relay has no room for them in memory.
+///
+/// The relay has dropped earlier events of the same ordering keys, and will reload all of them with
+/// [`ReadScope::Keys`]. A read that skips such events must report the last one of each key in
+/// [`ReadBatch::passed_over`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[doc(alias = "skip_hint")]
 pub struct Unwanted {
@@ -105,13 +107,13 @@ pub struct ReadBatch {
     /// limit ended the read, and the relay continues from here. For [`ReadScope::Forward`], it is the lane's cursor,
     /// which a [`complete`](Self::complete) read also advances past other routes' events.
     pub covered_through: i64,
-    /// How many of the events had ids below the cursor: late commits found by the look-back.
+    /// How many of the events committed late, after the lane's cursor had already passed their row IDs.
     pub late: usize,
     /// The last event of each [unwanted](ReadRequest::unwanted) key that a forward read has skipped, as (key, id).
     pub passed_over: Vec<(u64, i64)>,
 }
 
-/// One page of a full sweep.
+/// One page of a full sweep, the periodic table scan for events that normal reads missed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SweepPage {
     /// The row ID and ordering key of each event that is behind the lane's cursor but that the relay does not hold. The
@@ -121,7 +123,7 @@ pub struct SweepPage {
     pub next: Option<i64>,
 }
 
-/// A reader with its own cursor over the buckets of one ownership.
+/// A reader of the outbox, with its own cursor, for the buckets that one relay owns on one route.
 ///
 /// A lane starts from ID zero and is used sequentially by one task. It tracks the IDs that the relay holds; all others
 /// are *unknown*. See `docs/lifecycle.md`.
@@ -140,8 +142,8 @@ pub trait Lane: fmt::Debug + Send {
     /// must then be drained and reopened. Other errors can be retried.
     async fn read(&mut self, request: ReadRequest) -> Result<ReadBatch, StoreError>;
 
-    /// Scans one page, starting from `after`, for IDs that reads have missed. The scan ends no later than the start of
-    /// the look-back, so a concurrent commit is not reported.
+    /// Scans one page of row IDs above `after` for events that reads have missed. The scan stops before the IDs that
+    /// reads still recheck for late commits, so a concurrent commit is not reported as missed.
     ///
     /// # Errors
     /// As [`Lane::read`].
@@ -157,7 +159,9 @@ pub trait Lane: fmt::Debug + Send {
     #[doc(alias = "set_buckets")]
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets);
 
-    /// Declares the largest payload that the destination accepts. To bound memory, the lane may return a larger event without
-    /// its payload and headers, with a defect that starts with [`Claimed::TOO_LARGE`]. The default ignores the limit.
+    /// Declares the largest payload that the destination accepts. The default ignores the limit.
+    ///
+    /// To bound memory, the lane may return a larger event without its payload and headers, with a defect that starts
+    /// with [`Claimed::TOO_LARGE`].
     fn limit_event_bytes(&mut self, _max_bytes: usize) {}
 }

@@ -42,7 +42,7 @@ impl Ownership {
         self.tokens.keys().copied().collect()
     }
 
-    /// Returns the ownership restricted to `buckets`.
+    /// Returns a copy of this lease that covers only `buckets`.
     #[must_use]
     pub fn only(&self, buckets: Buckets) -> Self {
         let tokens = self.tokens.iter().filter(|(bucket, _)| buckets.contains(**bucket));
@@ -53,7 +53,7 @@ impl Ownership {
     }
 }
 
-/// The result of trying to acquire a share of a route.
+/// The result of trying to join a route and lease some of its buckets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Acquisition {
@@ -86,7 +86,7 @@ impl Acquisition {
 pub enum Renewal {
     /// The lease was extended.
     Held(Standing),
-    /// The ownership is permanently lost.
+    /// The lease was lost and can never be renewed again.
     Lost,
 }
 
@@ -98,7 +98,7 @@ impl Renewal {
     }
 }
 
-/// A relay's membership and share of a route.
+/// How many relays run a route, and how many of its buckets this relay should own and could acquire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(alias = "membership")]
 pub struct Standing {

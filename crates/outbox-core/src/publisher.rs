@@ -30,7 +30,8 @@ pub struct Capabilities {
     /// Each event is a separate request, and at most this many run at once. The relay then publishes one event per
     /// call, so a slow response delays no other event. Default `None`: events travel in batches.
     pub max_requests: Option<usize>,
-    /// How many of [`max_requests`](Self::max_requests) one topic may occupy. Default `None`: all of them.
+    /// The maximum number of concurrent requests for one topic, out of [`max_requests`](Self::max_requests). Default
+    /// `None`: one topic may use all of them.
     pub max_requests_per_topic: Option<usize>,
 }
 
@@ -46,7 +47,7 @@ impl Capabilities {
         max_requests_per_topic: None,
     };
 
-    /// Declares that order within a batch is kept, also through failures.
+    /// Declares that an aggregate's events in one batch arrive in order, and that none is sent after one that fails.
     #[must_use]
     pub const fn keeping_order_in_batch(mut self) -> Self {
         self.keeps_order_in_batch = true;
@@ -84,7 +85,7 @@ impl Capabilities {
         self
     }
 
-    /// Declares how many concurrent requests one topic may occupy.
+    /// Declares the maximum number of concurrent requests for one topic.
     #[must_use]
     pub const fn with_max_requests_per_topic(mut self, requests: usize) -> Self {
         self.max_requests_per_topic = Some(requests);

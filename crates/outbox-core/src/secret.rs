@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::wire::percent_decode;
 
-/// Shorter secrets are redacted only as whole words, because they also occur inside ordinary words.
+/// Secrets shorter than this are redacted only as whole words, because they also occur inside ordinary words.
 const MIN_SUBSTRING_BYTES: usize = 8;
 
 /// Supplies the current value of a secret that can be rotated while the process runs.

@@ -17,9 +17,9 @@ pub struct Confirmed {
     pub id: i64,
     /// The event ID. Row IDs can be reused after a restore, so both must match.
     pub event_id: EventId,
-    /// Whether a retry row may exist for it.
+    /// Whether the event may have a row in the retries table, which must then be deleted too.
     pub retried: bool,
-    /// Whether an earlier call skipped the row because it was locked. The store does not wait for the lock again.
+    /// Whether an earlier attempt to delete the row found it locked. If so, the store does not wait for the lock again.
     pub locked: bool,
 }
 
@@ -62,10 +62,10 @@ pub enum Change {
     Dead,
 }
 
-/// The result of [`Store::promote`].
+/// The result of [`Store::promote`], which moves due scheduled events into the outbox.
 #[derive(Debug, Default)]
 pub struct Promotion {
-    /// How many events were moved.
+    /// How many scheduled events were moved into the outbox.
     pub events: u64,
     /// Whether more events may be due.
     pub more: bool,
@@ -79,7 +79,7 @@ pub struct Promotion {
 pub enum WriteBackStatus {
     /// The change was written.
     Done,
-    /// The token is stale: another relay owns the bucket. Nothing was changed.
+    /// The write-back's fencing token is stale: another relay owns the bucket. Nothing was changed.
     Fenced,
     /// The event no longer exists. Only its leftover retry row, if any, was removed.
     Gone,
@@ -150,7 +150,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error. The lease then expires normally.
     async fn release(&self, ownership: &Ownership) -> Result<(), StoreError>;
 
-    /// Opens a reader at ID zero. Its reads, look-backs and sweeps cover only the ownership's selection and buckets.
+    /// Opens a reader that starts at row ID zero and sees only the events of the route and buckets in `ownership`.
     ///
     /// # Errors
     /// Fails on a database error.

@@ -65,7 +65,7 @@ pub fn format_size(bytes: usize) -> String {
     format!("{}{unit}", bytes / factor)
 }
 
-/// Sums one or more terms, each a whole number and a unit.
+/// Parses one or more terms, each a whole number and a unit as in `1h30m`, and returns their sum.
 fn parse(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, String> {
     let text = text.trim();
     let names = || units.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");

@@ -57,7 +57,7 @@ impl WakeCause {
 pub enum Activity {
     /// A read of new events is starting. If it finds nothing, the route calls [`Wakeup::wait`] next.
     Reading,
-    /// A read found events or reached a limit.
+    /// A read found events, or stopped at one of its limits before it reached the end of the outbox.
     Found,
     /// The route is not reading, because ownership was lost or its reader is being reopened.
     Resting,

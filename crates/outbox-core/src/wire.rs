@@ -53,7 +53,8 @@ pub enum Format {
 /// The names that parse as a [`Format`].
 pub const FORMATS: &[&str] = &["plain", "cloudevents", "cloudevents-structured", "debezium"];
 
-/// The headers of the plain format, in order. Its `content-type` is in [`Message::content_type`].
+/// The header names of the plain format, in order. The content type is not among them; it is in
+/// [`Message::content_type`].
 pub const PLAIN_HEADERS: &[&str] = &PLAIN;
 const PLAIN: [&str; 5] = ["event-id", "event-type", "aggregate-type", "aggregate-id", "created-at"];
 
@@ -269,8 +270,8 @@ pub fn is_plain_in_http(c: char) -> bool {
     ('!'..='~').contains(&c) && c != '"' && c != '%'
 }
 
-/// Like [`percent_encode`], but leaves a well-formed W3C `baggage` or `tracestate` unchanged: tracing libraries read these
-/// headers directly, and `baggage` has its own percent-encoding.
+/// Like [`percent_encode`], but leaves a well-formed W3C `baggage` or `tracestate` unchanged: tracing libraries read
+/// these headers directly, and `baggage` has its own percent-encoding.
 #[must_use]
 pub fn encode_header<'v>(name: &str, value: &'v str, carries: impl Fn(char) -> bool) -> Cow<'v, str> {
     if !is_w3c_list(name) {

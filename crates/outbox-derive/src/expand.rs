@@ -61,7 +61,7 @@ pub(crate) fn event(item: &DeriveInput) -> Result<TokenStream> {
     })
 }
 
-/// The trait bounds that the generated code for a case needs.
+/// Returns the trait bounds that the generated code needs for one struct or enum variant.
 fn bounds(item: &DeriveInput, case: &Case, core: &Path) -> Vec<WherePredicate> {
     let bound = |Field { ty, .. }: &Field, traits| -> WherePredicate { parse_quote_spanned!(ty.span()=> #ty: #traits) };
     let into = |target| quote!(::std::clone::Clone + ::std::convert::Into<#core::#target>);

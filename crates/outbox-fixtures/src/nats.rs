@@ -28,7 +28,8 @@ pub fn stream_config(name: &str) -> Config {
     Config { name: name.to_owned(), subjects: vec![format!("{name}.>")], ..Config::default() }
 }
 
-/// Returns a topic template whose subjects the stream of [`stream_config`] captures.
+/// Returns a topic template for subjects that start with `stream` and a dot, which a stream created from
+/// [`stream_config`] captures.
 pub fn topic_template(stream: &str) -> String {
     format!("{stream}.{{aggregate_type}}.{{event_type}}")
 }

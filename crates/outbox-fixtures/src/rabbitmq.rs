@@ -82,7 +82,7 @@ impl Topology {
         self.bind_to(&self.exchange, routing_key).await;
     }
 
-    /// Binds the queue to any exchange.
+    /// Binds the queue to the given exchange instead of this topology's own.
     pub async fn bind_to(&self, exchange: &str, routing_key: &str) {
         let (queue, options) = (self.queue.as_str().into(), QueueBindOptions::default());
         self.channel.queue_bind(queue, exchange.into(), routing_key.into(), options, table(&[])).await.unwrap();

@@ -58,7 +58,8 @@ struct State {
     script: Box<dyn Fn(Request<Bytes>) -> Reply + Send + Sync>,
 }
 
-/// Passes each complete request to `script`. Dropping the future closes the listener and all connections.
+/// Serves HTTP on `listener`, and answers each complete request with the reply that `script` returns. Dropping the
+/// future closes the listener and all connections.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<TlsAcceptor>,

@@ -18,8 +18,10 @@ pub const DEFAULT_CLIENT_ID: &str = "outbox";
 /// The default topic template. It keeps an aggregate's events in one topic, because Kafka preserves order only within a
 /// partition.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}";
-/// The default acknowledgement timeout, which gives a loaded cluster several seconds. Together with three connect
-/// timeouts, it stays below the relay's publish timeout of 30 s.
+/// The default acknowledgement timeout, which gives a loaded cluster several seconds.
+///
+/// A publish can take this long plus three connect timeouts, 27 s by default, which is below the relay's publish
+/// timeout of 30 s.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(12);
 /// The default connect timeout, which allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,7 +34,8 @@ pub(crate) const RESERVED_BYTES: usize = 1024;
 
 const MAX_BROKERS: usize = 100;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A message is held in memory up to three times: by the relay, in the client's buffer and in a request.
+/// The upper limit of `max_message_bytes`. It bounds memory, because a message is held up to three times: by the relay,
+/// in the client's buffer and in a request.
 const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
 
 /// The compression codec for batches. Brokers keep it unless the topic configures another.
@@ -107,9 +110,11 @@ pub struct KafkaConfig {
     /// Topic template. Literal text may contain `a-z A-Z 0-9 . _ -`; rendered it has at most 249 bytes. Topics must
     /// exist: the publisher never creates any. Default [`DEFAULT_TOPIC`].
     pub topic: String,
-    /// Time to wait for all in-sync replicas, including internal retries, before an event is unconfirmed. A low value
-    /// causes duplicates when the destination is slow; a high value delays detection of lost acknowledgements. At least
-    /// `connect_timeout`. Default [`DEFAULT_CONFIRM_TIMEOUT`].
+    /// How long to wait, including the client's retries, for all in-sync replicas to acknowledge an event. After that,
+    /// the event fails as `Unconfirmed`.
+    ///
+    /// A low value causes duplicates when the destination is slow; a high value delays detection of lost
+    /// acknowledgements. At least `connect_timeout`. Default [`DEFAULT_CONFIRM_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub confirm_timeout: Duration,
     /// Timeout for connecting and for metadata requests. Default [`DEFAULT_CONNECT_TIMEOUT`].
@@ -554,7 +559,7 @@ fn check_sasl(config: &KafkaConfig) -> Vec<ConfigError> {
     errors
 }
 
-/// The well-formed SASL extensions.
+/// Returns the name and value of each entry of `oauth_extensions`, skipping malformed entries.
 pub(crate) fn extensions(config: &KafkaConfig) -> impl Iterator<Item = (&str, &str)> {
     config.oauth_extensions.iter().filter_map(|entry| {
         let (name, value) = entry.split_once('=')?;

@@ -25,7 +25,7 @@ pub(crate) struct ConnectionManager {
     /// The client that the application supplied, if any. The publisher uses that client's connections but does not own
     /// them; it owns only the producers that it creates.
     client: Option<Kafka>,
-    /// Holds the caller's AWS credentials provider.
+    /// The settings for Amazon MSK IAM authentication, which hold the application's AWS credentials provider.
     msk_iam: Option<AuthConfig>,
     state: Mutex<ManagerState>,
 }
@@ -33,7 +33,7 @@ pub(crate) struct ConnectionManager {
 #[derive(Default)]
 struct ManagerState {
     session: Option<Arc<Session>>,
-    /// The time and error of the last failed attempt, shared with the callers that waited for it.
+    /// The time and error of the last failed connection attempt. Callers that waited for it get the same error.
     failed: Option<(Instant, PublishError)>,
     closed: bool,
 }
@@ -84,8 +84,9 @@ impl ConnectionManager {
             .await
             .map_err(|error| with_client_certificate_hint(error, config))?;
         let remaining = limit.saturating_sub(started.elapsed());
-        // Allow at most three quarters of `limit`. The relay's health check timeout equals `limit` by default, and if
-        // it expired first, the operator would see a generic timeout instead of the connection error.
+        // Give the session at most three quarters of `limit` to open. By default `limit` and the relay's health check
+        // timeout are both 10 s. If that timeout expired first, the operator would see it instead of the connection
+        // error.
         Session::open(kafka, config, remaining.min(limit * 3 / 4)).await
     }
 

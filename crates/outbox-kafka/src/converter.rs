@@ -8,8 +8,8 @@ use bytes::Bytes;
 use outbox_core::Payload;
 use serde::Deserialize;
 
-// The key schema is required and the value schemas are optional, because Debezium's default outbox table has a NOT NULL
-// aggregate ID and a nullable payload.
+// The key's schema has `optional: false` and the value schemas have `optional: true`, because Debezium's default outbox
+// table has a NOT NULL aggregate ID and a nullable payload.
 const KEY_SCHEMA: &str = r#"{"type":"string","optional":false}"#;
 const JSON_SCHEMA: &str = r#"{"type":"string","optional":true,"name":"io.debezium.data.Json","version":1}"#;
 const TEXT_SCHEMA: &str = r#"{"type":"string","optional":true}"#;
@@ -34,7 +34,7 @@ impl Converter {
         self.convert(KEY_SCHEMA, aggregate_id)
     }
 
-    /// Returns `None` if the payload needs no conversion.
+    /// Converts a payload into a record value. Returns `None` if the payload is to be sent unchanged.
     pub(crate) fn value(self, payload: &Payload) -> Option<Bytes> {
         if self == Self::String {
             return None;

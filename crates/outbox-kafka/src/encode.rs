@@ -67,7 +67,7 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
     Ok(record)
 }
 
-/// All values share one buffer, which saves two allocations per header.
+/// Copies headers into the client's type. All values share one buffer, which saves two allocations per header.
 fn copy_headers<'a>(headers: &(impl Iterator<Item = (&'a str, &'a str)> + Clone)) -> krafka::Headers {
     let mut values = Vec::with_capacity(headers.clone().map(|(_, value)| value.len()).sum());
     headers.clone().for_each(|(_, value)| values.extend_from_slice(value.as_bytes()));

@@ -23,7 +23,7 @@ pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
     /// Whether the error affects only this event's topic rather than the whole destination.
     pub(crate) only_topic: bool,
-    /// Whether the broker rejected a whole batch because of one record. Resending each record alone identifies it.
+    /// Whether to resend each record in a batch of its own, to find the one for which the broker rejected the batch.
     pub(crate) resend_alone: bool,
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn classify(error: &KrafkaError, stage: Stage) -> Classification {
     }
 }
 
-/// Adds the operator's remedy to an error, and drops the client's advice to disable idempotence, which is always on.
+/// Adds advice on how to fix the error. Removes the client's advice to disable idempotence, which cannot be disabled.
 pub(crate) fn with_remedy(mut error: KrafkaError) -> KrafkaError {
     let (message, remedy) = match &mut error {
         KrafkaError::Broker { code, message } => (message, remedy(*code)),
@@ -156,7 +156,8 @@ const fn inconclusive(stage: Stage) -> ErrorKind {
     }
 }
 
-/// Extracts the code from `… last error: broker error: NotEnoughReplicas - …`. The client exposes it only as text.
+/// Returns the error code, here `NotEnoughReplicas`, from a message such as
+/// `… last error: broker error: NotEnoughReplicas - …`. The client exposes the code only as text.
 fn last_code(message: &str) -> Option<&str> {
     let (_, last) = message.rsplit_once("last error: ")?;
     last.strip_prefix("broker error: ")?.split_once(" - ").map(|(code, _)| code)

@@ -35,11 +35,11 @@ const MIN_THROTTLE_DELAY_MS: u64 = 500;
 #[derive(Debug)]
 struct State {
     outstanding: usize,
-    /// Acknowledged bytes, decaying over [`QUOTA_PERIOD`].
+    /// An estimate of the bytes acknowledged in the last [`QUOTA_PERIOD`]. It shrinks by 10% every second.
     recent: usize,
     decayed: Instant,
-    /// The start of the current measurement period: the client's cumulative throttle delay in milliseconds at that
-    /// moment, and the time.
+    /// An earlier reading of the client's cumulative throttle delay, in milliseconds, and when it was taken. Throttling
+    /// is detected from the delay added since then.
     baseline: (u64, Instant),
     /// When the broker was last seen throttling.
     throttled: Option<Instant>,

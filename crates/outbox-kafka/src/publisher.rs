@@ -111,8 +111,8 @@ impl KafkaPublisher {
         Self { shared, template, calls: TaskTracker::new(), worker }
     }
 
-    /// Returns a message with the cause and fix for each topic that cannot use ordered batches. For a template,
-    /// examines up to 20 topics that contain its literal text.
+    /// Returns a message with the cause and fix for each topic that cannot use ordered batches. If the topic template
+    /// has placeholders, examines up to 20 topics whose names contain its literal parts.
     ///
     /// # Errors
     /// Returns the same errors as [`Publisher::check`].

@@ -53,8 +53,8 @@ pub(crate) async fn transmit(
     }
     let call = Call { session, limits, items, deadline, config };
     let sizes: Vec<usize> = items.iter().map(|item| batch_bytes(&item.record)).collect();
-    // Start sending a group of records only if its whole `confirm_timeout` fits before the deadline, followed by a
-    // health check that diagnoses missing acknowledgements.
+    // The latest time to start sending a wave. It leaves a whole `confirm_timeout` before the deadline, plus a
+    // `connect_timeout` for the health check that diagnoses missing acknowledgements.
     let start_by = deadline - config.confirm_timeout - config.connect_timeout;
     let (mut outcomes, mut unusable) = (Vec::with_capacity(items.len()), HashMap::default());
     while outcomes.len() < items.len() {
@@ -73,7 +73,7 @@ pub(crate) async fn transmit(
         session.pacer.acknowledged(acknowledged.map(|(_, bytes)| bytes).sum());
         outcomes.extend(wave);
     }
-    // Called for its side effect, which updates the pacer's throttle measurement.
+    // Ignore the result: the call is needed only to pass the client's current throttle delay to the pacer.
     session.is_throttled();
     call.scope_timeouts_to_topics(&mut outcomes).await;
     outcomes
@@ -227,7 +227,8 @@ impl Call<'_> {
         }
     }
 
-    /// Waits for a record's outcome. Also returns whether its batch was rejected, so that it must be resent alone.
+    /// Waits for a record's outcome. Also returns whether the broker rejected its whole batch, in which case this
+    /// record may be valid.
     async fn await_outcome(
         &self,
         delivery: Result<DeliveryHandle, PublishError>,

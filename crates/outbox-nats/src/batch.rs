@@ -97,9 +97,9 @@ impl Progress {
             (Some(NOT_ENABLED), _) => self.record_error(position, Support::Missing),
             (Some(_), _) => self.record_error(position, Support::Unknown),
             (None, _) if stream.is_empty() => None,
-            // Without a sequence number, the batch stored nothing itself, so report no message as stored. A batch skips
-            // a duplicate even if its original is not replicated yet. Only a message that the batch did store proves
-            // that everything before it in the stream's log is committed.
+            // `seq` is 0 if the batch wrote no message itself, as when it skipped all of them as duplicates. Report
+            // none as stored, because a duplicate is skipped even if its original is not replicated yet. Only a message
+            // that the batch did write proves that everything before it in the stream's log is committed.
             (None, Some(_)) if seq == 0 => Some(BatchResult::unacknowledged(Support::Stream(stream))),
             (None, Some(count)) => Some(BatchResult {
                 stored: count.min(self.before_first_error),
@@ -131,7 +131,7 @@ mod tests {
 
     const ERROR: &str = r#"{"error":{"code":400,"err_code":10054},"stream":"S","seq":0}"#;
 
-    /// Returns the stored prefix of a batch of five messages.
+    /// Passes the replies to a batch of five messages, and returns how many count as stored once the batch has ended.
     fn stored(replies: &[(usize, &str)]) -> Option<usize> {
         let mut progress = Progress::new(5);
         let batch_result =

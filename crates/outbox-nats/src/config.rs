@@ -18,8 +18,8 @@ pub const DEFAULT_URL: &str = "nats://localhost:4222";
 /// The default subject template. It has two tokens so that streams and consumers can filter by aggregate type, event
 /// type or both.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}.{event_type}";
-/// The default acknowledgement timeout, which gives a loaded stream several seconds. Twice this value plus the connect
-/// timeout stays below the relay's publish timeout of 30 s.
+/// The default acknowledgement timeout, which gives a loaded stream several seconds. Twice this value plus the default
+/// connect timeout is 25 s, which is below the relay's publish timeout of 30 s.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default connect timeout, which allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,9 +33,9 @@ pub const DEFAULT_MAX_IN_FLIGHT: usize = 1000;
 /// The server's protocol line limit (`max_control_line`, 4,096 bytes by default), minus space for the reply subject and
 /// two size fields. The server closes the connection on a longer line.
 pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
-/// The limit on `inbox_prefix`.
+/// The maximum length of `inbox_prefix`, with which every reply subject starts.
 ///
-/// With the longest subject, the reply subject must still fit into the server's control line of 4,096 bytes.
+/// The longest subject and its reply subject must together fit into the server's control line of 4,096 bytes.
 const MAX_INBOX_PREFIX_BYTES: usize = 40;
 /// The upper limit of `max_in_flight`. The client library buffers this many messages per subscription, including the
 /// acknowledgements in the reply inbox.
@@ -88,9 +88,11 @@ pub struct NatsConfig {
     pub cert_file: Option<PathBuf>,
     /// PEM file of the client's private key; requires `cert_file`. Default none.
     pub key_file: Option<PathBuf>,
-    /// Time to wait for the stream's acknowledgement before an event is unconfirmed. A low value causes duplicates when
-    /// the destination is slow; a high value delays detection of lost acknowledgements. The stream drops duplicates
-    /// only within its window. Default [`DEFAULT_CONFIRM_TIMEOUT`].
+    /// How long to wait for the stream to acknowledge an event. After that, the event fails as `Unconfirmed`.
+    ///
+    /// A low value causes duplicates when the destination is slow; a high value delays detection of lost
+    /// acknowledgements. The stream drops duplicates only within its duplicate window. Default
+    /// [`DEFAULT_CONFIRM_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub confirm_timeout: Duration,
     /// Total connection timeout across all servers, and the timeout for probes. Default [`DEFAULT_CONNECT_TIMEOUT`].
@@ -404,7 +406,8 @@ impl NatsConfig {
     }
 }
 
-/// Event fields are never empty, so only the template's literal text can produce an empty token.
+/// Whether every dot-separated token of the template is non-empty. A placeholder counts as non-empty, because event
+/// fields are never empty.
 fn has_no_empty_token(template: &str) -> bool {
     let (mut plain, mut inside) = (String::new(), false);
     for c in template.chars() {

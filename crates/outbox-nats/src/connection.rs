@@ -44,7 +44,7 @@ pub(crate) struct ConnectionManager {
 #[derive(Default)]
 struct ManagerState {
     session: Option<Arc<Session>>,
-    /// The time and error of the last failed attempt, shared with the callers that waited for it.
+    /// The time and error of the last failed connection attempt. Callers that waited for it get the same error.
     failed: Option<(Instant, PublishError)>,
 }
 

@@ -21,7 +21,7 @@ const ACCOUNT_INFO: &str = "$JS.API.INFO";
 #[serde(default)]
 struct StreamNames {
     error: Option<ApiError>,
-    /// Present in every successful response to a stream lookup.
+    /// The number of matching streams. Every successful response has this field.
     total: Option<u64>,
     /// The names of the matching streams, or `null` if there are none.
     streams: Option<Vec<String>>,
@@ -171,7 +171,8 @@ fn check_stream_names(
     Err(PublishError::new(classify(Fault::NoStream).kind, problem))
 }
 
-/// Returns an error text if no stream, or not the expected one, captures any of the template's subjects.
+/// Returns an error text if no stream captures any subject that the topic template can render, or if `expected_stream`
+/// is set and captures none.
 pub(crate) async fn missing_stream(session: &Session, config: &NatsConfig) -> Result<Option<String>, PublishError> {
     let subject = subject_filter(&config.topic);
     let body = Bytes::from(serde_json::json!({ "subject": subject }).to_string());

@@ -14,8 +14,8 @@ pub use self::filter::Filter;
 use self::filter::{is_star, overlap};
 pub use self::pattern::{InvalidPattern, Pattern};
 
-/// The maximum number of routes per relay. Each has a reader, a window and at least three database connections of its
-/// own.
+/// The maximum number of routes per relay. It is limited because each route has its own reader, its own events in
+/// flight and at least three database connections.
 pub const MAX_ROUTES: usize = 32;
 
 /// The maximum number of patterns in one list. PostgreSQL compares each row with them one by one.
@@ -79,7 +79,7 @@ pub enum InvalidRoutes {
     Unreachable {
         /// The zero-based route index.
         route: usize,
-        /// The names of the routes that shadow it.
+        /// The names of the earlier routes that take all of its events.
         by: Vec<String>,
     },
 }
@@ -149,7 +149,7 @@ impl Routes {
         self.0.iter().map(|Named { name, filter }| (name.as_str(), filter))
     }
 
-    /// Returns the selection of the named route.
+    /// Returns the set of events that the named route receives, or `None` if no route has that name.
     #[must_use]
     pub fn selection(&self, name: &str) -> Option<Selection> {
         let place = self.0.iter().position(|route| route.name == name)?;
@@ -169,8 +169,8 @@ impl Routes {
         self.0.iter().any(|route| route.filter.matches_all())
     }
 
-    /// Returns the index pairs of routes that may split one aggregate's events by type. Order is not preserved across
-    /// routes.
+    /// Returns the indices of each pair of routes that may receive different event types of the same aggregate. Such
+    /// events can arrive out of order, because order is not preserved across routes.
     #[must_use]
     pub fn splits(&self) -> Vec<(usize, usize)> {
         let may_split = |first: &Filter, second: &Filter| {
@@ -186,7 +186,7 @@ impl Routes {
         pairs.filter(|(first, second)| may_split(&self.0[*first].filter, &self.0[*second].filter)).collect()
     }
 
-    /// Describes in one line how these routes differ from the active ones.
+    /// Describes in one line how these routes differ from `in_force`, the routes of the relays that are active.
     #[must_use]
     pub fn difference(&self, in_force: &Self) -> String {
         let mut parts = Vec::new();
@@ -216,7 +216,8 @@ impl TryFrom<Vec<Named>> for Routes {
     }
 }
 
-/// Returns the earlier routes that together shadow this filter, or `None` if some event can still reach it.
+/// Returns the names of the earlier routes that together match every event that `filter` matches, or `None` if some
+/// event can still reach the filter.
 fn shadowed_by(filter: &Filter, earlier: &[Named]) -> Option<Vec<String>> {
     /// For each earlier route, returns one flag per pattern in `own`: whether that route matches every name that the
     /// pattern matches. `of` selects the route's list of patterns to compare with.

@@ -105,7 +105,7 @@ impl Unreadable {
     }
 }
 
-/// Implements [`Format::read`].
+/// Decodes the headers and body of a message into an event. This is the implementation of [`Format::read`].
 pub(super) fn message(
     format: &Format,
     headers: BTreeMap<String, Vec<u8>>,

@@ -19,15 +19,16 @@ const MAX_BATCH_BYTES: usize = 4 * MAX_PIECE_BYTES;
 const MAX_REQUEST_BYTES: usize = 1_000_000;
 /// An allowance for the framing of a request.
 const REQUEST_OVERHEAD_BYTES: usize = 16 * 1024;
-/// The size of the producer buffer, unless two maximum-size messages need more. Events are throttled when it is full.
+/// The minimum size of the producer buffer, which is larger if two maximum-size messages need more. While the buffer is
+/// full, events fail as `Throttled`.
 const MIN_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 
 /// Selects the producer that sends a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProducerKind {
     Batched,
-    /// Sends one record per batch. After the broker rejects a batch, this producer resends its records to find the bad
-    /// one.
+    /// Sends one record per batch. The records of a batch that the broker rejected are resent through this producer, to
+    /// find the invalid one.
     Single,
     /// Sends one record per batch, for records so large that their request may exceed [`MAX_REQUEST_BYTES`].
     Large,

@@ -23,7 +23,7 @@ const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
 
 pub(crate) const QUOTA_EXCEEDED: &str =
     "kafka is throttling this client because it exceeds a quota (producer_byte_rate or request_percentage)";
-/// The size limit of the topic cache, which saves a metadata request per batch. The cache is cleared when it is full.
+/// The maximum number of topics whose metadata is cached to save a request per batch. A full cache is cleared.
 const MAX_CACHED_TOPICS: usize = 10_000;
 
 pub(super) const NO_CONNECTION: &str = "no connection to kafka";

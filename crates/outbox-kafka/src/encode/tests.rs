@@ -88,8 +88,8 @@ fn batch_size_matches_the_wire_format() {
     // 61 bytes of batch header, 1 of length, 3 of attributes and deltas, 2 of key, 2 of value and 1 of header count.
     check(1, 1, &[], 70);
     check(1, 1, &[(1, 1)], 74);
-    // 63 is the largest length that fits into a one-byte varint. In these cases first the record's length and then the
-    // value's length grow from 63 to 64.
+    // A length of up to 63 takes one varint byte, and 64 takes two. The record is 6 bytes longer than its value, so the
+    // record's length needs the second byte from a value of 58 bytes, and the value's length from 64.
     check(0, 57, &[], 125);
     check(0, 58, &[], 127);
     check(0, 63, &[], 132);

@@ -21,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The cache is cleared when it holds this many topics.
 const MAX_TOPICS: usize = 10_000;
 
-/// Each topic's limit, if known, and when to read it again.
+/// A cache of each topic's maximum batch size, if known, and the time at which to read it again.
 #[derive(Debug, Default)]
 pub(crate) struct Limits(Mutex<HashMap<String, (Option<usize>, Instant)>>);
 
@@ -35,7 +35,7 @@ impl Limits {
         self.topics().get(topic).is_some_and(|(limit, due)| limit.is_none() && Instant::now() < *due)
     }
 
-    /// Returns the current limits of those topics for which one is known.
+    /// Returns the maximum batch size of each topic, after refreshing stale entries. Omits topics with no known limit.
     pub(crate) async fn get<'t>(
         &self,
         admin: &AdminClient,
@@ -83,7 +83,7 @@ impl Failure {
     }
 }
 
-/// Reads the limits from the cluster.
+/// Reads each topic's maximum batch size from the cluster, bypassing the cache.
 pub(crate) async fn describe<'t>(
     admin: &AdminClient,
     topics: &[&'t str],

@@ -81,7 +81,8 @@ impl PublisherHarness for Harness {
         Arc::new(connect(self.short_timeouts()))
     }
 
-    /// A single real broker never lacks replicas, so the client library's fake cluster reports it.
+    /// Returns a publisher for which one topic has too few in-sync replicas. Uses the client library's fake cluster,
+    /// because a single real broker never reports that error.
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
         let cluster = self.fake.get_or_try_init(|| FakeBroker::start_cluster(2)).await.unwrap();
         for (topic, leader) in [("changed", 0), ("full", 1)] {
@@ -115,7 +116,8 @@ impl PublisherHarness for Harness {
         true
     }
 
-    /// The shared broker has no authentication. Password redaction is tested in `responses`.
+    /// There are no secrets, because the shared broker has no authentication. The `responses` module tests that
+    /// passwords are redacted.
     fn secrets(&self) -> Vec<String> {
         Vec::new()
     }

@@ -37,14 +37,14 @@ struct Reader {
 }
 
 impl Topic {
-    /// Picks a name without creating the topic.
+    /// Picks a unique topic name without creating the topic.
     pub(crate) async fn bare(broker: &str) -> Self {
         let client = kafka::client(broker).await;
         let name = format!("t-{}", Uuid::now_v7().simple());
         Self { name, broker: broker.to_owned(), client, reader: Mutex::default() }
     }
 
-    /// Picks a name and creates the topic.
+    /// Creates a topic with a unique name.
     pub(crate) async fn created(broker: &str) -> Self {
         let topic = Self::bare(broker).await;
         topic.create(&topic.name).await;

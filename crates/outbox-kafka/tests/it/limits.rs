@@ -74,7 +74,7 @@ async fn largest_default_payload_fits_the_default_broker_limit() {
     topic.verify();
 }
 
-/// The limit matters because Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
+/// Requests must stay under 1 MB, because Azure Event Hubs closes the connection on one above 1,046,528 bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_stay_under_one_megabyte() {
     let Some(proxied) = crate::conformance::proxied(Compression::None).await else { return };

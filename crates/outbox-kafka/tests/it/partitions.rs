@@ -24,7 +24,7 @@ async fn new_partition_count_is_used_within_five_seconds() {
         }
         let count = |partitions| block_in_place(|| record_count(&address, &topic.name, partitions)).unwrap();
         let before = count(6);
-        // tidy: the documented bound is the subject, and a real broker needs the real clock.
+        // tidy: this test checks the documented 5 s limit, and a real broker cannot run on paused time.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let outcomes = publish(&publisher, &events(60)).await;
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
@@ -34,7 +34,7 @@ async fn new_partition_count_is_used_within_five_seconds() {
     tokio::join!(check(false), check(true));
 }
 
-/// The checksums are those of zlib, which librdkafka uses.
+/// The expected values are the CRC-32 checksums of the record keys according to zlib, which librdkafka uses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crc32_partitioner_agrees_with_librdkafka() {
     let Some(address) = address() else { return };
@@ -67,6 +67,7 @@ async fn default_partitioner_agrees_with_the_java_client() {
         assert_eq!(record.partition, positive % PARTITIONS);
     }
     let partition_of = |key: &[u8]| records.iter().find(|r| r.key.as_deref() == Some(key)).unwrap().partition;
-    // The Java client's tests give the hashes of these keys as -973932308 and 479470107.
+    // The Java client's tests give the hashes of these keys as -973932308 and 479470107. With the sign bit cleared,
+    // both are multiples of 3, the partition count, so both keys belong in partition 0.
     assert_eq!((partition_of(b"21"), partition_of(b"abc")), (0, 0));
 }

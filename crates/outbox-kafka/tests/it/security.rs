@@ -20,7 +20,8 @@ const PASSWORD: &str = "hunter2";
 /// The user's principal under SASL and under mutual TLS.
 const PRINCIPALS: [&str; 2] = ["User:relay", "User:CN=relay"];
 
-/// The scenarios share one test because every test runs in its own process and would start its own broker.
+/// The TLS, SASL and ACL scenarios share one test, because each test runs in its own process and would have to start
+/// its own broker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_works_with_tls_sasl_and_write_only_acls_on_private_broker() {
     let Some(broker) = SecuredBroker::start().await else { return };
@@ -153,7 +154,7 @@ impl SecuredBroker {
         self.wait_for_acls(topic, 0).await;
     }
 
-    /// The broker applies ACL changes asynchronously.
+    /// Waits until the topic has `count` ACLs, because the broker applies ACL changes asynchronously.
     async fn wait_for_acls(&self, topic: &str, count: usize) {
         let admin = self.superuser.admin();
         until(|| async {

@@ -45,7 +45,8 @@ async fn missing_topic_fails_only_its_events_until_created() {
     assert_eq!(arrived, ids(&unroutable));
 }
 
-/// The health check detects the deletion first. Produce errors for unknown topics are covered in `responses`.
+/// Runs the health check before publishing, so the check discovers that the topic was deleted. The `responses` module
+/// covers the case in which a produce request discovers it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_topic_is_reported_as_misconfigured_until_recreated() {
     let Some(address) = address() else { return };

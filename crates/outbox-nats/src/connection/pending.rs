@@ -26,7 +26,7 @@ pub(crate) enum Reply {
     RepliesDenied(String),
 }
 
-/// The kind of reply that completes an entry.
+/// The kind of reply that the sender of a message is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Expected {
     /// A JetStream response. Other replies are ignored.
@@ -124,7 +124,7 @@ impl PendingReplies {
         }
     }
 
-    /// Fails all entries, because the server has denied the subscription to the reply inbox.
+    /// Fails all pending replies, because the server has denied the subscription to the reply inbox.
     pub(crate) fn deny_replies(&self, server_error: &str) {
         let mut state = self.lock();
         let tokens: Vec<u64> = state.entries.keys().copied().collect();
@@ -133,7 +133,7 @@ impl PendingReplies {
         }
     }
 
-    /// Fails all entries, because the connection was lost and their replies will never arrive.
+    /// Fails all pending replies, because the connection was lost and they will never arrive.
     pub(crate) fn fail_all(&self) {
         self.lock().entries.clear();
     }

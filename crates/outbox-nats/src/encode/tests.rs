@@ -147,8 +147,7 @@ fn unsendable_events_are_rejected_with_details() {
     let mut long = event();
     long.aggregate_type = "*".repeat(1400);
     check(&long, "the topic has 4207 bytes, the broker allows 4000");
-    // The room for this header's value is the limit minus the other headers (321 bytes) and this header's name, colon,
-    // space and CRLF.
+    // The longest value that header `h` can have is the limit minus the size of all headers when that value is empty.
     let room = MAX_HEADER_BYTES - encode(&with_header("h", "")).unwrap().header_bytes;
     assert_eq!(encode(&with_header("h", &"v".repeat(room))).unwrap().header_bytes, MAX_HEADER_BYTES);
     check(&with_header("h", &"v".repeat(room + 1)), "the headers take 65536 bytes (body: 15), JetStream allows 65535");

@@ -14,7 +14,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The cache is cleared when it holds this many subjects.
 const MAX_SUBJECTS: usize = 10_000;
 
-/// Longer subjects are never batched, so that the protocol line has room for the longer reply subject.
+/// Subjects longer than this are never batched. A batch uses a longer reply subject than a single message, and both
+/// subjects must fit into one protocol line.
 const MAX_SUBJECT_BYTES: usize = 1_024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub(crate) enum SubjectSupport {
 
 #[derive(Debug, Default)]
 struct State {
-    /// For each subject, its stream or the time at which to try batching again.
+    /// For each subject, the name of its stream if that accepts batches, or else the time to try batching again.
     subjects: HashMap<String, Result<Arc<str>, Instant>>,
     has_stream: bool,
     /// Until this time, batching is disabled for all subjects. This applies when a stream has refused batches and no
