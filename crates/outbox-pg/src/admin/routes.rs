@@ -14,8 +14,8 @@ use crate::admin::operator::{self, Operator, system_time};
 use crate::admin::status::COUNT_LIMIT;
 use crate::db::session;
 
-/// The number of pages of `events` that [`estimate_backlog`] samples: 16 MiB with the default page size.
-const SAMPLED_PAGES: i64 = 2_048;
+/// The number of pages of `events` that [`estimate_backlog`] samples, which hold at most about 15,000 events.
+const SAMPLED_PAGES: i64 = 160;
 
 /// The routes of an outbox and the relays that run them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

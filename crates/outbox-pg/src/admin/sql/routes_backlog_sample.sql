@@ -1,16 +1,21 @@
 -- Called by: routes::estimate_backlog. Estimates the number of pending events of each type in the middle of the table,
--- which routes_backlog.sql does not count. Reads a random sample of pages. The last column is whether the sample was
--- the whole table.
+-- which routes_backlog.sql does not count. Reads evenly spaced pages rather than random ones, because the events of a
+-- type often arrive in a burst. The last column is whether the sample was the whole table.
+-- OFFSET 0 keeps the subquery separate, so that each page is read by a TID range scan whatever the statistics say.
 -- $1 the number of events that routes_backlog.sql counts, half at each end, $2 pages to sample, $3 schema.
 -- Index: events_pkey for the bounds. Locks: AccessShareLock.
-WITH sample AS MATERIALIZED (
-  SELECT least(100, 100.0 * $2 * current_setting('block_size')::int / greatest(pg_relation_size(c.oid), 1))::real AS percent
-    FROM pg_class AS c
+WITH size AS MATERIALIZED (
+  SELECT pages, least(pages, $2) AS sampled
+    FROM pg_class AS c, LATERAL (SELECT pg_relation_size(c.oid) / current_setting('block_size')::int AS pages) AS p
    WHERE c.relname = 'events' AND c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = $3)
+), sample AS MATERIALIZED (
+  SELECT n * pages / sampled AS page FROM size, generate_series(0, sampled - 1) AS n
 )
 SELECT convert_to(aggregate_type, target), convert_to(event_type, target),
-       round(count(*) * 100 / (SELECT percent::float8 FROM sample))::bigint, (SELECT percent = 100 FROM sample)
-  FROM {schema}.events TABLESAMPLE SYSTEM ((SELECT percent FROM sample)) REPEATABLE (0),
+       count(*) * (SELECT pages FROM size) / (SELECT sampled FROM size), (SELECT sampled = pages FROM size)
+  FROM sample,
+       LATERAL (SELECT id, aggregate_type, event_type FROM {schema}.events
+                 WHERE ctid > format('(%s,0)', page)::tid AND ctid < format('(%s,0)', page + 1)::tid OFFSET 0) AS event,
        (SELECT CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END::name AS target) AS encoding
  WHERE id > (SELECT id FROM {schema}.events ORDER BY id OFFSET $1 / 2 - 1 LIMIT 1)
    AND id < (SELECT id FROM {schema}.events ORDER BY id DESC OFFSET $1 / 2 - 1 LIMIT 1)
