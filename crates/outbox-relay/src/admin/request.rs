@@ -188,7 +188,7 @@ impl Change {
         let has_pattern = filter.error_pattern.is_some();
         ensure(action != Action::Replay || !has_pattern, "error_pattern", "published events have no error")?;
         ensure(filter.all || filter.has_conditions(), "all", "is required when no event filter is given")?;
-        let has_reason = self.reason.is_some() || self.dry_run;
+        let has_reason = self.dry_run || self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty());
         match action {
             Action::Discard => {
                 ensure(has_reason, "reason", "is missing; give a reason for permanently deleting dead letters")

@@ -184,6 +184,8 @@ fn backlog_estimates_and_event_commands_attribute_each_pending_event_to_its_rout
         assert_eq!(outbox.json(&[command, change, "--route", "rest"])["affected"], 1);
     }
     assert!(outbox.run(&["events", "list", "--route", "none"]).stderr.contains("active routes: orders, rest"));
+    let blank = outbox.run(&["events", "discard", "--unrouted", "--reason", "  "]);
+    assert!(blank.code == Some(2) && blank.stderr.contains("give a reason"), "{blank:?}");
     assert_eq!(outbox.json(&["events", "discard", "--unrouted", "--reason", "test data"])["affected"], 500);
     assert_eq!(
         outbox.sql("SELECT count(*), count(*) FILTER (WHERE aggregate_type = 'userb') FROM outbox.events"),
