@@ -96,7 +96,7 @@ pub enum TopicError {
     /// The event lacks a header that the template names.
     #[error("the topic template needs header `{name}`, which the event does not have")]
     MissingHeader {
-        /// The header.
+        /// The name of the header that the template refers to.
         name: String,
     },
     /// The topic is longer than the broker allows.

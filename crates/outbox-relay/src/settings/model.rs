@@ -164,8 +164,8 @@ impl Reader<'_> {
                 parse_tables(&json).map_err(|error| problems.push(self.problem(&path("table"), error))).ok()?;
         }
         problems.extend(config.validate().err().map(|error| self.problem(&path(&error.field), error.problem)));
-        // Capture uses `relay.lease`, which is validated with the routes. Cap it, because routes allow longer leases
-        // than fit in the PostgreSQL timeout settings that capture derives from it.
+        // Capture uses `relay.lease`, which is validated with the routes. Capture also derives PostgreSQL timeouts
+        // from it, so clamp it to a value that those settings accept.
         if let Some(Value::Duration(lease)) = self.value(&relay("lease")) {
             config.lease = lease.min(Duration::from_hours(24));
         }

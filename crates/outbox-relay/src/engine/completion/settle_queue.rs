@@ -147,7 +147,7 @@ impl SettleQueue {
             return self.refused.pop_front();
         }
         // Test the history table with a different event each time, in case only some are rejected. If this one is
-        // accepted, the next statement takes its neighbours.
+        // accepted, the next statement settles the events beside it in the queue.
         let index = self.consecutive_refusals.wrapping_mul(7_919) % self.waiting.len();
         self.waiting.rotate_left(index + 1);
         self.waiting.pop()

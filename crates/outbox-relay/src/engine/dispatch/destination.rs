@@ -64,8 +64,8 @@ impl Destination {
         self.known
     }
 
-    /// Prepares for a new pipeline. During an outage, the next successful probe is allowed to end it, because the new
-    /// pipeline may have no event whose acknowledgement could.
+    /// Prepares for a new pipeline. During an outage, the next successful probe counts as recovery, because the new
+    /// pipeline may have no event to prove that the destination works.
     pub(super) fn pipeline_started(&mut self, now: Instant) {
         self.breaker.probe_lost(now);
         if self.error.is_some() {
