@@ -194,7 +194,7 @@ pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params
             p { (operation.effect) }
             dl.facts {
                 dt { "State" } dd { (operation.state.as_str()) }
-                @if fixed.get(SELECTED).is_some() { dt { "Rows" } dd { "Only the selected ones" } }
+                @if fixed.get(SELECTED).is_some() { dt { "Rows" } dd { "Only those with the selected event IDs" } }
                 @for (key, label) in FILTERS {
                     @if let Some(value) = fixed.get(key) { dt { (label) } dd { (text(value)) } }
                 }

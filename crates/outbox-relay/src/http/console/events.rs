@@ -59,7 +59,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
         (results(&found, &params, "events", state.and_then(|state| change::selection_form(state, &filters, &user))))
         @if !found.has_history && matches!(state, None | Some(State::Published)) {
             (notice(Tone::Neutral, html! {
-                p { "History is off on the running relays, so an event that is not listed may have been delivered. Set "
+                p { "No running relay keeps a history, so an event that is not listed may have been delivered. Set "
                     code { "history.keep" } " to keep published events." }
             }))
         }

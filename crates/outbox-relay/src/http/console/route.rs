@@ -80,7 +80,7 @@ async fn failures(admin: &mut AdminService, route: &str) -> Result<Failures, Adm
 }
 
 fn facts(route: &Route, selection: &Params) -> Markup {
-    const UNKNOWN: &str = "Not reported yet";
+    const UNKNOWN: &str = "No running relay reports it";
     let either = |value: Option<bool>, yes, no| value.map_or(UNKNOWN, |value| if value { yes } else { no });
     html! {
         dl.facts {
