@@ -27,12 +27,13 @@ const CONTESTANTS: [Contestant; 2] = [
 ];
 
 /// The pages to time. The first five are the sections that the open consoles reload.
-const PAGES: [(Measure, &str); 8] = [
+const PAGES: [(Measure, &str); 9] = [
     (Measure::new("overview_ms", "overview, ms"), "/ui/"),
     (Measure::new("events_ms", "events, ms"), "/ui/events?state=pending"),
     (Measure::new("dead_letters_ms", "dead letters, ms"), "/ui/dead-letters"),
     (Measure::new("routes_ms", "routes, ms"), "/ui/routes"),
     (Measure::new("audit_ms", "audit, ms"), "/ui/audit"),
+    (Measure::new("route_ms", "route, ms"), "/ui/route?route=default"),
     (Measure::new("preview_ms", "redrive preview, ms"), "/ui/change?action=redrive"),
     (Measure::new("event_ms", "event, ms"), "/ui/event?event_id=00000000-0000-0000-0000-000000000001"),
     (Measure::new("search_ms", "search, ms"), "/ui/events?aggregate_id=absent"),
