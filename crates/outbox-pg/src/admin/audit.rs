@@ -43,7 +43,7 @@ pub async fn list(
     limit: u32,
 ) -> Result<Vec<Entry>, sqlx::Error> {
     let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/audit_list.sql")))).persistent(false);
-    let mut tx = session::looking(conn).await?;
+    let mut tx = session::begin_query(conn).await?;
     let rows: Vec<Row> = query.bind(before.unwrap_or(i64::MAX)).bind(i64::from(limit)).fetch_all(&mut *tx).await?;
     tx.commit().await?;
     let entry = |(id, done_at, login, actor, action, filter, affected, reason): Row| {

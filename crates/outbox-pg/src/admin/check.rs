@@ -141,7 +141,7 @@ impl fmt::Display for Finding {
 /// # Errors
 /// Returns the database error.
 pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts, sqlx::Error> {
-    let mut tx = session::looking(conn).await?;
+    let mut tx = session::begin_query(conn).await?;
     let conn = &mut *tx;
     let server = sqlx::query_as(include_str!("sql/check_server.sql")).persistent(false);
     let (version, in_recovery, read_only, synchronous_commit, fsync, role, database, encoding): ServerRow =
@@ -197,7 +197,7 @@ pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) 
     let mut marking = one.begin().await?;
     sqlx::query(include_str!("sql/check_mark.sql")).persistent(false).bind(mark).execute(&mut *marking).await?;
     let query = sqlx::query_scalar(include_str!("sql/check_marked.sql")).persistent(false).bind(mark);
-    let mut other = session::looking(other).await?;
+    let mut other = session::begin_query(other).await?;
     let is_marked = query.fetch_one(&mut *other).await?;
     other.commit().await?;
     marking.rollback().await?;

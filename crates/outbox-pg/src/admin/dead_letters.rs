@@ -138,7 +138,7 @@ pub async fn patterns(
     let sql = AssertSqlSafe(Selector::sql(schema, include_str!("sql/dead_letters_errors.sql")));
     let query = sqlx::query_as_with(sql, selector.arguments(MAX_GROUPED.into(), limit)?).persistent(false);
     let (mut groups, mut total) = (HashMap::<(String, String), (u64, i64)>::new(), 0);
-    let mut tx = session::looking(conn).await?;
+    let mut tx = session::begin_query(conn).await?;
     let add = |(kind, error, events, last_at): (String, String, i64, i64)| {
         let (key, events) = ((kind, error_pattern::of(&error)), events.unsigned_abs());
         total += events;
@@ -168,7 +168,7 @@ pub async fn show(
 ) -> Result<Vec<(DeadLetter, Body)>, sqlx::Error> {
     let sql = schema.sql(include_str!("sql/dead_letters_show.sql"));
     let query = sqlx::query(AssertSqlSafe(sql)).persistent(false).bind(event_id.as_uuid());
-    let mut tx = session::looking(conn).await?;
+    let mut tx = session::begin_query(conn).await?;
     let rows: Vec<PgRow> = query.fetch_all(&mut *tx).await?;
     tx.commit().await?;
     rows.iter().map(|row| Ok((DeadLetter::from_row(LetterRow::from_row(row)?), Body::from_row(row)?))).collect()

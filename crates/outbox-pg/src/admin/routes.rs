@@ -120,7 +120,7 @@ struct Reported {
 /// Returns the database error.
 pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routing, sqlx::Error> {
     let sql = |template: &str| AssertSqlSafe(schema.sql(template));
-    let mut tx = session::looking(conn).await?;
+    let mut tx = session::begin_query(conn).await?;
     let routes: Option<Option<String>> = sqlx::query_scalar(sql(include_str!("sql/routes_config.sql")))
         .persistent(false)
         .fetch_optional(&mut *tx)
@@ -165,7 +165,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
 /// Returns the database error.
 pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Backlog>, sqlx::Error> {
     let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/routes_backlog.sql")))).persistent(false);
-    let mut tx = session::looking(conn).await?;
+    let mut tx = session::begin_query(conn).await?;
     let rows = query.bind(COUNT_LIMIT.cast_signed()).fetch_all(&mut *tx).await?;
     tx.commit().await?;
     Ok(rows.into_iter().map(Backlog::from_row).collect())

@@ -125,7 +125,7 @@ pub enum StatusError {
 /// # Errors
 /// Returns [`StatusError`] if the schema is not an up-to-date outbox, a privilege is missing or a query fails.
 pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Status, StatusError> {
-    let mut tx = session::looking(conn).await?;
+    let mut tx = session::begin_query(conn).await?;
     let conn = &mut *tx;
     let result = migrate::status(conn, schema).await;
     let migrations = result.map_err(|error| denied(error, schema, "_sqlx_migrations"))?;

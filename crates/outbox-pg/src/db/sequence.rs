@@ -21,7 +21,7 @@ pub(crate) async fn problems(conn: &mut PgConnection, schema: &SchemaName) -> Re
 /// Runs a query that returns one boolean. Returns `false` if a table or privilege is missing, which other checks
 /// report.
 pub(crate) async fn is_true(conn: &mut PgConnection, sql: &str) -> Result<bool, sqlx::Error> {
-    let mut savepoint = session::looking(conn).await?;
+    let mut savepoint = session::begin_query(conn).await?;
     let result = sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(&mut *savepoint).await;
     savepoint.rollback().await?;
     match result {

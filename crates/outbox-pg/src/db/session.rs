@@ -314,7 +314,7 @@ impl Session<'_> {
 
 /// Begins a transaction for queries, or a savepoint if one is already open. The driver sends a query's Parse and Bind
 /// messages separately, and outside a transaction a pooler could route them to different sessions.
-pub(crate) async fn looking(conn: &mut PgConnection) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
+pub(crate) async fn begin_query(conn: &mut PgConnection) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
     if conn.is_in_transaction() {
         conn.begin().await
     } else {
@@ -322,12 +322,12 @@ pub(crate) async fn looking(conn: &mut PgConnection) -> Result<Transaction<'_, P
     }
 }
 
-/// Runs one query as an unnamed statement inside [`looking`], which makes it safe behind a pooler.
+/// Runs one query as an unnamed statement inside [`begin_query`], which makes it safe behind a pooler.
 pub(crate) async fn fetch_all<T: for<'r> FromRow<'r, PgRow>>(
     conn: &mut PgConnection,
     query: Query<'_>,
 ) -> sqlx::Result<Vec<T>> {
-    let mut transaction = looking(conn).await?;
+    let mut transaction = begin_query(conn).await?;
     let rows = query.persistent(false).fetch_all(&mut *transaction).await?;
     transaction.commit().await?;
     rows.iter().map(|row| T::from_row(row)).collect()

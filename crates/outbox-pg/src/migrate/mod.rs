@@ -280,7 +280,7 @@ pub fn no_doorbell_sql(schema: &SchemaName) -> String {
 /// # Errors
 /// Returns the database error, for example if the role cannot read `_sqlx_migrations`.
 pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<MigrationStatus, sqlx::Error> {
-    let mut tx = session::looking(conn).await?;
+    let mut tx = session::begin_query(conn).await?;
     let (_, has_table) = found(&mut tx, schema).await?;
     let rows = if has_table { applied(&mut tx, schema).await? } else { Applied::new() };
     tx.commit().await?;

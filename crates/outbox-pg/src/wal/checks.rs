@@ -6,7 +6,7 @@ use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
 use crate::admin::check::{Finding, Severity};
 use crate::db::schema::SchemaName;
-use crate::db::session::looking;
+use crate::db::session::begin_query;
 
 /// The operation for which the checks run. It decides which findings are errors and which are only warnings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +87,7 @@ pub(super) async fn run(
         .bind(is_time)
         .bind(fields);
     let rows: Vec<(String, String)> = within(CALL_TIMEOUT, async {
-        let mut transaction = looking(conn).await?;
+        let mut transaction = begin_query(conn).await?;
         let rows = query.fetch_all(&mut *transaction).await?;
         transaction.commit().await?;
         Ok(rows)

@@ -11,7 +11,7 @@ use super::gap::Gap;
 use super::position::{Lsn, Position};
 use super::source::Sender;
 use crate::db::schema::SchemaName;
-use crate::db::session::looking;
+use crate::db::session::begin_query;
 
 /// The stored state of capture.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -191,7 +191,7 @@ impl Observed {
     /// Loads the current state. `name` is the name of the slot and the publication, and defaults to the stored one.
     pub(super) async fn load(conn: &mut PgConnection, schema: &SchemaName, name: Option<&str>) -> Result<Self> {
         within(CALL_TIMEOUT, async {
-            let mut transaction = looking(conn).await?;
+            let mut transaction = begin_query(conn).await?;
             let query = sqlx::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/observe.sql"))));
             let json: Option<String> = query.persistent(false).bind(name).fetch_optional(&mut *transaction).await?;
             transaction.commit().await?;

@@ -17,7 +17,7 @@ async fn transactions_override_the_idle_in_transaction_timeout_of_the_role() {
             .await
             .unwrap()
     };
-    assert_eq!(idle_timeout(&mut looking(&mut conn).await.unwrap()).await, "15s");
+    assert_eq!(idle_timeout(&mut begin_query(&mut conn).await.unwrap()).await, "15s");
     assert_eq!(idle_timeout(&mut operator::begin_looking(&mut conn, MAX_IDLE).await.unwrap()).await, "15s");
     assert_eq!(idle_timeout(&mut conn).await, "10ms", "the override must end with the transaction");
 }
