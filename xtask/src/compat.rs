@@ -35,7 +35,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         let mut test = nextest()?;
         servers.set_environment(&mut test);
         test.env("OUTBOX_RELEASED_BIN", checkout.join("target/debug/outbox-relay")).env(REQUIRE_VARIABLE, "pg");
-        execute(test.args(["--run-ignored=all", "-E", tests]))?;
+        execute(test.args(["--run-ignored=all", "--ignore-default-filter", "-E", tests]))?;
         check_api(&checkout)?;
     }
     Ok(())
