@@ -49,6 +49,7 @@
 //! | Skip duplicates in a consumer | [`inbox`] |
 //! | Install the schema and its roles | [`migrate`] |
 //! | Publish events | The `outbox-relay` binary, or `outbox_relay::PgRelay` to embed a relay |
+//! | Serve many outboxes from one process | `outbox_relay::outboxes`, which builds on [`outboxes`] |
 //! | Inspect an outbox | [`check`], [`status`], [`events`], [`routes`], [`audit`] |
 //! | Manage events by state | [`retries`], [`blocked`], [`dead_letters`], [`scheduled`], [`history`] |
 //!
@@ -61,6 +62,7 @@ mod doorbell;
 pub mod inbox;
 mod maintenance;
 pub mod migrate;
+pub mod outboxes;
 mod producer;
 mod reader;
 mod store;

@@ -59,6 +59,9 @@ pub struct PgConfig {
     /// A direct connection to the same database for the [`Doorbell`](crate::Doorbell) and crash detection. Set it when
     /// `url` points to a pooler in transaction mode. Redacted like `url`. Default: `url`.
     pub listen_url: Option<String>,
+    /// Replaces the database name in every connection string. Default `None`.
+    #[serde(skip)]
+    pub dbname: Option<String>,
     /// The schema of the outbox's tables. Default `outbox`.
     pub schema: SchemaName,
     /// Maximum connections per process, 3 to 100. The minimum is three per route, plus one if some events may match no
@@ -79,6 +82,13 @@ impl PgConfig {
     #[must_use]
     pub fn with_schema(mut self, schema: SchemaName) -> Self {
         self.schema = schema;
+        self
+    }
+
+    /// Connects to another database on the same server.
+    #[must_use]
+    pub fn with_dbname(mut self, dbname: impl Into<String>) -> Self {
+        self.dbname = Some(dbname.into());
         self
     }
 
@@ -185,7 +195,7 @@ impl PgConfig {
 
     /// Returns a connector for another connection string, with this configuration's CA file and password source.
     pub(crate) fn connector_to(&self, url: SecretSource) -> Connector {
-        Connector::new(url, self.ca_file.clone(), self.password_source.clone())
+        Connector::new(url, self.ca_file.clone(), self.password_source.clone(), self.dbname.clone())
     }
 
     pub(crate) fn listen_connector(&self) -> Connector {
@@ -215,6 +225,7 @@ impl Default for PgConfig {
             url_source: None,
             listen_url_source: None,
             password_source: None,
+            dbname: None,
             schema,
             max_connections: None,
             ca_file: None,

@@ -1,6 +1,6 @@
 //! Long-lived connections that keep session state, such as advisory locks. Callers apply timeouts.
 
-use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPoolOptions};
+use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPool, PgPoolOptions};
 use sqlx::{Connection as _, Executor, Postgres, Row as _};
 
 /// How many times [`is_pooled`] samples the backends of its two connections.
@@ -8,11 +8,17 @@ const SAMPLES: usize = 10;
 
 /// Opens a dedicated connection as a `PgListener` that reports a lost connection instead of silently reconnecting.
 pub(crate) async fn connect(host: PgConnectOptions) -> Result<PgListener, sqlx::Error> {
+    connect_closable(host).await.map(|(listener, _)| listener)
+}
+
+/// Like [`connect`]. Dropping the listener closes its connection in the background; closing the pool waits for that.
+pub(crate) async fn connect_closable(host: PgConnectOptions) -> Result<(PgListener, PgPool), sqlx::Error> {
     let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
-    let mut listener = PgListener::connect_with(&pool.connect_with(host).await?).await?;
+    let pool = pool.connect_with(host).await?;
+    let mut listener = PgListener::connect_with(&pool).await?;
     listener.ignore_pool_close_event(true);
     listener.eager_reconnect(false);
-    Ok(listener)
+    Ok((listener, pool))
 }
 
 /// Enables keepalives and disables the idle timeout. The session must not be pooled.

@@ -55,6 +55,12 @@ pub(crate) fn store_error(operation: &str, error: sqlx::Error) -> StoreError {
     StoreError::new(kind, detail).with_source(RedactedError(error))
 }
 
+/// The error for a connection to a replica, whose view of events and locks is stale. Its kind is `Unavailable`, because
+/// a failover resolves it.
+pub(crate) fn replica() -> StoreError {
+    StoreError::new(StoreErrorKind::Unavailable, "the server is a replica; a relay needs the primary")
+}
+
 /// Returns the cause of `error` if the server reported it.
 pub(crate) fn server_error(error: &StoreError) -> Option<&sqlx::Error> {
     error.cause_as::<RedactedError>().map(|cause| &cause.0).filter(|cause| cause.as_database_error().is_some())

@@ -3,33 +3,24 @@
 //! A call owns its connection and returns it only on success. A general-purpose pool would hide the cause of a failed
 //! connection attempt, and would reuse a connection whose transaction was interrupted.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::{PgArguments, PgConnection, PgRow};
-use sqlx::{AssertSqlSafe, Connection as _, Executor as _, FromRow, Postgres, Row as _, Transaction};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, FromRow, Postgres, Transaction};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
+use crate::db::cache::{Cache, Open, Server, Slot};
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
 use crate::db::schema::SchemaName;
 
-/// The timeout for opening a connection, including authentication.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
-
 /// The timeout for obtaining an idle or new connection. It covers a ping and a connection attempt, but not a long wait
 /// for another call to return its connection.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(15);
-
-/// A connection that has been idle for this long is pinged before use. The server (`idle_session_timeout`), a pooler or
-/// a firewall may have closed it, which must not be reported as an outage.
-const PING_AFTER_IDLE: Duration = Duration::from_secs(1);
-
-/// The timeout for pinging an idle connection.
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connections reserved for one route's reads, settles and write-backs, so that a stalled route cannot starve another.
 /// With only one, reads and settles would block each other.
@@ -42,29 +33,40 @@ pub(crate) const PER_ROUTE: u32 = WORK_PER_ROUTE + 1;
 /// failures while it reads and settles.
 pub(crate) const SHARED: u32 = 2;
 
-/// The idle connections of one store, and the permits that its routes share.
+/// The connections of one store, and the permits that its routes share.
 #[derive(Debug)]
 pub(crate) struct Pool {
-    connector: Connector,
-    idle: Mutex<Vec<Idle>>,
+    server: Arc<Server>,
+    schema: SchemaName,
     shared: Semaphore,
-    /// Set when a connection is found to reach several backends. Prepared statements are not used behind such a pooler.
-    is_pooled: AtomicBool,
+    /// Set if the store shares a connection budget with other outboxes.
+    allowance: Option<Allowance>,
 }
 
-/// An idle connection and its metadata.
+/// One outbox's part of a connection budget: one connection of its own, and the spare ones that all outboxes borrow. An
+/// outbox whose calls hang can use up the spare connections, but never another outbox's own.
 #[derive(Debug)]
-struct Idle {
-    connection: PgConnection,
-    connected_at: Instant,
-    idle_since: Instant,
-    plans: Option<i32>,
+pub(crate) struct Allowance {
+    own: Semaphore,
+    spare: Arc<Semaphore>,
+    _reserved: OwnedSemaphorePermit,
+}
+
+impl Allowance {
+    pub(crate) const fn new(reserved: OwnedSemaphorePermit, spare: Arc<Semaphore>) -> Self {
+        Self { own: Semaphore::const_new(1), spare, _reserved: reserved }
+    }
 }
 
 impl Pool {
-    pub(crate) fn new(connector: Connector) -> Arc<Self> {
-        let (shared, is_pooled) = (Semaphore::new(0), AtomicBool::new(false));
-        Arc::new(Self { connector, idle: Mutex::default(), shared, is_pooled })
+    pub(crate) fn new(connector: Connector, schema: SchemaName) -> Arc<Self> {
+        let server = Server::new(connector, &Cache::new(usize::MAX));
+        Arc::new(Self { server, schema, shared: Semaphore::new(0), allowance: None })
+    }
+
+    /// Creates a pool that shares the connections of `server` with other outboxes.
+    pub(crate) fn within(allowance: Allowance, server: Arc<Server>, schema: SchemaName) -> Arc<Self> {
+        Arc::new(Self { server, schema, shared: Semaphore::new(0), allowance: Some(allowance) })
     }
 
     /// Adds `connections` to the number of shared connections, which any route may use.
@@ -74,32 +76,22 @@ impl Pool {
 
     /// Closes all idle connections gracefully.
     pub(crate) async fn close(&self) {
-        let idle = std::mem::take(&mut *self.lock());
-        for entry in idle {
-            // If the Terminate message is not delivered, the server still detects the closed socket.
-            if let Err(error) = entry.connection.close().await {
-                tracing::debug!(%error, "a database connection did not close cleanly");
-            }
-        }
+        self.server.close().await;
     }
+}
 
-    /// Takes the most recently used idle connection. Returns `None` if there is none or it fails its ping.
-    async fn take_idle(&self) -> Option<Idle> {
-        let mut last = self.lock().pop()?;
-        if last.idle_since.elapsed() < PING_AFTER_IDLE
-            || matches!(timeout(PING_TIMEOUT, last.connection.ping()).await, Ok(Ok(())))
-        {
-            return Some(last);
-        }
-        // The other connections have been idle even longer, so they are probably closed too.
-        self.lock().clear();
-        None
-    }
+/// Takes a permit from `reserved` if it has one, to leave `shared` for those that have used up theirs.
+async fn either<'a>(reserved: &'a Semaphore, shared: &'a Semaphore) -> Result<SemaphorePermit<'a>, StoreError> {
+    let permit = tokio::select! {
+        biased;
+        permit = reserved.acquire() => permit,
+        permit = shared.acquire() => permit,
+    };
+    permit.map_err(|_| closed())
+}
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Idle>> {
-        // A panic cannot leave the list inconsistent, so poisoning is ignored.
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn closed() -> StoreError {
+    unavailable("the store is closed".to_owned())
 }
 
 /// One route's quota of connections from a [`Pool`].
@@ -192,7 +184,7 @@ impl Sessions {
         };
         if error.kind() == StoreErrorKind::Unavailable {
             // The idle connections lead to the same server, so they are probably broken too.
-            self.pool.lock().clear();
+            self.pool.server.discard_idle();
         }
         Err(error)
     }
@@ -207,108 +199,88 @@ impl Sessions {
 
     /// Like [`Sessions::open`], but draws from the quota for `purpose`.
     pub(crate) async fn open_for(&self, purpose: Purpose) -> Result<Session<'_>, CallError> {
-        let closed = |_| unavailable("the store is closed".to_owned());
-        let permit = match purpose {
-            Purpose::Ownership => self.ownership.acquire().await,
-            // Prefer a reserved permit, to leave the shared ones for routes that have used up theirs.
-            Purpose::Work => tokio::select! {
-                biased;
-                own = self.own.acquire() => own,
-                shared = self.pool.shared.acquire() => shared,
-            },
+        let quota = match purpose {
+            Purpose::Ownership => self.ownership.acquire().await.map_err(|_| closed())?,
+            Purpose::Work => either(&self.own, &self.pool.shared).await?,
         };
-        let permit = permit.map_err(closed)?;
-        let (connection, connected_at, plans) = match self.pool.take_idle().await {
-            Some(Idle { connection, connected_at, plans, .. }) => (connection, connected_at, plans),
-            None => {
-                let connected = timeout(CONNECT_DEADLINE, self.connect()).await;
-                let timed_out = |_| unavailable(format!("no connection to the database within {CONNECT_DEADLINE:?}"));
-                (connected.map_err(timed_out)??, Instant::now(), None)
-            }
+        let budget = match &self.pool.allowance {
+            Some(allowance) => Some(either(&allowance.own, &allowance.spare).await?),
+            None => None,
         };
-        Ok(Session { connection, connected_at, plans, sessions: self, _permit: permit })
-    }
-
-    /// Opens a connection and rejects it if the server is a replica.
-    ///
-    /// An address can briefly lead to a replica, where even reads are unsafe because its snapshot may lack committed
-    /// events. One check per connection is enough, since a primary cannot become a replica without ending its sessions.
-    async fn connect(&self) -> Result<PgConnection, CallError> {
-        let failed = |error| store_error("connecting to the database", error);
-        let mut connection = self.pool.connector.connect().await?;
-        let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/is_replica.sql"))).await.map_err(failed)?;
-        if row.try_get(0)? { Err(replica().into()) } else { Ok(connection) }
+        let (open, slot) = self.pool.server.checkout().await?;
+        Ok(Session { open, pool: &self.pool, _slot: slot, _permits: (quota, budget) })
     }
 }
 
-/// A connection that is checked out for one call.
+/// A connection that is checked out for one call. Fields are dropped in order, so the connection closes before another
+/// call can use its permits.
 #[derive(Debug)]
 pub(crate) struct Session<'a> {
-    connection: PgConnection,
-    /// A time taken just after the connection was established, so the connection is at least this old.
-    connected_at: Instant,
-    /// The process ID of the backend that holds this connection's prepared statements.
-    plans: Option<i32>,
-    sessions: &'a Sessions,
-    _permit: SemaphorePermit<'a>,
+    open: Open,
+    pool: &'a Pool,
+    _slot: Slot,
+    _permits: (SemaphorePermit<'a>, Option<SemaphorePermit<'a>>),
 }
 
 impl Session<'_> {
     pub(crate) fn connection(&mut self) -> &mut PgConnection {
-        &mut self.connection
+        &mut self.open.connection
     }
 
     /// Begins a transaction with `limit` as its `statement_timeout`.
     pub(crate) async fn begin(&mut self, begin: &Begin, limit: Duration) -> Result<(), CallError> {
-        self.connection.execute(sqlx::raw_sql(AssertSqlSafe(begin.sql(limit)))).await?;
+        self.open.connection.execute(sqlx::raw_sql(AssertSqlSafe(begin.sql(limit)))).await?;
         Ok(())
     }
 
     /// Commits and returns the connection to the pool.
     pub(crate) async fn commit(mut self) -> Result<(), CallError> {
-        self.connection.execute(sqlx::raw_sql("COMMIT")).await?;
+        self.open.connection.execute(sqlx::raw_sql("COMMIT")).await?;
         self.keep();
         Ok(())
     }
 
     /// Rolls back and returns the connection to the pool.
     pub(crate) async fn roll_back(mut self) -> Result<(), CallError> {
-        self.connection.execute(sqlx::raw_sql("ROLLBACK")).await?;
+        self.open.connection.execute(sqlx::raw_sql("ROLLBACK")).await?;
         self.keep();
         Ok(())
     }
 
     /// Returns the connection to the pool. The caller must not leave a transaction open.
     pub(crate) fn keep(self) {
-        let Self { connection, connected_at, plans, sessions, .. } = self;
-        sessions.pool.lock().push(Idle { connection, connected_at, idle_since: Instant::now(), plans });
+        self.pool.server.keep(self.open);
     }
 
     /// Whether the connection was established by `moment`. If it still works, the server has not crashed since then,
     /// because a crash ends all sessions.
     pub(crate) fn is_older_than(&self, moment: Instant) -> bool {
-        self.connected_at <= moment
+        self.open.connected_at <= moment
     }
 
-    /// Returns the process ID of the backend that holds this connection's prepared statements, if any.
+    /// Returns the process ID of the backend that holds this outbox's prepared statements, if any.
     pub(crate) fn plans(&self) -> Option<i32> {
-        self.plans
+        self.open.plans.get(&self.pool.schema).copied()
     }
 
     /// Records the backend that executed a prepared statement. A change of backend reveals a transaction pooler.
     pub(crate) fn met(&mut self, pid: i32) {
-        if self.plans.replace(pid).is_some_and(|before| before != pid) {
+        let before = self.plans();
+        if before != Some(pid) {
+            self.open.plans.insert(self.pool.schema.clone(), pid);
+        }
+        if before.is_some_and(|before| before != pid) {
             self.found_pooled();
         }
     }
 
     /// Whether any connection of this pool was found to go through a transaction pooler.
     pub(crate) fn is_pooled(&self) -> bool {
-        self.sessions.pool.is_pooled.load(Ordering::Relaxed)
+        self.pool.server.is_pooled.load(Ordering::Relaxed)
     }
 
     pub(crate) fn found_pooled(&self) {
-        self.sessions.pool.is_pooled.store(true, Ordering::Relaxed);
+        self.pool.server.is_pooled.store(true, Ordering::Relaxed);
     }
 }
 
@@ -342,12 +314,6 @@ pub(crate) async fn fetch_one<T: for<'r> FromRow<'r, PgRow>>(
 }
 
 type Query<'q> = sqlx::query::Query<'q, Postgres, PgArguments>;
-
-/// The error for a connection to a replica, whose view of events and locks is stale. Its kind is `Unavailable`, because
-/// a failover resolves it.
-pub(crate) fn replica() -> StoreError {
-    unavailable("the server is a replica; a relay needs the primary".to_owned())
-}
 
 fn unavailable(detail: String) -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, detail)

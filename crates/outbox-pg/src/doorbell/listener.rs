@@ -14,7 +14,7 @@ use crate::db::dedicated;
 
 /// The payload with which a relay announces that it has released the doorbell lock. Commit notifications have an empty
 /// payload.
-const RELEASE_PAYLOAD: &str = "returned";
+pub(crate) const RELEASE_PAYLOAD: &str = "returned";
 
 /// The timeout for connecting, including authentication.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);

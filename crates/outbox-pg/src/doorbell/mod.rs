@@ -83,6 +83,7 @@ use outbox_core::units::format_duration;
 use outbox_core::{Backoff, Beat, ConfigError, WakeCause, Wakeup};
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::listener::RELEASE_PAYLOAD;
 use self::listener::{ListenError, Listener};
 use self::notify_rate::NotifyRate;
 use self::routes::{RouteWakeup, Routes};

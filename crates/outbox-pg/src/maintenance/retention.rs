@@ -167,20 +167,25 @@ impl Retention {
     /// Dropping the future closes the connection; each step is a transaction.
     pub async fn run(mut self) -> Infallible {
         loop {
-            let pause = match self.round().await {
-                Ok(()) => {
-                    *self.progress.done() = Instant::now();
-                    (self.failures, self.logged) = (0, None);
-                    INTERVAL
-                }
-                Err(failure) => {
-                    self.log_failure(failure);
-                    RETRY_BACKOFF.delay(self.failures)
-                }
-            };
+            let pause = if self.run_once().await { INTERVAL } else { RETRY_BACKOFF.delay(self.failures) };
             // Jitter spreads out relays that started together.
             sleep(pause.mul_f64(0.8 + 0.2 * fastrand::f64())).await;
         }
+    }
+
+    /// Runs once on a new connection, and returns whether the run was complete. Repeated failures are logged.
+    ///
+    /// # Cancel safety
+    /// See [`run`](Self::run).
+    pub async fn run_once(&mut self) -> bool {
+        match self.round().await {
+            Ok(()) => {
+                *self.progress.done() = Instant::now();
+                (self.failures, self.logged) = (0, None);
+            }
+            Err(failure) => self.log_failure(failure),
+        }
+        self.failures == 0
     }
 
     fn log_failure(&mut self, failure: Failure) {

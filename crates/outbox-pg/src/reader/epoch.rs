@@ -6,8 +6,9 @@ use sqlx::postgres::PgRow;
 use tokio::time::Instant;
 
 use crate::SchemaName;
+use crate::db::error::replica;
 use crate::db::sequence;
-use crate::db::session::{self, CallError};
+use crate::db::session::CallError;
 
 #[derive(Default)]
 pub(super) struct Epoch {
@@ -32,7 +33,7 @@ impl Epoch {
     /// restart or a sequence reset since the previous one.
     pub(super) fn verify(&mut self, schema: &SchemaName, sample: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
         if sample.try_get("is_replica")? {
-            return Err(session::replica().into());
+            return Err(replica().into());
         }
         let mut identity = Identity {
             started: sample.try_get("started")?,

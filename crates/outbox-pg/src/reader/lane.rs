@@ -13,8 +13,8 @@ use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Executor as _, Postgres, Row as _};
 use tokio::time::Instant;
 
-use crate::db::error::server_error;
-use crate::db::session::{self, CallError, Session, Sessions};
+use crate::db::error::{replica, server_error};
+use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 use crate::reader::cursor::{Bounds, Cursor, ReadEnd};
 use crate::reader::epoch::Epoch;
@@ -515,7 +515,7 @@ fn required_row(row: Option<PgRow>) -> Result<PgRow, StoreError> {
 
 fn parse_snapshot(snapshot: &PgRow) -> Result<Snapshot, CallError> {
     if snapshot.try_get(1)? {
-        return Err(session::replica().into());
+        return Err(replica().into());
     }
     let text: String = snapshot.try_get(0)?;
     let unreadable = || StoreError::new(StoreErrorKind::Failed, format!("unreadable snapshot `{text}`"));

@@ -90,14 +90,17 @@ impl PgStore {
     /// # Errors
     /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig, relay_name: impl Into<String>) -> Result<Self, ConfigError> {
-        let pool = Pool::new(config.validated_connector()?);
-        Ok(Self {
+        Ok(Self::with_pool(Pool::new(config.validated_connector()?, config.schema.clone()), config, relay_name.into()))
+    }
+
+    pub(crate) fn with_pool(pool: Arc<Pool>, config: &PgConfig, relay_name: String) -> Self {
+        Self {
             unrouted: Sessions::of_reader(&pool),
             pool,
             config: config.clone(),
             routes: Mutex::default(),
             connections_allocated: AtomicBool::new(false),
-            relay_name: relay_name.into(),
+            relay_name,
             destinations: HashMap::new(),
             pauses: Pauses::default(),
             reports: Reports::default(),
@@ -110,7 +113,7 @@ impl PgStore {
             begin: Begin::new(&config.schema),
             lane_ready: config.schema.sql(include_str!("sql/lane_ready.sql")),
             read: Arc::new(ReadSql::new(&config.schema)),
-        })
+        }
     }
 
     /// Copies each published event to the `history` table when it is settled. [`Retention`](crate::Retention) deletes

@@ -30,19 +30,30 @@ pub(crate) struct Connector {
     url: SecretSource,
     ca_file: Option<PathBuf>,
     password: Option<PasswordSource>,
+    /// Replaces the database name in `url`.
+    dbname: Option<String>,
     /// The index of the host to try first. It changes only when that host fails, so after a failover new connections do
     /// not return to a former primary that comes back.
     preferred: AtomicUsize,
 }
 
 impl Connector {
-    pub(crate) fn new(url: SecretSource, ca_file: Option<PathBuf>, password: Option<PasswordSource>) -> Self {
-        Self { url, ca_file, password, preferred: AtomicUsize::new(0) }
+    pub(crate) fn new(
+        url: SecretSource,
+        ca_file: Option<PathBuf>,
+        password: Option<PasswordSource>,
+        dbname: Option<String>,
+    ) -> Self {
+        Self { url, ca_file, password, dbname, preferred: AtomicUsize::new(0) }
     }
 
     /// Parses the current connection string.
     pub(crate) fn target(&self) -> Result<Target, String> {
-        Target::parse(&self.url.current(), self.ca_file.as_deref())
+        let mut target = Target::parse(&self.url.current(), self.ca_file.as_deref())?;
+        if let Some(dbname) = &self.dbname {
+            target.hosts = target.hosts.into_iter().map(|host| host.database(dbname)).collect();
+        }
+        Ok(target)
     }
 
     pub(crate) async fn connect(&self) -> Result<PgConnection, StoreError> {

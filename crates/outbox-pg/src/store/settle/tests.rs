@@ -28,7 +28,7 @@ async fn migrated(name: &str) -> Option<(TestDb, PgConnection)> {
 }
 
 fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
-    let pool = Pool::new(PgConfig::new(&database.url).connector());
+    let pool = Pool::new(PgConfig::new(&database.url).connector(), SchemaName::default());
     pool.share(shared);
     Sessions::of_route(&pool)
 }
@@ -125,7 +125,7 @@ async fn renewal_succeeds_while_all_work_connections_are_busy() {
 #[tokio::test]
 async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
     let Some((database, _)) = migrated("budgets").await else { return };
-    let pool = Pool::new(PgConfig::new(&database.url).connector());
+    let pool = Pool::new(PgConfig::new(&database.url).connector(), SchemaName::default());
     pool.share(1);
     let (hanging, other) = (Sessions::of_route(&pool), Sessions::of_route(&pool));
     let mut held = Vec::new();

@@ -1,0 +1,200 @@
+//! Idle connections, to one database or to many, within a limit on the number of open connections.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use outbox_core::{StoreError, StoreErrorKind};
+use sqlx::postgres::PgConnection;
+use sqlx::{Connection as _, Executor as _, Row as _};
+use tokio::time::{Instant, timeout};
+
+use crate::db::connect::Connector;
+use crate::db::error::{replica, store_error};
+use crate::db::schema::SchemaName;
+
+/// The timeout for opening a connection, including authentication.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+
+/// A connection that has been idle for this long is pinged before use. The server (`idle_session_timeout`), a pooler or
+/// a firewall may have closed it, which must not be reported as an outage.
+const PING_AFTER_IDLE: Duration = Duration::from_secs(1);
+
+/// The timeout for pinging or closing an idle connection.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection is closed once it has read this many outboxes. Its backend keeps the plans and catalog entries of each.
+const MAX_SCHEMAS: usize = 100;
+
+/// An open connection and its metadata.
+#[derive(Debug)]
+pub(crate) struct Open {
+    pub(crate) connection: PgConnection,
+    /// A time taken just after the connection was established, so the connection is at least this old.
+    pub(crate) connected_at: Instant,
+    /// For each schema, the process ID of the backend that holds its prepared statements.
+    pub(crate) plans: HashMap<SchemaName, i32>,
+}
+
+#[derive(Debug)]
+struct Idle {
+    server: u64,
+    since: Instant,
+    open: Open,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    in_use: usize,
+    /// Least recently used first.
+    idle: VecDeque<Idle>,
+}
+
+/// Keeps connections in use plus idle connections within `limit`, provided that callers use at most `limit` at a time.
+#[derive(Debug)]
+pub(crate) struct Cache {
+    limit: usize,
+    state: Mutex<State>,
+    next_server: AtomicU64,
+}
+
+/// Counts as one connection in use. Drop it after the connection.
+#[derive(Debug)]
+pub(crate) struct Slot(Arc<Cache>);
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.state().in_use -= 1;
+    }
+}
+
+impl Cache {
+    pub(crate) fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self { limit, state: Mutex::default(), next_server: AtomicU64::new(0) })
+    }
+
+    /// Returns the number of connections in use and the number that are idle.
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        let state = self.state();
+        (state.in_use, state.idle.len())
+    }
+
+    /// Makes room for a connection that the caller opens itself.
+    pub(crate) async fn reserve(self: &Arc<Self>) -> Slot {
+        self.claim(None).await.1
+    }
+
+    /// Closes the connections that have been idle for `age`.
+    pub(crate) fn expire(&self, age: Duration) {
+        self.state().idle.retain(|idle| idle.since.elapsed() < age);
+    }
+
+    /// Takes the most recently used connection to `server`, or else makes room for a new one.
+    async fn claim(self: &Arc<Self>, server: Option<u64>) -> (Option<Idle>, Slot) {
+        let (found, evicted) = {
+            let mut state = self.state();
+            state.in_use += 1;
+            let at = state.idle.iter().rposition(|idle| Some(idle.server) == server);
+            let found = at.and_then(|at| state.idle.remove(at));
+            let is_full = found.is_none() && state.in_use + state.idle.len() > self.limit;
+            (found, if is_full { state.idle.pop_front() } else { None })
+        };
+        let slot = Slot(Arc::clone(self));
+        if let Some(evicted) = evicted {
+            close(evicted.open.connection).await;
+        }
+        (found, slot)
+    }
+
+    fn take_all(&self, server: u64) -> VecDeque<Idle> {
+        let mut state = self.state();
+        let (taken, kept) = std::mem::take(&mut state.idle).into_iter().partition(|idle| idle.server == server);
+        state.idle = kept;
+        taken
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // A panic cannot leave the state inconsistent, so poisoning is ignored.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One database's view of a [`Cache`].
+#[derive(Debug)]
+pub(crate) struct Server {
+    id: u64,
+    connector: Connector,
+    cache: Arc<Cache>,
+    /// Set when a connection is found to reach several backends. Prepared statements are not used behind such a pooler.
+    pub(crate) is_pooled: AtomicBool,
+}
+
+impl Server {
+    pub(crate) fn new(connector: Connector, cache: &Arc<Cache>) -> Arc<Self> {
+        let id = cache.next_server.fetch_add(1, Relaxed);
+        Arc::new(Self { id, connector, cache: Arc::clone(cache), is_pooled: AtomicBool::new(false) })
+    }
+
+    /// Returns an idle connection that responds, or else a new one. Cancel safe.
+    pub(crate) async fn checkout(&self) -> Result<(Open, Slot), StoreError> {
+        let (idle, slot) = self.cache.claim(Some(self.id)).await;
+        if let Some(Idle { since, mut open, .. }) = idle {
+            if since.elapsed() < PING_AFTER_IDLE
+                || matches!(timeout(PING_TIMEOUT, open.connection.ping()).await, Ok(Ok(())))
+            {
+                return Ok((open, slot));
+            }
+            // The other connections have been idle even longer, so they are probably closed too.
+            self.discard_idle();
+        }
+        let timed_out = |_| {
+            let detail = format!("no connection to the database within {CONNECT_DEADLINE:?}");
+            StoreError::new(StoreErrorKind::Unavailable, detail)
+        };
+        let connection = timeout(CONNECT_DEADLINE, self.connect()).await.map_err(timed_out)??;
+        Ok((Open { connection, connected_at: Instant::now(), plans: HashMap::new() }, slot))
+    }
+
+    /// Keeps a connection for reuse. It must not be in a transaction.
+    pub(crate) fn keep(&self, open: Open) {
+        if open.plans.len() < MAX_SCHEMAS {
+            self.cache.state().idle.push_back(Idle { server: self.id, since: Instant::now(), open });
+        }
+    }
+
+    pub(crate) fn discard_idle(&self) {
+        self.cache.state().idle.retain(|idle| idle.server != self.id);
+    }
+
+    /// Closes all idle connections gracefully.
+    pub(crate) async fn close(&self) {
+        for idle in self.cache.take_all(self.id) {
+            close(idle.open.connection).await;
+        }
+    }
+
+    /// Opens a connection and rejects it if the server is a replica.
+    ///
+    /// An address can briefly lead to a replica, where even reads are unsafe because its snapshot may lack committed
+    /// events. One check per connection is enough, since a primary cannot become a replica without ending its sessions.
+    async fn connect(&self) -> Result<PgConnection, StoreError> {
+        let failed = |error| store_error("connecting to the database", error);
+        let mut connection = self.connector.connect().await?;
+        let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/is_replica.sql"))).await.map_err(failed)?;
+        if row.try_get(0).map_err(failed)? { Err(replica()) } else { Ok(connection) }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.discard_idle();
+    }
+}
+
+async fn close(connection: PgConnection) {
+    // If the Terminate message is not delivered, the server still detects the closed socket.
+    if let Ok(Err(error)) = timeout(PING_TIMEOUT, connection.close()).await {
+        tracing::debug!(%error, "a database connection did not close cleanly");
+    }
+}

@@ -1,0 +1,96 @@
+//! One database whose connections count against a budget.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{ConfigError, SecretSource, StoreError, StoreErrorKind};
+use sqlx::PgConnection;
+use tokio::time::timeout;
+
+use super::budget::{Budget, Turn};
+use crate::db::cache::Server;
+use crate::db::session::Pool;
+use crate::{PgConfig, PgStore, SchemaName};
+
+/// The timeout for connecting to a database that has not failed yet. It is short because the attempt delays the
+/// polling of other databases. A database that failed gets the usual 10 s, from a limited part of the budget.
+pub(super) const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A database that holds one or more outboxes. They share its connections. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Database {
+    pub(super) config: Arc<PgConfig>,
+    pub(super) budget: Budget,
+    server: Arc<Server>,
+}
+
+impl Database {
+    /// Creates a handle without connecting. The schema and `max_connections` of `config` are ignored.
+    ///
+    /// # Errors
+    /// Names the invalid setting.
+    pub fn new(config: &PgConfig, budget: &Budget) -> Result<Self, ConfigError> {
+        let mut config = config.clone();
+        config.max_connections = None;
+        config.listen_options()?;
+        let server = Server::new(config.validated_connector()?, &budget.cache);
+        Ok(Self { config: Arc::new(config), budget: budget.clone(), server })
+    }
+
+    /// Returns a value that is equal for two configurations if they connect in the same way. It contains the connection
+    /// strings, so never log it.
+    #[must_use]
+    pub fn key(config: &PgConfig) -> [Option<String>; 3] {
+        let current = |source: &Option<SecretSource>| source.as_ref().map(SecretSource::current);
+        [
+            Some(current(&config.url_source).unwrap_or_else(|| config.url.clone())),
+            current(&config.listen_url_source).or_else(|| config.listen_url.clone()),
+            config.dbname.clone(),
+        ]
+    }
+
+    /// Returns the settings of one outbox in this database.
+    #[must_use]
+    pub fn config(&self, schema: &SchemaName) -> PgConfig {
+        PgConfig::clone(&self.config).with_schema(schema.clone())
+    }
+
+    /// Creates the store for one turn of an outbox. The turn ends when the store and its lanes are dropped.
+    #[must_use]
+    pub fn store(&self, schema: &SchemaName, turn: Turn, relay_name: &str) -> PgStore {
+        let pool = Pool::within(turn.0, Arc::clone(&self.server), schema.clone());
+        PgStore::with_pool(pool, &self.config(schema), relay_name.to_owned())
+    }
+
+    /// Closes the idle connections gracefully.
+    pub async fn close(&self) {
+        self.server.close().await;
+    }
+
+    /// Runs `call` on a short connection, which is reused only if the call succeeds.
+    pub(super) async fn call<T>(
+        &self,
+        has_failed: bool,
+        limit: Duration,
+        call: impl AsyncFnOnce(&mut PgConnection) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let _permits = self.budget.short(has_failed).await;
+        let checkout = Box::pin(self.server.checkout());
+        let checked_out = if has_failed { checkout.await } else { within(FIRST_CONNECT_TIMEOUT, checkout).await };
+        // The connection is declared after its slot, so that it is dropped first.
+        let (open, _slot) = checked_out.inspect_err(|_| self.server.discard_idle())?;
+        let mut open = open;
+        let value = within(limit, call(&mut open.connection)).await?;
+        self.server.keep(open);
+        Ok(value)
+    }
+}
+
+pub(super) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, StoreError> {
+    let timed_out =
+        |_| StoreError::new(StoreErrorKind::Unavailable, format!("no response from the database within {limit:?}"));
+    timeout(limit, call).await.map_err(timed_out)?
+}

@@ -1,0 +1,17 @@
+//! The database side of serving many outboxes from one process: a connection [`Budget`], discovery queries, and a
+//! [`Watcher`] that finds the outboxes with work. Use them through `outbox_relay::outboxes`.
+//!
+//! An outbox without work *sleeps*: it has no relay, no lease and no connection. An outbox with work gets a [`Turn`],
+//! during which an ordinary relay runs on it.
+
+mod budget;
+mod database;
+mod discovery;
+mod probe;
+mod watcher;
+
+pub use self::budget::{Budget, Reservation, Turn};
+pub use self::database::Database;
+pub use self::discovery::{MAX_OUTBOXES, Row};
+pub use self::probe::Backlog;
+pub use self::watcher::{Notice, Watcher, WatcherOptions};
