@@ -181,3 +181,21 @@ groups:
           runbook: docs/operations/OutboxWalRetained.md
           summary: "The capture slot retains {{ $value | humanize1024 }}B of WAL"
           description: The database disk can fill up. Run `outbox-relay wal status`.
+
+      - alert: OutboxFailing
+        expr: max by (job, outbox) (outbox_named_failing) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxFailing.md
+          summary: "Outbox {{ $labels.outbox }} is failing"
+          description: The outbox cannot be read, or some of its events cannot be delivered. See /readyz for the error.
+
+      - alert: OutboxDiscoveryFailing
+        expr: min by (job) (outbox_discovery_up) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxDiscoveryFailing.md
+          summary: Outbox discovery is failing
+          description: Known outboxes are still served, but new ones are missed. See /readyz for the error.

@@ -135,3 +135,19 @@ tests:
           - { labels: '{alertname="OutboxCaptureStopped",job="stopped"}', value: 1 }
           - { labels: '{alertname="OutboxSlotAtRisk",job="limited"}', value: 1 }
           - { labels: '{alertname="OutboxWalRetained",job="unlimited"}', value: 1 }
+
+  - name: many outboxes alert on lasting failures only
+    interval: 15s
+    input_series:
+      - { series: 'outbox_discovery_up{job="healthy",instance="a",route="*"}', values: '1x80' }
+      - { series: 'outbox_named_failing{job="healthy",instance="a",route="*",outbox="new"}', values: '_x38 1x4' }
+      - { series: 'outbox_named_failing{job="tenant",instance="a",route="*",outbox="acme"}', values: '1x80' }
+      - { series: 'outbox_named_failing{job="tenant",instance="b",route="*",outbox="acme"}', values: '1x80' }
+      - { series: 'outbox_discovery_up{job="source",instance="a",route="*"}', values: '1x80' }
+      - { series: 'outbox_discovery_up{job="source",instance="b",route="*"}', values: '0x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="OutboxFailing",job="tenant"}', value: 1 }
+          - { labels: '{alertname="OutboxDiscoveryFailing",job="source"}', value: 1 }

@@ -16,6 +16,7 @@ mod delivery;
 mod failures;
 mod manual;
 mod operations;
+mod outboxes;
 mod ownership;
 mod performance;
 mod security;

@@ -60,6 +60,7 @@
 //! | Write events to the outbox | [`outbox_pg`] |
 //! | Configure filters, ordering, retries and memory limits | [`RouteConfig`] |
 //! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
+//! | Serve a schema or database per tenant | [`outboxes`] |
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
 //! | Mount the console and the API in your application | [`http::AdminRouter`] |
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`metrics`] |
@@ -75,6 +76,8 @@ mod engine;
 mod handler;
 pub mod metrics;
 mod observer;
+#[cfg(feature = "postgres")]
+pub mod outboxes;
 #[cfg(feature = "postgres")]
 mod pg_relay;
 mod stdout;

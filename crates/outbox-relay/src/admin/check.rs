@@ -1,8 +1,8 @@
 //! The database checks of `check --connect`.
 
-use outbox_pg::Doorbell;
 use outbox_pg::check::{Facts, Severity, facts, is_same_database};
 use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
+use outbox_pg::{Doorbell, PgConfig, SchemaName};
 use serde::Serialize;
 use sqlx::PgConnection;
 
@@ -15,11 +15,14 @@ pub(crate) struct Finding {
     pub(crate) about: &'static str,
     pub(crate) severity: &'static str,
     pub(crate) text: String,
+    /// The outbox that the finding concerns, if there are many.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) outbox: Option<String>,
 }
 
 impl Finding {
     pub(crate) const fn new(about: &'static str, severity: &'static str, text: String) -> Self {
-        Self { about, severity, text }
+        Self { about, severity, text, outbox: None }
     }
 }
 
@@ -29,9 +32,10 @@ impl From<AdminError> for Finding {
     }
 }
 
-pub(super) async fn database(database: &mut Database, settings: &Settings) -> Result<Vec<Finding>> {
-    let (connection, schema) = database.open().await?;
-    let facts = query(schema, facts(connection, schema)).await?;
+pub(super) async fn database(database: &mut Database, settings: &Settings, listens: bool) -> Result<Vec<Finding>> {
+    let config = database.config.clone();
+    let (connection, name) = database.open().await?;
+    let facts = query(name, facts(connection, name)).await?;
     let Facts { server_major, database, schema, role, .. } = &facts;
     let summary = format!("PostgreSQL {server_major}, database {database}, schema {schema}, role {role}");
     let mut findings = vec![Finding::new("database", "ok", summary)];
@@ -41,9 +45,11 @@ pub(super) async fn database(database: &mut Database, settings: &Settings) -> Re
     }));
     let has_doorbell = facts.table.as_ref().map(|table| table.has_doorbell);
     findings.extend(doorbell(settings.wakeup, has_doorbell));
-    findings.extend(retention(settings, connection).await.unwrap_or_else(|error| vec![error.into()]));
-    findings.extend(api_login(settings, connection).await);
-    findings.extend(listener(settings, has_doorbell == Some(true)).await);
+    findings.extend(retention(settings, connection, name).await.unwrap_or_else(|error| vec![error.into()]));
+    if let Some(config) = config.filter(|_| listens) {
+        findings.extend(api_login(settings, &config, connection).await);
+        findings.extend(listener(&config, settings.wakeup, has_doorbell == Some(true)).await);
+    }
     Ok(findings)
 }
 
@@ -67,8 +73,8 @@ fn doorbell(wakeup: Wakeup, has_trigger: Option<bool>) -> Option<Finding> {
 
 /// Checks the privileges needed to expire history and dead letters. A missing one is only a warning, because delivery
 /// works without it.
-async fn retention(settings: &Settings, connection: &mut PgConnection) -> Result<Vec<Finding>> {
-    let (schema, mut findings) = (&settings.database.schema, Vec::new());
+async fn retention(settings: &Settings, connection: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
     let mut report = |task: &str, grants: Vec<String>| {
         findings.extend(grants.iter().map(|grant| warning(format!("this role cannot {task}: {grant}"))));
     };
@@ -82,8 +88,8 @@ async fn retention(settings: &Settings, connection: &mut PgConnection) -> Result
 }
 
 /// Checks that the API's separate login reaches the relay's database.
-async fn api_login(settings: &Settings, connection: &mut PgConnection) -> Option<Finding> {
-    let relay = settings.database.pg.as_ref()?;
+async fn api_login(settings: &Settings, checked: &PgConfig, connection: &mut PgConnection) -> Option<Finding> {
+    let relay = settings.database.pg.as_ref().filter(|relay| relay.url == checked.url && checked.dbname.is_none())?;
     let api = settings.admin.pg.as_ref().filter(|api| settings.admin.listen.is_some() && api.url != relay.url)?;
     let is_same = async { query(&api.schema, is_same_database(connection, &mut connect(api).await?)).await };
     let text = match is_same.await {
@@ -95,8 +101,8 @@ async fn api_login(settings: &Settings, connection: &mut PgConnection) -> Option
 }
 
 /// Checks that notifications arrive on the listening connection.
-async fn listener(settings: &Settings, has_trigger: bool) -> Option<Finding> {
-    let (Some(config), Wakeup::Doorbell { fallback }) = (&settings.database.pg, settings.wakeup) else { return None };
+async fn listener(config: &PgConfig, wakeup: Wakeup, has_trigger: bool) -> Option<Finding> {
+    let Wakeup::Doorbell { fallback } = wakeup else { return None };
     let key = if config.listen_url.is_some() { "database.listen_url" } else { "database.url" };
     let mut listening = config.clone();
     if let Some(url) = &config.listen_url {

@@ -53,7 +53,7 @@ impl Limits {
 /// One connection outside the relay's pool, opened on first use. Do not reuse it after a timeout.
 #[derive(Debug)]
 pub(super) struct Database {
-    config: Option<PgConfig>,
+    pub(super) config: Option<PgConfig>,
     connection: Option<PgConnection>,
     pub(super) limits: Limits,
 }

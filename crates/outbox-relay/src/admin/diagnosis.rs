@@ -32,6 +32,7 @@ pub(crate) enum Cause {
     Backoff,
     TopicPaused,
     Queued,
+    BetweenTurns,
 }
 
 #[derive(Debug, Clone, Serialize, ToSchema)]
@@ -91,6 +92,11 @@ impl Diagnosis {
                 "If this event or an earlier one of its aggregate uses a paused topic, fix that topic at the broker. \
                  If the destination refuses only that event, remove it with `events discard` or wait for \
                  `blame_after`. Otherwise the event is only queued.",
+            ),
+            Cause::BetweenTurns => (
+                "Between turns",
+                "A relay takes this outbox when it has an event that can be published. If none does, check that one is \
+                 running and that its list of outboxes shows no problem.",
             ),
             Cause::Queued => ("Queued", "Its relay reports no problem. It is in flight or behind the backlog."),
         };
@@ -153,17 +159,26 @@ impl Evidence<'_> {
             State::Published => return None,
             State::Dead => Cause::DeadLetter,
             State::Blocked => Cause::Blocked,
-            State::Scheduled if event.due_at < Some(self.now) && self.routing.members.is_empty() => Cause::NoRelay,
+            State::Scheduled if event.due_at < Some(self.now) && self.routing.members.is_empty() => {
+                self.without_relay()
+            }
             State::Scheduled => Cause::Scheduled,
             _ => return Some(self.undelivered(event)),
         };
         Some(Diagnosis::new(cause, event.error.as_ref()))
     }
 
+    const fn without_relay(&self) -> Cause {
+        if self.local.takes_turns { Cause::BetweenTurns } else { Cause::NoRelay }
+    }
+
     /// Checks the broadest causes first, because they must be resolved first.
     fn undelivered(&self, event: &Record) -> Diagnosis {
         let Some(route) = self.route(event) else {
-            return Diagnosis::new(if self.routing.routes.is_some() { Cause::NoRoute } else { Cause::NoRelay }, None);
+            return Diagnosis::new(
+                if self.routing.routes.is_some() { Cause::NoRoute } else { self.without_relay() },
+                None,
+            );
         };
         let mut members = self.routing.members.iter().filter(|member| member.route == route);
         let owner = members.find(|member| event.bucket.is_some_and(|bucket| member.buckets.contains(bucket)));
@@ -172,8 +187,12 @@ impl Evidence<'_> {
         {
             return Diagnosis::new(Cause::RoutePaused, Some(&pause.reason));
         }
-        let Some(owner) = owner else { return Diagnosis::of_unowned(&self.routing, route) };
-        if let Some(outage) = Diagnosis::of_outage(&owner.condition).or_else(|| Diagnosis::of_lateness(owner)) {
+        if owner.is_none() && !self.local.takes_turns {
+            return Diagnosis::of_unowned(&self.routing, route);
+        }
+        if let Some(outage) =
+            owner.and_then(|owner| Diagnosis::of_outage(&owner.condition).or_else(|| Diagnosis::of_lateness(owner)))
+        {
             return outage;
         }
         let precedes = |other: &&Record| {
@@ -188,6 +207,12 @@ impl Evidence<'_> {
             };
         }
         let is_retrying = event.state == State::Retrying;
+        let Some(owner) = owner else {
+            return Diagnosis::new(
+                if is_retrying { Cause::Backoff } else { Cause::BetweenTurns },
+                event.error.as_ref(),
+            );
+        };
         let due_at = if is_retrying { event.due_at } else { Some(event.created_at) };
         let is_late = due_at.is_some_and(|due_at| due_at + NORMAL_DELAY < self.now);
         let ordinary =

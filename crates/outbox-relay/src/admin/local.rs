@@ -10,6 +10,8 @@ pub(crate) struct LocalConfig {
     /// Each route's name, and whether it is ordered.
     pub(crate) routes: Vec<(String, bool)>,
     pub(crate) keeps_history: bool,
+    /// The outbox is one of many, so it has a relay only while it has work.
+    pub(crate) takes_turns: bool,
 }
 
 impl LocalConfig {
@@ -19,6 +21,7 @@ impl LocalConfig {
         Self {
             routes: routes.map(|route| (route.name.clone(), route.ordering == crate::Ordering::Aggregate)).collect(),
             keeps_history: settings.history.is_some(),
+            takes_turns: settings.outboxes.is_some(),
         }
     }
 

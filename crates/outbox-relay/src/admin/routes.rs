@@ -8,7 +8,7 @@ use outbox_pg::routes::{Backlog, Member, Routing};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::diagnosis::Diagnosis;
+use super::diagnosis::{Cause, Diagnosis};
 use super::error::{AdminError, ErrorCode, Result};
 use super::local::{LocalConfig, reports};
 use super::response::Count;
@@ -102,6 +102,16 @@ impl RouteList {
             events: group.events,
         });
         Self { items, unrouted: count(None), unrouted_types: unrouted.take(MAX_UNROUTED_TYPES).collect() }
+    }
+
+    /// Adjusts the list for an outbox that takes turns, where having no relay is normal.
+    pub(super) fn taking_turns(mut self) -> Self {
+        for route in &mut self.items {
+            if route.problem.take_if(|problem| problem.cause == Cause::NoRelay).is_some() && route.pending.rows > 0 {
+                route.problem = Some(Diagnosis::new(Cause::BetweenTurns, None));
+            }
+        }
+        self
     }
 }
 

@@ -55,6 +55,10 @@ impl AdminService {
         Ok((Status::new(self.database.open().await?.1, status, routes.unrouted, paused), routes))
     }
 
+    pub(crate) fn takes_turns(&self) -> bool {
+        self.local.takes_turns
+    }
+
     /// Checks that the outbox can be read.
     pub(crate) async fn ping(&mut self) -> Result<()> {
         drop(read!(self.database, routes::list));
@@ -69,7 +73,8 @@ impl AdminService {
     pub(crate) async fn routes(&mut self) -> Result<RouteList> {
         let routing = read!(self.database, routes::list);
         let (backlog, is_exact) = read!(self.database, routes::estimate_backlog);
-        Ok(RouteList::new(&routing, &backlog, is_exact))
+        let routes = RouteList::new(&routing, &backlog, is_exact);
+        Ok(if self.local.takes_turns { routes.taking_turns() } else { routes })
     }
 
     pub(crate) async fn change_route(&mut self, change: RouteChange) -> Result<RouteChanged> {
@@ -229,10 +234,14 @@ impl AdminService {
         query(schema, migrate::status(connection, schema)).await
     }
 
-    /// Checks that a relay with these settings could run on the database.
+    /// Checks that a relay with these settings could run on the database, and optionally that notifications arrive.
     #[cfg(feature = "cli")]
-    pub(crate) async fn check(&mut self, settings: &crate::settings::Settings) -> Vec<super::check::Finding> {
-        super::check::database(&mut self.database, settings).await.unwrap_or_else(|error| vec![error.into()])
+    pub(crate) async fn check(
+        &mut self,
+        settings: &crate::settings::Settings,
+        listens: bool,
+    ) -> Vec<super::check::Finding> {
+        super::check::database(&mut self.database, settings, listens).await.unwrap_or_else(|error| vec![error.into()])
     }
 
     async fn selector(&mut self, filter: Filter) -> Result<Selector> {

@@ -46,6 +46,10 @@ pub(crate) struct Args {
     #[arg(long = "set", global = true, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
 
+    /// Act on one outbox of the `[outboxes]` section
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) outbox: Option<String>,
+
     /// Output format for results and errors
     #[arg(long, global = true, value_enum, default_value_t = Output::Text)]
     pub(crate) output: Output,

@@ -42,9 +42,13 @@ pub(crate) async fn run(
             .filter_map(|(route, publisher)| sample_topic(route, publisher.as_ref())),
     );
     if connect {
-        report.findings.extend(admin.check(settings).await);
+        report.findings.extend(match settings.outboxes {
+            Some(_) => super::outboxes::check(settings).await?,
+            None => admin.check(settings, true).await,
+        });
         // Check capture only if the database check passed. Otherwise it would only repeat the connection error.
-        if report.findings.iter().any(|finding| (finding.about, finding.severity) == ("database", "ok")) {
+        let is_reachable = |finding: &Finding| (finding.about, finding.severity) == ("database", "ok");
+        if settings.outboxes.is_none() && report.findings.iter().any(is_reachable) {
             report.findings.extend(CaptureService::new(settings)?.check().await);
         }
         for (route, publisher) in settings.routes.iter().zip(&publishers) {

@@ -20,6 +20,7 @@ mod init;
 mod list;
 mod logging;
 mod migrate;
+mod outboxes;
 mod output;
 mod retries;
 mod routes;
@@ -40,6 +41,8 @@ use self::output::{Output, render_failure};
 use crate::admin::{AdminService, CaptureService, Limits, LocalConfig};
 use crate::failure::Failure;
 use crate::settings::{self, Inputs, Needs};
+
+const NEEDS_OUTBOX: &str = "--outbox NAME is required with `[outboxes]`; `status` lists the names";
 
 /// Runs the command-line interface. This is the binary's `main`.
 ///
@@ -89,12 +92,12 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     };
     let needs = match &command {
         Command::Run | Command::Check { .. } => Needs { database: true, route: true },
-        Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => Needs { database: false, route: false },
+        Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => Needs { database: args.outbox.is_some(), route: false },
         _ => Needs { database: true, route: false },
     };
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
     let hints = settings::near_miss::variables(&inputs.env, crate::brokers::ALL);
-    let settings = settings::load(&inputs, needs, crate::brokers::ALL)
+    let mut settings = settings::load(&inputs, needs, crate::brokers::ALL)
         .map_err(|problems| Failure::Config(problems.into_iter().chain(hints.iter().cloned()).collect()))?;
     logging::start(settings.log);
     for hint in hints {
@@ -103,20 +106,35 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(format!("cannot start the runtime: {error}")))?;
     let output = args.output;
-    let admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, Arc::new(LocalConfig::of(&settings)));
+    let local = Arc::new(LocalConfig::of(&settings));
     let result = runtime.block_on(async {
+        match (&args.outbox, &command) {
+            (Some(_), Command::Run | Command::Console) => {
+                return Err(Failure::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()));
+            }
+            (Some(name), _) => outboxes::select(&mut settings, name).await?,
+            (None, _) => {}
+        }
+        let admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, local);
+        let is_many = settings.outboxes.is_some();
         match command {
             Command::Run => crate::daemon::run(settings).await,
             Command::Console => crate::daemon::console::run(&settings).await,
             Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
                 let wanted = (doorbell || no_doorbell).then_some(doorbell);
-                migrate::up(admin, &settings, wanted, output).await
+                match is_many {
+                    true => outboxes::migrate(&settings, true, wanted, output).await,
+                    false => migrate::up(admin, &settings, wanted, output).await,
+                }
             }
+            Command::Migrate(Migrate::Status) if is_many => outboxes::migrate(&settings, false, None, output).await,
             Command::Migrate(Migrate::Status) => migrate::status(admin, &settings, output).await,
+            Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
+            Command::Status if is_many => outboxes::status(&settings, output).await,
+            Command::Status => status::run(admin, &settings, output).await,
+            _ if is_many => Err(Failure::Usage(NEEDS_OUTBOX.to_owned())),
             Command::Migrate(Migrate::Sql(script)) => migrate::sql(&settings, &script, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
-            Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
-            Command::Status => status::run(admin, &settings, output).await,
             Command::Events(command) => events::run(admin, command, output).await,
             Command::Routes(command) => routes::run(admin, command, output).await,
             Command::Audit(command) => audit::run(admin, command, output).await,

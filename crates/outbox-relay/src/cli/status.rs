@@ -29,10 +29,10 @@ pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Ou
         Err(error) => (None, Some(error.to_string())),
     };
     let report = Report { status, capture, capture_error };
-    print(output, &text(&report), &report)
+    print(output, &text(&report, admin.takes_turns()), &report)
 }
 
-fn text(report: &Report) -> String {
+fn text(report: &Report, takes_turns: bool) -> String {
     let status = &report.status;
     let mut text = String::new();
     let mut line = |name: &str, value: String| text += &format!("{name:<16}{}\n", one_line(&value));
@@ -58,6 +58,10 @@ fn text(report: &Report) -> String {
     }
     if let Some(config) = &status.config_in_force {
         line("config", format!("{} is active", short(config)));
+    }
+    if takes_turns && status.owners.iter().all(|owner| owner.relay_id.is_none()) {
+        line("routes", "between turns; a relay takes this outbox when it has work".to_owned());
+        return text;
     }
     if status.owners.is_empty() {
         line("routes", "none has run yet".to_owned());

@@ -2,17 +2,21 @@
 
 pub(crate) mod console;
 mod listener;
+mod outboxes;
 mod server;
 mod signals;
 mod traces;
+
+use tokio_util::sync::CancellationToken;
 
 use self::server::Server;
 use self::traces::Tracer;
 use crate::brokers;
 use crate::failure::{Failure, with_causes};
 use crate::http::AdminRouter;
+use crate::outboxes::PgOutboxes;
 use crate::settings::{Problem, Settings, Wakeup};
-use crate::{ConfigError, PgRelay};
+use crate::{ConfigError, Errors, PgRelay, RunError};
 
 /// Runs until a signal. The database and brokers may be unavailable at startup.
 pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
@@ -22,7 +26,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
         None => None,
     };
     let traces = Tracer::start(settings.traces.as_ref())?;
-    let relay = build_relay(&settings, &traces)?;
+    let relay = AnyRelay::build(&settings, &traces)?;
     let (name, version) = (&settings.name, env!("CARGO_PKG_VERSION"));
     let listen = server.as_ref().map_or_else(|| "off".to_owned(), |server| server.address.to_string());
     let console = server.as_ref().map(Server::console_url);
@@ -33,10 +37,13 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     }
 
     let server = server.map(|server| {
-        let router = AdminRouter::new(&relay, server.auth(&settings));
+        let router = match &relay {
+            AnyRelay::One(relay) => AdminRouter::new(relay, server.auth(&settings)),
+            AnyRelay::Many(relay) => outboxes::router(relay, server.auth(&settings), &settings),
+        };
         server.serve(router, &settings)
     });
-    let mut running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
+    let mut running = tokio::spawn(relay.run(shutdown.clone()));
     let server = async {
         match server {
             Some(server) => tokio::spawn(server).await,
@@ -70,6 +77,36 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     }
 }
 
+enum AnyRelay {
+    One(Box<PgRelay>),
+    Many(Box<PgOutboxes>),
+}
+
+impl AnyRelay {
+    fn build(settings: &Settings, traces: &Tracer) -> Result<Self, Failure> {
+        let Some(many) = &settings.outboxes else { return Ok(Self::One(Box::new(build_relay(settings, traces)?))) };
+        let mut relay = outboxes::builder(settings, many);
+        for (route, publisher) in settings.routes.iter().zip(brokers::connect(&settings.routes)?) {
+            relay = relay.route(route.config.clone(), traces.wrap(publisher, route));
+        }
+        Ok(Self::Many(Box::new(relay.build().map_err(invalid)?)))
+    }
+
+    async fn run(self, shutdown: CancellationToken) -> Result<(), RunError> {
+        match self {
+            Self::One(relay) => relay.run(shutdown.cancelled()).await,
+            Self::Many(relay) => {
+                relay.run(shutdown.cancelled()).await;
+                Ok(())
+            }
+        }
+    }
+}
+
+fn invalid(errors: Errors<ConfigError>) -> Failure {
+    Failure::Config(errors.into_iter().map(|error| Problem::new(error.field.into_owned(), error.problem)).collect())
+}
+
 /// Maps the settings onto the library's builder.
 fn build_relay(settings: &Settings, traces: &Tracer) -> Result<PgRelay, Failure> {
     let missing = || Failure::Config(vec![Problem::new("database.url", "is missing")]);
@@ -95,6 +132,5 @@ fn build_relay(settings: &Settings, traces: &Tracer) -> Result<PgRelay, Failure>
             .route(route.config.clone(), traces.wrap(publisher, route))
             .with_destination(&route.config.name, route.broker.destination());
     }
-    let problem = |error: ConfigError| Problem::new(error.field.into_owned(), error.problem);
-    relay.build().map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
+    relay.build().map_err(invalid)
 }

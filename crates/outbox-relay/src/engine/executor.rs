@@ -18,6 +18,9 @@ use super::window::InFlight;
 use crate::RouteConfig;
 use crate::telemetry::Counters;
 
+/// The header that names the outbox of an event, on a relay that serves many.
+pub const NAME_HEADER: &str = "outbox-name";
+
 const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -28,6 +31,8 @@ pub(super) struct Executor {
     pub(super) counters: Arc<Counters>,
     /// Shared by all routes of a relay, so that only one at a time tests whether an event crashes the process.
     pub(super) isolation_lock: Arc<Mutex<()>>,
+    /// The outbox's name, if the route runs for one turn of a relay that serves many. They share the publisher.
+    pub(super) outbox: Option<Arc<str>>,
 }
 
 impl Executor {
@@ -44,7 +49,13 @@ impl Executor {
                 Response::CrashesReset(buckets, store.forget_deaths(&ownership, buckets).await)
             }
             Command::Read(mut lane, request, refill) => {
-                let result = lane.read(request).await;
+                let mut result = lane.read(request).await;
+                if let (Some(outbox), Ok(batch)) = (&self.outbox, &mut result) {
+                    for headers in batch.events.iter_mut().map(|event| &mut event.envelope.headers) {
+                        headers.retain(|name, _| !name.trim().eq_ignore_ascii_case(NAME_HEADER));
+                        headers.insert(NAME_HEADER.to_owned(), outbox.to_string());
+                    }
+                }
                 self.counters.recorded.reads.observe(started.elapsed());
                 Response::Read(lane, refill, result)
             }
@@ -153,6 +164,7 @@ mod tests {
             publisher: Arc::clone(&publisher) as _,
             counters: Arc::default(),
             isolation_lock: Arc::default(),
+            outbox: None,
         });
         let expires = Instant::now() + Duration::from_secs(5);
         let publish = || {

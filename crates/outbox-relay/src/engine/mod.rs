@@ -29,3 +29,8 @@ pub use self::relay::{Relay, RelayBuilder, RelayHealth, RouteError};
 pub use self::route::Route;
 pub use self::task::RunError;
 pub(crate) use self::task::panic_text;
+
+#[cfg(feature = "postgres")]
+pub use self::executor::NAME_HEADER;
+#[cfg(feature = "postgres")]
+pub(crate) use self::{idle::IdleWatch, relay::check as check_routes};

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Errors, Publisher, Routes, Store, Wakeup};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::background::promoter::{self, Promoter};
 use super::background::unrouted::Watcher;
-use super::idle::{self, Rest};
+use super::idle::{self, IdleWatch, Rest};
 use super::route::Route;
 use super::task::{RunError, until};
 use crate::observer::{self, Observer};
@@ -133,14 +134,38 @@ impl RelayBuilder {
     /// # Errors
     /// Returns all route configuration errors.
     pub fn build(self) -> Result<Relay, Errors<RouteError>> {
+        self.assemble(&Arc::default(), None)
+    }
+
+    /// Builds the relay for one turn of a named outbox. It labels its events, and leaves the publishers open.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL outboxes take turns"))]
+    pub(crate) fn build_turn(
+        self,
+        outbox: &Arc<str>,
+        isolation_lock: &Arc<Mutex<()>>,
+    ) -> Result<(Relay, IdleWatch), Errors<RouteError>> {
+        let mut relay = self.assemble(isolation_lock, Some(outbox))?;
+        let (trackers, idle) = idle::trackers(relay.routes.len(), true);
+        relay.routes.iter_mut().zip(trackers).for_each(|(route, tracker)| route.idle = Some(tracker));
+        // Unrouted events are counted as pending, and a turn is too short for the scan that finds them.
+        relay.watcher = None;
+        Ok((relay, idle))
+    }
+
+    fn assemble(self, isolation_lock: &Arc<Mutex<()>>, outbox: Option<&Arc<str>>) -> Result<Relay, Errors<RouteError>> {
         let configs: Vec<&RouteConfig> = self.routes.iter().map(|added| &added.config).collect();
         let routes = check(&configs)?;
-        let isolation_lock = Arc::default();
         let (mut ready, mut names) = (Vec::new(), routes.iter());
         for Added { config, publisher, wakeup } in self.routes {
             let Some(selection) = names.next().and_then(|(name, _)| routes.selection(name)) else { break };
-            let route =
-                Route::selected(config, selection, Arc::clone(&self.store), publisher, Arc::clone(&isolation_lock));
+            let route = Route::selected(
+                config,
+                selection,
+                Arc::clone(&self.store),
+                publisher,
+                Arc::clone(isolation_lock),
+                outbox.cloned(),
+            );
             ready.push(match wakeup {
                 Some(wakeup) => route.with_wakeup(wakeup),
                 None => route,
@@ -235,9 +260,19 @@ impl Relay {
         until(shutdown, |stop| self.idle_until(stop)).await
     }
 
+    /// Like [`Relay::run`], but promotes the scheduled events that are due first.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL outboxes take turns"))]
+    pub(crate) async fn run_turn(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
+        let turn = async |stop: CancellationToken| {
+            self.promoter.promote_due(&stop).await;
+            self.run_until(stop).await
+        };
+        until(shutdown, turn).await
+    }
+
     async fn idle_until(mut self, shutdown: CancellationToken) -> Result<Rest, RunError> {
         self.promoter.promote_due(&shutdown).await;
-        let (trackers, all_idle) = idle::trackers(self.routes.len());
+        let (trackers, mut idle) = idle::trackers(self.routes.len(), false);
         for (route, tracker) in self.routes.iter_mut().zip(trackers) {
             route.idle = Some(tracker);
         }
@@ -245,7 +280,7 @@ impl Relay {
         let mut running = Box::pin(self.run_until(stop.clone()));
         let rest = tokio::select! {
             ended = &mut running => return ended.map(|()| Rest::Stopped),
-            rest = all_idle => rest,
+            rest = idle.all_idle() => rest,
         };
         stop.cancel();
         running.await?;
@@ -258,10 +293,10 @@ impl Relay {
         let (mut running, mut names) = (JoinSet::new(), HashMap::<Id, String>::new());
         for route in self.routes {
             let name = route.name().to_owned();
-            names.insert(running.spawn(route.run_until(stop.clone())).id(), name);
+            names.insert(running.spawn(route.run_until(stop.clone()).in_current_span()).id(), name);
         }
         let mut beside = JoinSet::new();
-        names.insert(beside.spawn(self.promoter.run(stop.clone())).id(), "(scheduled)".to_owned());
+        names.insert(beside.spawn(self.promoter.run(stop.clone()).in_current_span()).id(), "(scheduled)".to_owned());
         if let Some(watcher) = self.watcher {
             names.insert(beside.spawn(watcher.run(stop.clone())).id(), "(unrouted)".to_owned());
         }

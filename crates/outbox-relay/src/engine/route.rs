@@ -11,6 +11,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::command::{Command, Response, Stop, StoreResult};
 use super::context::Context;
@@ -62,7 +63,7 @@ impl Route {
         let routes = Routes::new([(&config.name, config.filter.clone())])
             .map_err(|errors| errors.iter().map(invalid).collect::<Vec<_>>())?;
         let selection = routes.selection(&config.name).unwrap_or_else(|| Selection::everything(&config.name));
-        Ok(Self::selected(config, selection, store, publisher, Arc::default()))
+        Ok(Self::selected(config, selection, store, publisher, Arc::default(), None))
     }
 
     /// Creates one of a relay's routes from a validated config.
@@ -72,9 +73,12 @@ impl Route {
         store: Arc<dyn Store>,
         publisher: Arc<dyn Publisher>,
         isolation_lock: Arc<Mutex<()>>,
+        outbox: Option<Arc<str>>,
     ) -> Self {
-        let (wakeup, reporter) = (Box::new(PollWakeup::new(config.poll_interval)), Reporter::new(&config.name));
-        let executor = Executor { config, store, publisher, counters: Arc::clone(&reporter.counters), isolation_lock };
+        let (wakeup, mut reporter) = (Box::new(PollWakeup::new(config.poll_interval)), Reporter::new(&config.name));
+        reporter.is_turn = outbox.is_some();
+        let counters = Arc::clone(&reporter.counters);
+        let executor = Executor { config, store, publisher, counters, isolation_lock, outbox };
         Self { executor: Arc::new(executor), selection, wakeup, reporter, idle: None }
     }
 
@@ -113,7 +117,7 @@ impl Route {
     pub(super) async fn run_until(mut self, shutdown: CancellationToken) -> Result<(), RunError> {
         let result = self.run_leases(&shutdown).await;
         self.reporter.ended();
-        if timeout(CLOSE_TIMEOUT, self.executor.publisher.close()).await.is_err() {
+        if self.executor.outbox.is_none() && timeout(CLOSE_TIMEOUT, self.executor.publisher.close()).await.is_err() {
             tracing::warn!(route = self.name(), "the publisher did not close within {CLOSE_TIMEOUT:?}");
         }
         result
@@ -178,12 +182,12 @@ impl Route {
                     wakeup.note(Activity::Reading);
                     idle.iter_mut().for_each(IdleTracker::read_started);
                 }
-                tasks.spawn(Arc::clone(executor).execute(command));
+                tasks.spawn(Arc::clone(executor).execute(command).in_current_span());
             }
             let deadline =
                 pipeline.next_deadline().into_iter().chain(idle_deadline).fold(now + HEARTBEAT, Instant::min);
             let resting = idle.as_mut().filter(|idle| idle.is_idle());
-            let awaits_wakeup = resting.is_none() && pipeline.awaits_wakeup();
+            let awaits_wakeup = resting.as_ref().is_none_or(|idle| idle.lingers()) && pipeline.awaits_wakeup();
             let mut first = None;
             tokio::select! {
                 Some(joined) = tasks.join_next() => first = Some(joined),

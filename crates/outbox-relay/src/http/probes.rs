@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::api::{Api, Call};
+use super::outboxes::{self, code};
 use crate::metrics;
 use crate::pg_relay::health::is_route_live;
 use crate::{PgRelayHealth, RouteHealth, Unrouted};
@@ -87,12 +88,13 @@ struct RouteReady {
 }
 
 pub(super) fn router(Probes { relay, is_public, api }: Probes) -> Router {
-    let router = match relay {
-        Some(relay) => {
+    let router = match (relay, api.outboxes()) {
+        (_, Some(outboxes)) => outboxes::probes(outboxes.health.clone()),
+        (Some(relay), None) => {
             let router = Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
             router.route("/metrics", get(scrape)).with_state(Arc::new(relay))
         }
-        None => {
+        (None, None) => {
             let live = async || Json(Live { live: true, routes: Vec::new() });
             Router::new().route("/livez", get(live)).route("/readyz", get(database_ready)).with_state(Arc::clone(&api))
         }
@@ -147,10 +149,6 @@ async fn readyz(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<R
 
 async fn scrape(State(probes): State<Arc<PgRelayHealth>>) -> impl IntoResponse {
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], probes.metrics())
-}
-
-const fn code(good: bool) -> StatusCode {
-    if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 #[cfg(test)]

@@ -6,11 +6,13 @@ use axum::Router;
 use outbox_core::ConfigError;
 use outbox_pg::{LatestFigures, PgConfig, Sampler};
 
-use super::api::{self, Api};
+use super::api::{self, Api, Target};
 use super::auth::Auth;
 use super::console::{self, Samples};
+use super::outboxes::Outboxes;
 use super::probes::{self, Probes};
 use crate::admin::LocalConfig;
+use crate::outboxes::PgOutboxes;
 use crate::{PgRelay, PgRelayHealth};
 
 /// Builds a router with `/livez`, `/readyz`, `/metrics`, the API under `/api/v1` and the console under `/ui/`.
@@ -19,13 +21,12 @@ use crate::{PgRelay, PgRelayHealth};
 /// connection timeouts are left to your server.
 #[derive(Debug)]
 pub struct AdminRouter {
-    database: PgConfig,
+    target: Target,
     auth: Auth,
     /// The name and health of the relay in this process.
     relay: Option<(String, PgRelayHealth)>,
-    figures: LatestFigures,
-    /// Queries the database for `figures`. Set only if there is no relay in this process to do so.
-    sampler: Option<Sampler>,
+    /// The source of the charts, and a sampler that updates it if no relay in this process does.
+    figures: Option<(LatestFigures, Option<Sampler>)>,
     has_public_probes: bool,
     local: LocalConfig,
 }
@@ -36,11 +37,10 @@ impl AdminRouter {
     pub fn new(relay: &PgRelay, auth: Auth) -> Self {
         let health = relay.health();
         Self {
-            database: relay.database.clone(),
+            target: Target::One(Box::new(relay.database.clone())),
             auth,
-            figures: health.figures.clone(),
+            figures: Some((health.figures.clone(), None)),
             relay: Some((relay.name.clone(), health)),
-            sampler: None,
             has_public_probes: false,
             local: LocalConfig::default(),
         }
@@ -53,15 +53,37 @@ impl AdminRouter {
     /// Names the invalid database setting. Does not connect.
     pub fn without_relay(database: PgConfig, auth: Auth) -> Result<Self, ConfigError> {
         let sampler = Sampler::new(&database)?;
-        let (figures, local) = (sampler.latest(), LocalConfig::default());
-        Ok(Self { database, auth, relay: None, figures, sampler: Some(sampler), has_public_probes: false, local })
+        let (target, figures) = (Target::One(Box::new(database)), Some((sampler.latest(), Some(sampler))));
+        Ok(Self { target, auth, relay: None, figures, has_public_probes: false, local: LocalConfig::default() })
+    }
+
+    /// Serves many outboxes. The console lists them, API requests select one with `?outbox=NAME`, and their connections
+    /// count against the relay's budget.
+    #[must_use]
+    pub fn for_outboxes(relay: &PgOutboxes, auth: Auth) -> Self {
+        let target = Target::Many(Outboxes { health: relay.health(), login: None });
+        let local = LocalConfig { takes_turns: true, ..LocalConfig::default() };
+        Self { target, auth, relay: None, figures: None, has_public_probes: false, local }
+    }
+
+    /// Like [`with_database`](Self::with_database), for a router of [many outboxes](Self::for_outboxes). `login` receives
+    /// the relay's settings for an outbox and returns the API's.
+    #[must_use]
+    pub fn with_outbox_login(mut self, login: impl Fn(PgConfig) -> PgConfig + Send + Sync + 'static) -> Self {
+        if let Target::Many(outboxes) = &mut self.target {
+            outboxes.login = Some(Arc::new(login));
+        }
+        self
     }
 
     /// Uses another login for the API and the console. Changes need the `outbox_operator` role, and dead letters and the
-    /// history need `outbox_reader`; a relay's login normally has neither.
+    /// history need `outbox_reader`; a relay's login normally has neither. Has no effect with many outboxes.
     #[must_use]
-    pub fn with_database(self, database: PgConfig) -> Self {
-        Self { database, ..self }
+    pub fn with_database(mut self, database: PgConfig) -> Self {
+        if let Target::One(config) = &mut self.target {
+            **config = database;
+        }
+        self
     }
 
     /// Serves `/metrics` and the details of the probes without authentication. By default, an anonymous caller gets only
@@ -80,8 +102,8 @@ impl AdminRouter {
     /// records the console's charts until the router is dropped.
     pub fn build<S: Clone + Send + Sync + 'static>(self) -> Router<S> {
         let (name, health) = self.relay.unzip();
-        let api = Arc::new(Api::new(self.database, self.auth, self.local));
-        let samples = Samples::new(self.figures, self.sampler);
+        let api = Arc::new(Api::new(self.target, self.auth, self.local));
+        let samples = self.figures.map(|(figures, sampler)| Samples::new(figures, sampler));
         let probes = Probes { relay: health.clone(), is_public: self.has_public_probes, api: Arc::clone(&api) };
         let host = console::Host { relay: name.zip(health), samples };
         probes::router(probes).merge(api::router(Arc::clone(&api))).merge(console::router(api, host)).with_state(())

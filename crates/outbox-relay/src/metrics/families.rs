@@ -122,6 +122,16 @@ families! {
         "WAL that can be written before the slot risks invalidation. Omitted without max_slot_wal_keep_size.";
     SLOT_ACTIVE = "outbox_wal_slot_active", Gauge, ["route"],
         "1 while a process reads the capture slot. Omitted if capture is not set up.";
+    OUTBOXES = "outbox_outboxes", Gauge, ["route", "state"],
+        "With many outboxes: how many are starting, sleeping, waiting, running, elsewhere or failing.";
+    NAMED_FAILING = "outbox_named_failing", Gauge, ["route", "outbox"],
+        "With many outboxes: 1 for each failing outbox, up to 20.";
+    NAMED_OLDEST = "outbox_named_oldest_pending_age_seconds", Gauge, ["route", "outbox"],
+        "With many outboxes: age of the oldest pending event, for the 20 outboxes with the highest.";
+    CONNECTIONS = "outbox_connections", Gauge, ["route", "state"],
+        "With many outboxes: database connections that are in_use or idle.";
+    DISCOVERY = "outbox_discovery_up", Gauge, ["route"],
+        "With many outboxes: 1 while every source of outboxes works.";
     BATCH = "outbox_batch_duration_seconds", Histogram, ["route"],
         "Time from the end of a read until the results of all its events are recorded. Excludes waiting for retries.";
     DELIVERY = "outbox_delivery_latency_seconds", Histogram, ["route"],

@@ -12,6 +12,8 @@
 //! Values are read from atomics, without a registry. `docs/metrics.md` lists all families.
 
 mod families;
+#[cfg(feature = "postgres")]
+pub(crate) mod outboxes;
 mod text;
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -176,21 +178,28 @@ pub fn render(relay: &RelayHealth, outside: &Outside) -> String {
     let age = age.map(|age| age.and_then(Result::ok).unwrap_or_default());
     text.one(&families::UNROUTED, ALL_ROUTES, age.as_ref().map(Duration::as_secs_f64));
     text.one(&families::LISTENER, ALL_ROUTES, outside.listener_up.map(flag));
-    if let Some(retention) = &outside.retention {
-        text.one(&families::RETENTION_AGE, ALL_ROUTES, Some(retention.age.as_secs_f64()));
-        text.family(&families::REMOVED);
-        for (state, count) in [("published", retention.published), ("dead", retention.dead_letters)] {
-            text.count(&families::REMOVED, &[ALL_ROUTES, state], count);
-        }
-    }
+    retention(&mut text, outside.retention);
     capture(&mut text, outside.capture, outside.database.slot);
+    histograms(&mut text, routes);
+    text.into_string()
+}
+
+fn retention(text: &mut Text, figures: Option<RetentionFigures>) {
+    let Some(retention) = figures else { return };
+    text.one(&families::RETENTION_AGE, ALL_ROUTES, Some(retention.age.as_secs_f64()));
+    text.family(&families::REMOVED);
+    for (state, count) in [("published", retention.published), ("dead", retention.dead_letters)] {
+        text.count(&families::REMOVED, &[ALL_ROUTES, state], count);
+    }
+}
+
+fn histograms(text: &mut Text, routes: &[RouteHealth]) {
     for (family, pick) in HISTOGRAMS {
         text.family(family);
         for route in routes {
             text.histogram(family, route.name(), &pick(&route.counters().recorded).snapshot());
         }
     }
-    text.into_string()
 }
 
 type PickHistogram = fn(&Recorded) -> &histogram::Histogram;

@@ -215,14 +215,14 @@ impl PgRelayBuilder {
     }
 }
 
-fn valid_period(field: &'static str, keep: Duration) -> Result<Duration, ConfigError> {
+pub(crate) fn valid_period(field: &'static str, keep: Duration) -> Result<Duration, ConfigError> {
     if RETENTION_PERIODS.contains(&keep) {
         return Ok(keep);
     }
     Err(ConfigError::new(field, format!("must be 1h to 36500d, got {}", format_duration(keep))))
 }
 
-fn route_error(RouteError { route, error }: RouteError) -> ConfigError {
+pub(crate) fn route_error(RouteError { route, error }: RouteError) -> ConfigError {
     let field = route.map_or_else(|| "route".to_owned(), |index| format!("route[{index}].{}", error.field));
     ConfigError::new(field, error.problem)
 }

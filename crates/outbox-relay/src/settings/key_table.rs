@@ -3,6 +3,7 @@
 use super::keys::{Default, Field, Key, Kind, Place, key};
 
 const DATABASE: Place = Place::Table("database");
+const OUTBOXES: Place = Place::Table("outboxes");
 const RELAY: Place = Place::Table("relay");
 const BOTH: Place = Place::RelayOrRoute;
 const ROUTE: Place = Place::Table("route");
@@ -60,6 +61,41 @@ pub(crate) const KEYS: &[Key] = &[
         Kind::Text,
         Default::Absent("none"),
         "AWS Region of the database, such as `eu-west-1`. Enables RDS IAM authentication for every connection string that contains no password. Requires feature `sqs` or `kafka`.",
+    ),
+    key(
+        OUTBOXES,
+        "schemas",
+        Kind::Patterns,
+        Default::Absent("none"),
+        "Schemas in `database.url`, as names or patterns with `*`. Each outbox is named after its schema.",
+    ),
+    key(
+        OUTBOXES,
+        "databases",
+        Kind::SecretTable,
+        Default::Absent("none"),
+        "Outbox names and their connection strings. Each outbox is in `database.schema`. As a variable or file: a JSON object. A file is read again at every discovery.",
+    ),
+    key(
+        OUTBOXES,
+        "query",
+        Kind::Text,
+        Default::Absent("none"),
+        "A read-only query on `database.url` that returns the column `name`, and any of `schema`, `dbname` and `url`.",
+    ),
+    key(
+        OUTBOXES,
+        "max_connections",
+        Kind::Number,
+        Default::Absent("20"),
+        "Limit on the process's connections to all databases together, 8 to 1,000.",
+    ),
+    key(
+        OUTBOXES,
+        "discovery_interval",
+        Kind::Duration,
+        Default::Absent("10s"),
+        "How often the list of outboxes is refreshed, 100ms to 24h.",
     ),
     key(
         RELAY,
@@ -177,7 +213,10 @@ pub(crate) const KEYS: &[Key] = &[
         RELAY,
         "poll_interval",
         Kind::Duration,
-        Default::Depends(Field::Duration(|c| &mut c.poll_interval), "2s with the doorbell, 50ms with `poll`"),
+        Default::Depends(
+            Field::Duration(|c| &mut c.poll_interval),
+            "2s with the doorbell, 50ms with `poll`, 1s with `[outboxes]`",
+        ),
         "Interval between idle reads, 10ms to 365d. It determines latency with `poll` and is a fallback with `doorbell`. Scheduled events are picked up within this interval of their due time. Low values increase idle database load.",
     ),
     key(

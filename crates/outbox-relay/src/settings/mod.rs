@@ -4,8 +4,10 @@ mod capture;
 mod key_table;
 pub(crate) mod keys;
 mod layers;
+mod lookup;
 mod model;
 pub(crate) mod near_miss;
+mod outboxes;
 mod path;
 #[cfg(test)]
 mod reference;
@@ -31,6 +33,7 @@ use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
 pub(crate) use self::keys::Value;
+pub(crate) use self::outboxes::Outboxes;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;
@@ -38,6 +41,7 @@ pub(crate) use crate::failure::problem::{Problem, joined};
 use crate::token::Token;
 
 use self::layers::Layers;
+use self::lookup::Lookup;
 use self::model::Reader;
 use self::registry::Registry;
 use self::resolve::resolve;
@@ -73,6 +77,8 @@ pub(crate) struct Needs {
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) database: Database,
+    /// `None` if there is no `[outboxes]` section, and `database` is the only outbox.
+    pub(crate) outboxes: Option<Outboxes>,
     /// The relay's label.
     pub(crate) name: String,
     pub(crate) wakeup: Wakeup,
@@ -201,7 +207,7 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     if layers.is_unreadable {
         return Err(problems);
     }
-    let reader = Reader { values: &values, layers: &layers, has_file };
+    let reader = Reader(Lookup { values: &values, layers: &layers, has_file });
     let settings = reader.build(needs, &mut problems);
     #[cfg(feature = "traces")]
     let settings = settings.map(|mut settings| {

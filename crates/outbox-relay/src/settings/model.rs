@@ -12,14 +12,12 @@ use super::capture::parse_tables;
 use super::key_table::KEYS;
 use super::keys::{self, Field, Key, Place, Value};
 use super::layers::Layers;
+use super::lookup::Lookup;
 use super::path::Path;
 use super::resolve::Values;
 use super::table::{State, Table};
-use super::traces;
-use super::{
-    Admin, DEFAULT_FILE, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration,
-    show,
-};
+use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
+use super::{outboxes, traces};
 use crate::credentials;
 use crate::failure::Failure;
 use crate::failure::problem::{Origin, Problem, joined, list};
@@ -42,10 +40,15 @@ pub(super) fn choose_topics(values: &mut Values, layers: &Layers) {
     }
 }
 
-pub(super) struct Reader<'a> {
-    pub(super) values: &'a Values,
-    pub(super) layers: &'a Layers,
-    pub(super) has_file: bool,
+/// Builds the settings from the values that it dereferences to.
+pub(super) struct Reader<'a>(pub(super) Lookup<'a>);
+
+impl<'a> std::ops::Deref for Reader<'a> {
+    type Target = Lookup<'a>;
+
+    fn deref(&self) -> &Lookup<'a> {
+        &self.0
+    }
 }
 
 impl Reader<'_> {
@@ -54,13 +57,17 @@ impl Reader<'_> {
     pub(super) fn build(&self, needs: Needs, problems: &mut Vec<Problem>) -> Option<Settings> {
         let routes = self.routes(needs.route, problems);
         let all = self.all_routes(&routes, problems);
-        let database = self.database(needs.database, all.as_ref(), problems);
+        let pg = self.database(needs.database && !outboxes::has_own_urls(self), all.as_ref(), problems);
+        let outboxes = pg.as_ref().and_then(|pg| outboxes::read(self, pg, problems));
+        let has_url = self.text(&Path::new(None, "database.url")).is_some();
+        let database = pg.map(|pg| Database { schema: pg.schema.clone(), pg: has_url.then_some(pg) });
         let admin = self.admin(database.as_ref(), problems);
         let traces = self.traces(problems);
         let wal_url = self.wal_url(problems);
         let capture = self.capture(wal_url.clone(), problems);
         Some(Settings {
             database: database?,
+            outboxes,
             name: self.text(&relay("name"))?,
             wakeup: match self.text(&relay("wakeup"))?.as_str() {
                 "poll" => Wakeup::Poll,
@@ -186,7 +193,8 @@ impl Reader<'_> {
         config.map_err(|own| problems.extend(own.into_iter().map(|problem| self.with_origin(problem)))).ok()
     }
 
-    fn database(&self, needed: bool, routes: Option<&Routes>, problems: &mut Vec<Problem>) -> Option<Database> {
+    /// Reads `[database]`. Without a URL, the result has a placeholder.
+    fn database(&self, needed: bool, routes: Option<&Routes>, problems: &mut Vec<Problem>) -> Option<PgConfig> {
         let path = |name: &str| Path::new(None, format!("database.{name}"));
         let url = self.text(&path("url"));
         if needed && url.is_none() && !self.is_set(&path("url")) {
@@ -216,11 +224,11 @@ impl Reader<'_> {
         pg.password_source = self.password_source(problems);
         let schema = schema.ok()?;
         pg.max_connections = connections;
-        pg = pg.with_schema(schema.clone());
+        pg = pg.with_schema(schema);
         if let Some(file) = self.text(&path("ca_file")) {
             pg = pg.with_ca_file(file);
         }
-        Some(Database { schema, pg: url.map(|_| pg) })
+        Some(pg)
     }
 
     fn password_source(&self, problems: &mut Vec<Problem>) -> Option<PasswordSource> {
@@ -432,60 +440,6 @@ impl Reader<'_> {
             }
         }
         complete.then(|| Table::new(broker, Path::of_route(index, name), values))
-    }
-
-    fn missing(&self, path: &Path, example: &str) -> Problem {
-        let problem = Problem::new(path.to_string(), "is missing");
-        let variable = if path.key == "route" { "OUTBOX__ROUTE__0__STDOUT={}".to_owned() } else { path.variable() };
-        match self.has_file {
-            true => problem.remedy(format!("for example {example}")),
-            false => problem.remedy(format!(
-                "there is no `{DEFAULT_FILE}` here; name a file with --config, or set {variable} (for example {example})"
-            )),
-        }
-    }
-
-    /// Whether the path or its `_file` form was set, even to something unusable.
-    fn is_set(&self, path: &Path) -> bool {
-        let file = path.sibling(format!("{}_file", path.key));
-        self.layers.values.contains_key(path) || self.layers.values.contains_key(&file)
-    }
-
-    /// Adds the origin of the problem's key: a file line, a variable or `--set`.
-    fn with_origin(&self, problem: Problem) -> Problem {
-        let path = Path::parse(&problem.key);
-        let table = path.key.rsplit_once('.').map(|(table, _)| path.sibling(table));
-        let file = path.sibling(format!("{}_file", path.key));
-        let set = [&path, &file].into_iter().find_map(|path| self.layers.values.get(path)).map(|found| &found.origin);
-        // A missing key has no origin, so report where its broker's table was declared.
-        let broker = table.and_then(|table| Some((table.route?, table.key.strip_prefix("route.")?.to_owned())));
-        let set = set.or_else(|| self.layers.brokers.get(&broker?));
-        set.map_or(problem.clone(), |origin| problem.at(origin))
-    }
-
-    pub(super) fn problem(&self, path: &Path, problem: impl Into<String>) -> Problem {
-        let origin = self.values.get(path).map_or(&Origin::Default, |(_, origin)| origin);
-        Problem::new(path.to_string(), problem).at(origin)
-    }
-
-    pub(super) fn value(&self, path: &Path) -> Option<Value> {
-        if let Some((value, _)) = self.values.get(path) {
-            return Some(value.clone());
-        }
-        let (key, _) = self.layers.registry.find(&path.key)?;
-        key.parse(&key.default_text()?).ok()
-    }
-
-    pub(super) fn text(&self, path: &Path) -> Option<String> {
-        match self.value(path)? {
-            Value::Text(text) => Some(text),
-            Value::SecretFile(source) => Some(source.current()),
-            _ => None,
-        }
-    }
-
-    fn source(&self, path: &Path) -> Option<SecretSource> {
-        if let Value::SecretFile(source) = self.value(path)? { Some(source) } else { None }
     }
 
     /// The text value of a key in the `[[route]]`, falling back to `[relay]`.

@@ -11,6 +11,7 @@ const HEAD: &str = include_str!("reference_head.md");
 
 const TABLES: &[(&str, &str)] = &[
     ("database", "PostgreSQL connection settings."),
+    ("outboxes", "Serves [many outboxes](outboxes.md) from one process. Set at least one of the first three keys."),
     ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
     ("history", "Retention of published events in the `history` table. See [history](operations/redrive.md#history)."),
     ("dead_letters", "Retention of permanently failed events. See [redrive](operations/redrive.md#dead-letters)."),

@@ -137,6 +137,48 @@ impl Counters {
     pub(crate) fn add(counter: &AtomicU64, count: usize) {
         counter.fetch_add(count as u64, Relaxed);
     }
+
+    /// Adds the counts of `other`.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn absorb(&self, other: &Self) {
+        for (total, count) in self.plain().into_iter().zip(other.plain()) {
+            total.fetch_add(count.load(Relaxed), Relaxed);
+        }
+        self.recorded.absorb(&other.recorded);
+    }
+
+    #[cfg(feature = "postgres")]
+    const fn plain(&self) -> [&AtomicU64; 12] {
+        let Self {
+            published,
+            duplicates_reported,
+            failed,
+            dead_letters,
+            blocked,
+            late_look_back,
+            late_full_sweep,
+            history_lost,
+            lease_losses,
+            reads,
+            spilled,
+            outages,
+            recorded: _,
+        } = self;
+        [
+            published,
+            duplicates_reported,
+            failed,
+            dead_letters,
+            blocked,
+            late_look_back,
+            late_full_sweep,
+            history_lost,
+            lease_losses,
+            reads,
+            spilled,
+            outages,
+        ]
+    }
 }
 
 /// A route's current gauges.
@@ -162,6 +204,14 @@ pub struct Gauges {
 impl Gauges {
     pub(crate) fn set(gauge: &AtomicU64, value: usize) {
         gauge.store(value as u64, Relaxed);
+    }
+
+    /// Adds the exported gauges of `other`.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn absorb(&self, other: &Self) {
+        self.in_flight.fetch_add(other.in_flight.load(Relaxed), Relaxed);
+        self.spilled_aggregates.fetch_add(other.spilled_aggregates.load(Relaxed), Relaxed);
+        self.paused_topics.fetch_add(other.paused_topics.load(Relaxed), Relaxed);
     }
 
     /// Resets the gauges of a route that is no longer owned.

@@ -39,6 +39,14 @@ impl Histogram {
         self.sum_micros.fetch_add(micros, Relaxed);
     }
 
+    /// Adds the observations of `other`.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn absorb(&self, other: &Self) {
+        for (total, count) in self.counts.iter().zip(&other.counts).chain([(&self.sum_micros, &other.sum_micros)]) {
+            total.fetch_add(count.load(Relaxed), Relaxed);
+        }
+    }
+
     pub(crate) fn snapshot(&self) -> Snapshot {
         let counts = self.counts.iter().map(|count| count.load(Relaxed)).collect();
         Snapshot { counts, sum: Duration::from_micros(self.sum_micros.load(Relaxed)) }

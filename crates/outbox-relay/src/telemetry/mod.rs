@@ -13,3 +13,5 @@ pub use self::health::{Counters, DestinationState, Gauges, RouteHealth, RouteSta
 pub(crate) use self::log_limit::LogLimit;
 pub(crate) use self::outage_log::OutageLog;
 pub(crate) use self::reporter::{Lines, Reporter, StoreCall};
+#[cfg(feature = "postgres")]
+pub(crate) use self::{log_limit::LINES, reporter::UNREACHED};

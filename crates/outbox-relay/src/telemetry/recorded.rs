@@ -36,6 +36,25 @@ pub(crate) struct Recorded {
 impl Recorded {
     /// Counts a publish failure.
     pub(crate) fn failed(&self, event_type: &str, kind: ErrorKind) {
+        self.add_failures(event_type, kind.as_str(), 1);
+    }
+
+    /// Adds the counts of `other`.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn absorb(&self, other: &Self) {
+        for (event_type, kinds) in other.failures() {
+            kinds.into_iter().for_each(|(kind, count)| self.add_failures(&event_type, kind, count));
+        }
+        for (totals, counts) in [(&self.dead, other.dead()), (&self.wakeups, other.wakeups())] {
+            counts.into_iter().for_each(|(kind, count)| *lock(totals).entry(kind).or_default() += count);
+        }
+        self.reads.absorb(&other.reads);
+        self.publishes.absorb(&other.publishes);
+        self.deliveries.absorb(&other.deliveries);
+        self.batches.absorb(&other.batches);
+    }
+
+    fn add_failures(&self, event_type: &str, kind: &'static str, count: u64) {
         let mut failures = lock(&self.failures);
         let known = failures.contains_key(event_type);
         let is_name = event_type.len() <= MAX_EVENT_TYPE_BYTES && !event_type.contains(char::is_control);
@@ -45,7 +64,7 @@ impl Recorded {
             Some(kinds) => kinds,
             None => failures.entry(name.to_owned()).or_default(),
         };
-        *kinds.entry(kind.as_str()).or_default() += 1;
+        *kinds.entry(kind).or_default() += count;
     }
 
     /// Counts a dead letter.

@@ -34,6 +34,9 @@ pub(crate) enum StoreCall {
     Overdue,
 }
 
+/// A route's database error until the first response.
+pub(crate) const UNREACHED: &str = "not connected yet";
+
 /// The route is not ready while a read has been running for this long.
 const READ_OVERDUE: Duration = Duration::from_secs(5);
 
@@ -76,6 +79,8 @@ pub(crate) struct Reporter {
     pub(crate) gauges: Arc<Gauges>,
     heartbeat: Arc<Heartbeat>,
     pub(crate) observers: Observers,
+    /// The route runs for one turn of an outbox, so acquiring it is routine.
+    pub(crate) is_turn: bool,
     store_log: OutageLog,
     /// The failing kinds of calls, each with its last error.
     failing: BTreeMap<StoreCall, String>,
@@ -87,7 +92,7 @@ pub(crate) struct Reporter {
 impl Reporter {
     pub(crate) fn new(route: &str) -> Self {
         // Start with an error, so that the route is not ready until the database has responded once.
-        let unreached = "not connected yet".to_owned();
+        let unreached = UNREACHED.to_owned();
         let connecting = RouteStatus { store_error: Some(unreached.clone()), ..RouteStatus::default() };
         Self {
             route: route.to_owned(),
@@ -96,6 +101,7 @@ impl Reporter {
             gauges: Arc::new(Gauges::default()),
             heartbeat: Arc::new(Heartbeat::default()),
             observers: Observers::new(route),
+            is_turn: false,
             store_log: OutageLog::new("the database", route),
             failing: BTreeMap::from([(StoreCall::Own, unreached)]),
             limits: std::array::from_fn(|_| LogLimit::new(LINES)),

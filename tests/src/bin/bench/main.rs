@@ -21,6 +21,7 @@ mod latency;
 mod machine;
 mod memory;
 mod ordered_vs_none;
+mod outboxes;
 mod page;
 mod producers;
 mod ratio_chart;
@@ -163,6 +164,11 @@ const SCENARIOS: &[Scenario] = &[
         name: "console",
         about: "console page times and their cost to delivery, with 2,000,000 pending events",
         run: |settings, servers| Box::pin(console::run(settings, servers)),
+    },
+    Scenario {
+        name: "outboxes",
+        about: "idle cost, wakeup latency and throughput with 100 and 1,000 outboxes",
+        run: |settings, servers| Box::pin(outboxes::run(settings, servers)),
     },
     Scenario {
         name: "memory",

@@ -213,6 +213,7 @@ async fn relay(world: Rc<World>) {
     let mut reporter = Reporter::new(&config.name);
     let mut destination = Destination::new(config, &reporter.counters, Instant::now());
     let executor = Arc::new(Executor {
+        outbox: None,
         config: config.clone(),
         store: Arc::new(store.clone()),
         publisher: Arc::clone(&world.publisher) as _,

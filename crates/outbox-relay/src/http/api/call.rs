@@ -1,6 +1,5 @@
 //! Calls the admin service within the API's rate, concurrency and time limits.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,12 +18,17 @@ use super::error::ApiError;
 use super::limiter::Limiter;
 use crate::admin::routes::RouteChanged;
 use crate::admin::{Action, AdminError, AdminService, Change, Limits, LocalConfig, RouteChange};
+use crate::escape::excerpt;
 use crate::http::auth::{Auth, User};
 use crate::http::deadline::Deadline;
+use crate::http::outboxes::Outboxes;
 
 /// Request timeout. It exceeds the 20 s for which a change may wait for another operator's lock.
 const TIMEOUT: Duration = Duration::from_secs(25);
 const TIMED_OUT: &str = "database request timed out; check whether the change was applied before retrying";
+
+pub(super) const ONE_OUTBOX: &str = "outbox: this relay serves a single outbox, which has no name";
+const NO_OUTBOX: &str = "outbox: is required; add `?outbox=NAME` with a name from /api/v1/outboxes";
 
 const NO_USER: &str = "the application has not authorized this request; sign in to it first";
 
@@ -33,18 +37,42 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) type Reply<T> = Result<Json<T>, ApiError>;
 
+/// The outbox or outboxes that the API serves.
+#[derive(Debug)]
+pub(crate) enum Target {
+    One(Box<PgConfig>),
+    Many(Outboxes),
+}
+
+/// A request extension: the settings of the outbox that the request selects, out of many.
+#[derive(Debug, Clone)]
+struct Selected(Arc<PgConfig>);
+
 /// State shared by all requests.
 #[derive(Debug)]
 pub(crate) struct Api {
-    database: PgConfig,
+    target: Target,
     auth: Auth,
     local: Arc<LocalConfig>,
     limiter: Limiter,
 }
 
 impl Api {
-    pub(crate) fn new(database: PgConfig, auth: Auth, local: LocalConfig) -> Self {
-        Self { database, auth, local: Arc::new(local), limiter: Limiter::new() }
+    pub(crate) fn new(target: Target, auth: Auth, local: LocalConfig) -> Self {
+        Self { target, auth, local: Arc::new(local), limiter: Limiter::new() }
+    }
+
+    pub(crate) const fn outboxes(&self) -> Option<&Outboxes> {
+        if let Target::Many(outboxes) = &self.target { Some(outboxes) } else { None }
+    }
+
+    /// Makes a request act on the outbox with this name.
+    pub(crate) fn select(&self, request: &mut Request, name: &str) -> Result<(), ApiError> {
+        let outboxes = self.outboxes().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX))?;
+        let unknown =
+            || ApiError::new(StatusCode::NOT_FOUND, format!("outbox: `{}` is not being served", excerpt(name)));
+        request.extensions_mut().insert(Selected(Arc::new(outboxes.config(name).ok_or_else(unknown)?)));
+        Ok(())
     }
 
     pub(crate) fn access(&self) -> Access<'_> {
@@ -86,6 +114,7 @@ pub(crate) struct Changed {
 /// One request's access to the admin service.
 pub(crate) struct Call {
     api: Arc<Api>,
+    database: PgConfig,
     /// Extends the request timeout of the binary's listener. `None` if the router is mounted in an application.
     deadline: Option<Deadline>,
     /// The user name that the application has authenticated. It overrides the request's `actor` in the audit log.
@@ -93,19 +122,24 @@ pub(crate) struct Call {
 }
 
 impl FromRequestParts<Arc<Api>> for Call {
-    type Rejection = Infallible;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
         let deadline = parts.extensions.get().map(|ConnectInfo::<Deadline>(deadline)| deadline.clone());
         let actor = parts.extensions.get::<User>().filter(|_| api.auth.is_external).map(|user| user.name.clone());
-        Ok(Self { api: Arc::clone(api), deadline, actor })
+        let database = match (&api.target, parts.extensions.get::<Selected>()) {
+            (Target::One(database), _) => PgConfig::clone(database),
+            (Target::Many(_), Some(Selected(database))) => PgConfig::clone(database),
+            (Target::Many(_), None) => return Err(ApiError::new(StatusCode::BAD_REQUEST, NO_OUTBOX)),
+        };
+        Ok(Self { api: Arc::clone(api), database, deadline, actor })
     }
 }
 
 impl Call {
     /// Returns the admin service. Await its operations through [`Self::run`], which applies the API's limits.
     pub(crate) fn admin(&self) -> AdminService {
-        AdminService::new(Some(self.api.database.clone()), Limits::HTTP, Arc::clone(&self.api.local))
+        AdminService::new(Some(self.database.clone()), Limits::HTTP, Arc::clone(&self.api.local))
     }
 
     pub(crate) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {
@@ -114,6 +148,10 @@ impl Call {
         }
         let limited = Box::pin(async {
             let _permit = self.api.limiter.acquire().await?;
+            let _connection = match self.api.outboxes() {
+                Some(outboxes) => Some(outboxes.health.budget().reserve().await),
+                None => None,
+            };
             Ok(Json(operation.await?))
         });
         let result = tokio::time::timeout(TIMEOUT, limited).await;

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use axum::extract::OriginalUri;
-use axum::http::Uri;
+use axum::extract::{OriginalUri, State};
+use axum::http::{StatusCode, Uri};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use outbox_core::EventId;
 use utoipa::OpenApi;
 
-use super::call::{Api, Call, Changed, Reply};
+use super::call::{Api, Call, Changed, ONE_OUTBOX, Reply};
 use super::error::ApiError;
 use super::extract::{Body, Query};
 use super::openapi;
@@ -25,6 +25,7 @@ use crate::admin::response::{
 use crate::admin::routes::{RouteChanged, RouteList};
 use crate::escape::excerpt;
 use crate::failure::problem::Problem;
+use crate::http::outboxes::OutboxSummary;
 
 /// Builds the router and the OpenAPI document from one list, so that every endpoint is documented.
 macro_rules! routes {
@@ -42,6 +43,7 @@ macro_rules! routes {
 routes! {
     get "/openapi.json" => describe,
     get "/status" => status,
+    get "/outboxes" => list_outboxes,
     get "/events" => list_events,
     get "/events/{event_id}" => show_event,
     post "/events/discard" => discard_events,
@@ -67,14 +69,29 @@ routes! {
 
 /// Get this OpenAPI document
 #[utoipa::path(get, path = "/openapi.json", responses((status = OK, body = Object)))]
-async fn describe(OriginalUri(uri): OriginalUri, _: Query<NoFields>) -> Reply<serde_json::Value> {
-    Ok(Json(openapi::complete(&Document::openapi(), uri.path().trim_end_matches("/openapi.json"))))
+async fn describe(
+    State(api): State<Arc<Api>>,
+    OriginalUri(uri): OriginalUri,
+    _: Query<NoFields>,
+) -> Reply<serde_json::Value> {
+    Ok(Json(openapi::complete(
+        &Document::openapi(),
+        uri.path().trim_end_matches("/openapi.json"),
+        api.outboxes().is_some(),
+    )))
 }
 
 /// Show backlog, relay ownership and delivery problems
 #[utoipa::path(get, path = "/status", responses((status = OK, body = Status)))]
 async fn status(call: Call, _: Query<NoFields>) -> Reply<Status> {
     call.run(call.admin().status()).await
+}
+
+/// List the outboxes of a relay that serves many, worst first
+#[utoipa::path(get, path = "/outboxes", responses((status = OK, body = Items<OutboxSummary>)))]
+async fn list_outboxes(State(api): State<Arc<Api>>, _: Query<NoFields>) -> Reply<Items<OutboxSummary>> {
+    let outboxes = api.outboxes().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX))?;
+    Ok(Json(outboxes.health.outboxes().into()))
 }
 
 /// Search events in any state

@@ -25,7 +25,7 @@ use axum::response::{IntoResponse, Response};
 
 pub(super) use self::access::{Access, Role};
 pub(super) use self::body::read as read_body;
-pub(super) use self::call::{Api, Call};
+pub(super) use self::call::{Api, Call, Target};
 pub(super) use self::error::ApiError;
 
 const PREFIX: &str = "/api/v1";
@@ -46,14 +46,28 @@ pub(super) fn router(api: Arc<Api>) -> Router {
 }
 
 /// Authorizes every request and sets the common response headers.
-async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
+async fn guard(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
     let role = check_size(request.headers()).and_then(|()| api.authorize(&request));
     let allowed = role.and_then(|role| if request.method().is_safe() { Ok(()) } else { role.require_write() });
-    let response = match allowed {
+    let response = match allowed.and_then(|()| select_outbox(&api, &mut request)) {
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),
     };
     ([(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], escaped(response).await).into_response()
+}
+
+/// Applies the `outbox` query parameter and removes it, so that every endpoint accepts it.
+fn select_outbox(api: &Api, request: &mut Request) -> Result<(), ApiError> {
+    let query = request.uri().query().unwrap_or_default().to_owned();
+    let (named, others): (Vec<&str>, Vec<&str>) = query.split('&').partition(|pair| pair.starts_with("outbox="));
+    let name = match named[..] {
+        [] => return Ok(()),
+        [pair] => form_urlencoded::parse(pair.as_bytes()).map(|(_, name)| name).collect::<String>(),
+        _ => return Err(ApiError::new(StatusCode::BAD_REQUEST, "outbox: duplicate parameter; specify it once")),
+    };
+    let rest = format!("{}{}{}", request.uri().path(), if others.is_empty() { "" } else { "?" }, others.join("&"));
+    *request.uri_mut() = rest.parse().map_err(|_| ApiError::new(StatusCode::BAD_REQUEST, "query: is not valid"))?;
+    api.select(request, &name)
 }
 
 /// Escapes the control and bidirectional formatting characters that JSON allows in strings, because responses are often

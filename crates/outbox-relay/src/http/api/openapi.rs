@@ -7,10 +7,12 @@ const DESCRIPTION: &str = "Responses match the CLI's `--output json`. A write re
     processes at most one batch. While the response contains `next`, repeat the request with `after` set to that value, \
     and with the response's `until` if present.";
 const TOKEN: &str = "The value of `admin.token`, or of `admin.read_token` for GET requests. Not required on a loopback listener with no token configured.";
+const OUTBOX: &str = "The outbox to act on, from `/outboxes`.";
 const FAILED: &str = "The request failed. Nothing was changed, except that a write may have been applied after a 503.";
 
 /// Adds the parts that all operations share to the generated OpenAPI document. `base` is the API's mount path.
-pub(super) fn complete(generated: &OpenApi, base: &str) -> Value {
+/// `selects_outbox` is set if the relay serves many outboxes.
+pub(super) fn complete(generated: &OpenApi, base: &str, selects_outbox: bool) -> Value {
     // Rename schemas such as utoipa's `Items_DeadLetter` to `DeadLetters`, because generated clients depend on the
     // released names.
     let names = generated.components.iter().flat_map(|components| components.schemas.keys());
@@ -29,6 +31,11 @@ pub(super) fn complete(generated: &OpenApi, base: &str) -> Value {
         for (_, operation) in methods.as_object_mut().into_iter().flatten() {
             operation["operationId"] = json!(operation["operationId"].as_str().map(camel_case));
             operation["tags"] = json!([tag]);
+            if selects_outbox && !matches!(&**path, "/openapi.json" | "/outboxes") {
+                let outbox = json!({ "name": "outbox", "in": "query", "required": true, "description": OUTBOX, "schema": { "type": "string" } });
+                let own = operation["parameters"].as_array().cloned().unwrap_or_default();
+                operation["parameters"] = own.into_iter().chain([outbox]).collect();
+            }
             operation["responses"]["200"]["description"] = json!("Success.");
             operation["responses"]["default"] = json!({ "description": FAILED, "content": error });
         }

@@ -69,7 +69,7 @@ fn diagnosis(event: &Event) -> Markup {
         );
     };
     let tone = match waiting.cause {
-        Cause::Queued | Cause::Scheduled | Cause::Rebalancing => Tone::Info,
+        Cause::Queued | Cause::Scheduled | Cause::Rebalancing | Cause::BetweenTurns => Tone::Info,
         _ => tone(event.state).max(Tone::Warn),
     };
     let body = html! {

@@ -8,7 +8,7 @@ use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 
 use super::session::User;
-use super::widgets::{Icon, Tone, badge, outcome};
+use super::widgets::{Icon, Tone, badge, outcome, text};
 use crate::admin::ErrorCode;
 use crate::failure::problem::Problem;
 use crate::http::api::ApiError;
@@ -26,6 +26,24 @@ const SECTIONS: [(&str, Icon, &[&str]); 5] = [
     ("Routes", Icon::Fork, &["routes", "route", "route-change"]),
     ("Audit log", Icon::Clock, &["audit"]),
 ];
+
+/// The outboxes that a page is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope<'a> {
+    /// The console's only outbox.
+    Only,
+    /// The list of many.
+    List,
+    /// One of many.
+    Outbox(&'a str),
+}
+
+impl Scope<'_> {
+    /// The way from the page to the console's directory.
+    pub(super) const fn root(self) -> &'static str {
+        if let Self::Outbox(_) = self { "../../" } else { "" }
+    }
+}
 
 /// A page, or the page that explains an error.
 pub(super) type Reply = Result<Page, Page>;
@@ -64,29 +82,37 @@ impl Page {
         self.document(&html! { main.centered { (brand()) (self.body) } })
     }
 
-    pub(super) fn framed(self, user: &User, path: &str, elapsed: Duration) -> Response {
+    pub(super) fn framed(self, user: &User, scope: Scope<'_>, path: &str, elapsed: Duration) -> Response {
         let refresh = self.is_live.then(|| (elapsed * REFRESH_FACTOR).clamp(MIN_REFRESH, MAX_REFRESH).as_millis());
+        let (action, prompt) = match scope {
+            Scope::List => ("./", "Find an outbox by name"),
+            _ => ("search", "Find by event or aggregate id"),
+        };
         self.document(&html! {
             a.skip href="#content" { "Skip to content" }
             .frame {
                 nav.sidebar aria-label="Sections" {
                     (brand())
                     .sections {
-                        @for (label, icon, paths) in SECTIONS {
+                        @if scope != Scope::Only {
+                            a href={ "./" (scope.root()) } aria-current=[(scope == Scope::List).then_some("page")] { (Icon::Grid) "All outboxes" }
+                        }
+                        @for (label, icon, paths) in SECTIONS.into_iter().filter(|_| scope != Scope::List) {
                             a href=(paths[0]) aria-current=[paths.contains(&path).then_some("page")] { (icon) (label) }
                         }
                     }
                 }
                 header.toolbar {
-                    form role="search" action="search" {
+                    @if let Scope::Outbox(name) = scope { strong.outbox title="Outbox" { (text(name)) } }
+                    form role="search" action=(action) {
                         input #search type="search" name="q" required aria-keyshortcuts="/"
-                            aria-label="Find by event or aggregate id" placeholder="Find by event or aggregate id";
+                            aria-label=(prompt) placeholder=(prompt);
                     }
                     button #live hidden title="Turn live refresh on or off" {}
                     button #theme aria-label="Switch theme" title="Switch theme" { (Icon::Moon) }
                     @if !user.can_write() { (badge(Tone::Neutral, "Read-only")) }
                     @if let Some(name) = user.name.as_ref().filter(|_| user.has_session) {
-                        form method="post" action="logout" { button title={ "Signed in as " (name) } { "Sign out" } }
+                        form method="post" action={ (scope.root()) "logout" } { button title={ "Signed in as " (name) } { "Sign out" } }
                     }
                 }
                 main #content data-refresh=[refresh] data-failed[self.status.is_server_error()] { (self.body) }

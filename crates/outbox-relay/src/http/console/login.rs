@@ -11,16 +11,16 @@ use maud::html;
 
 use super::layout::Page;
 use super::params::Params;
-use super::session;
 use super::widgets::{Tone, notice};
+use super::{outboxes, session};
 use crate::http::api::Api;
 
 const MAX_NAME_CHARS: usize = 64;
 
-/// Renders the sign-in form. `next` is the page to return to, relative to the console.
-pub(super) fn form(next: &str, error: Option<&str>) -> Response {
+/// Renders the sign-in form. `root` is the way from this page to the console's directory, and `next` the way back.
+pub(super) fn form(root: &str, next: &str, error: Option<&str>) -> Response {
     let body = html! {
-        form.card.dialog.stack method="post" action=(Params::of("next", next).url("login")) {
+        form.card.dialog.stack method="post" action=(Params::of("next", next).url(&format!("{root}login"))) {
             h1 { "Sign in" }
             @if let Some(error) = error { (notice(Tone::Bad, error)) }
             label {
@@ -46,14 +46,19 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, headers: HeaderMap, par
     };
     let is_page =
         |next: &str| next.split('?').next().unwrap_or_default().bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'-'));
-    let is_ours = |next: &&str| is_page(next) && next.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_ours = |next: &&str| {
+        let (outbox, page) = outboxes::split(next);
+        let is_canonical =
+            outbox.is_none_or(|outbox| next.starts_with(&outboxes::directory(&outbox)) && outbox != "..");
+        is_canonical && is_page(page) && next.bytes().all(|byte| byte.is_ascii_graphic())
+    };
     let next = params.get("next").filter(is_ours).unwrap_or_default();
     let [name, token] = ["name", "token"].map(|key| params.get(key).unwrap_or_default().trim());
     if !(1..=MAX_NAME_CHARS).contains(&name.chars().count()) {
-        return form(next, Some(&format!("Enter a name of 1 to {MAX_NAME_CHARS} characters.")));
+        return form("", next, Some(&format!("Enter a name of 1 to {MAX_NAME_CHARS} characters.")));
     }
     let Some(mut cookie) = session::open(&api.access(), token, name, SystemTime::now()) else {
-        return form(next, Some("The token is not valid."));
+        return form("", next, Some("The token is not valid."));
     };
     // The listener has no TLS, so use `Origin` to detect a browser that connects over HTTPS through a proxy.
     if headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:")) {

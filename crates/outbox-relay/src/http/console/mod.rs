@@ -1,6 +1,6 @@
 //! The web console under `/ui/`: server-rendered pages that share the API's admin service, access rules and limits.
 //!
-//! Every page is directly under `/ui/` and every link is relative, so the console works under any path prefix.
+//! All pages of an outbox are in one directory and every link is relative, so the console works under any path prefix.
 //!
 //! Templates escape every value, and nothing here uses `PreEscaped`. The content security policy is a second defence.
 
@@ -13,6 +13,7 @@ mod events;
 mod format;
 mod layout;
 mod login;
+mod outboxes;
 mod overview;
 mod params;
 mod route;
@@ -21,6 +22,7 @@ mod samples;
 mod session;
 mod widgets;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -34,8 +36,9 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{any, get, post};
 use axum::{Extension, Router};
 
-use self::layout::Page;
+use self::layout::{Page, Scope};
 pub(super) use self::overview::Host;
+use self::params::Params;
 pub(super) use self::samples::Samples;
 use self::session::User;
 use super::api::{Api, ApiError};
@@ -44,30 +47,54 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 pub(super) fn router(api: Arc<Api>, host: Host) -> Router {
-    let asset = |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
+    let (mut pages, mut assets) = (Router::new(), Router::new());
     let unknown = async || Page::from(ApiError::new(StatusCode::NOT_FOUND, "This page does not exist."));
-    Router::new()
-        .route("/ui/", get(overview::page).layer(Extension(Arc::new(host))))
-        .route("/ui/search", get(events::search))
-        .route("/ui/events", get(events::page))
-        .route("/ui/event", get(event::page))
-        .route("/ui/dead-letters", get(dead_letters::page))
-        .route("/ui/change", get(change::confirm).post(change::apply))
-        .route("/ui/routes", get(routes::page))
-        .route("/ui/route", get(route::page))
-        .route("/ui/route-change", get(routes::confirm).post(routes::apply))
-        .route("/ui/audit", get(audit::page))
-        .route("/ui/{unknown}", get(unknown))
+    let asset = |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
+    // With many outboxes, each has its own directory of the same pages, and `/ui/` lists them.
+    let directory = match api.outboxes() {
+        Some(many) => {
+            let (health, directory) = (many.health.clone(), format!("/ui/{}{{outbox}}", outboxes::DIRECTORY));
+            pages = pages
+                .route("/ui/", get(async move |params: Params| outboxes::page(&health, &params)))
+                .route("/ui/{unknown}", get(async || Redirect::to("./")));
+            assets = assets.route(&directory, get(async |OriginalUri(uri)| below(&uri, "")));
+            directory + "/"
+        }
+        None => "/ui/".to_owned(),
+    };
+    for directory in BTreeSet::from(["/ui/", &directory]) {
+        assets = assets
+            .route(
+                &format!("{directory}console.css"),
+                asset("text/css; charset=utf-8", include_str!("assets/console.css")),
+            )
+            .route(
+                &format!("{directory}console.js"),
+                asset("text/javascript; charset=utf-8", include_str!("assets/console.js")),
+            )
+            .route(&format!("{directory}icon.svg"), asset("image/svg+xml", include_str!("assets/icon.svg")));
+    }
+    let path = |page: &str| format!("{directory}{page}");
+    pages
+        .route(&path(""), get(overview::page).layer(Extension(Arc::new(host))))
+        .route(&path("search"), get(events::search))
+        .route(&path("events"), get(events::page))
+        .route(&path("event"), get(event::page))
+        .route(&path("dead-letters"), get(dead_letters::page))
+        .route(&path("change"), get(change::confirm).post(change::apply))
+        .route(&path("routes"), get(routes::page))
+        .route(&path("route"), get(route::page))
+        .route(&path("route-change"), get(routes::confirm).post(routes::apply))
+        .route(&path("audit"), get(audit::page))
+        .route(&path("{unknown}"), get(unknown))
         .route_layer(from_fn_with_state(Arc::clone(&api), authenticated))
         // The routes below need no session.
+        .merge(assets)
         .route("/", get(async |OriginalUri(uri)| below(&uri, "ui/")))
         .route("/ui", get(async |OriginalUri(uri)| below(&uri, "")))
         .route("/ui/routes/change", any(moved))
         .route("/ui/login", post(login::sign_in).get(async || Redirect::to("./")))
         .route("/ui/logout", post(login::sign_out))
-        .route("/ui/console.css", asset("text/css; charset=utf-8", include_str!("assets/console.css")))
-        .route("/ui/console.js", asset("text/javascript; charset=utf-8", include_str!("assets/console.js")))
-        .route("/ui/icon.svg", asset("image/svg+xml", include_str!("assets/icon.svg")))
         .route_layer(map_response(async |response: Response| {
             let headers = [
                 (CONTENT_SECURITY_POLICY, POLICY),
@@ -99,25 +126,34 @@ async fn authenticated(State(api): State<Arc<Api>>, mut request: Request, next: 
     let started = Instant::now();
     let target = request.uri().path_and_query().and_then(|target| target.as_str().strip_prefix("/ui/"));
     let target = target.unwrap_or_default().to_owned();
-    let name = target.split('?').next().filter(|name| !name.is_empty()).unwrap_or("./");
+    let (outbox, page) = outboxes::split(&target);
+    let name = page.split('?').next().filter(|name| !name.is_empty()).unwrap_or("./");
+    let scope = match &outbox {
+        Some(outbox) => Scope::Outbox(outbox),
+        None if api.outboxes().is_some() => Scope::List,
+        None => Scope::Only,
+    };
     let user = match api.external_user(&request) {
         Some(user) => user.map(|(role, name)| User { role, name: Some(name), has_session: false }),
         None => session::authenticate(&api.access(), request.uri(), request.headers(), SystemTime::now()),
     };
     let user = match user {
         Ok(user) => user,
-        Err(error) if error.status == StatusCode::UNAUTHORIZED => return login::form(&target, None),
+        Err(error) if error.status == StatusCode::UNAUTHORIZED => return login::form(scope.root(), &target, None),
         Err(error) => return Page::from(error).unframed(),
     };
     if !request.method().is_safe()
         && let Err(error) = session::require_same_origin(request.headers()).and_then(|()| user.role.require_write())
     {
-        return Page::from(error).framed(&user, name, started.elapsed());
+        return Page::from(error).framed(&user, scope, name, started.elapsed());
+    }
+    if let Some(Err(error)) = outbox.as_ref().map(|outbox| api.select(&mut request, outbox)) {
+        return Page::from(error).framed(&user, scope, name, started.elapsed());
     }
     request.extensions_mut().insert(user.clone());
     let mut response = next.run(request).await;
     match response.extensions_mut().remove::<Page>() {
-        Some(page) => page.framed(&user, name, started.elapsed()),
+        Some(page) => page.framed(&user, scope, name, started.elapsed()),
         None => response,
     }
 }

@@ -26,7 +26,8 @@ const LATE_SECONDS: f64 = 60.0;
 pub(crate) struct Host {
     /// The name and health of the relay in this process.
     pub(crate) relay: Option<(String, PgRelayHealth)>,
-    pub(crate) samples: Samples,
+    /// `None` with many outboxes, which have no charts.
+    pub(crate) samples: Option<Samples>,
 }
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension(host): Extension<Arc<Host>>) -> Reply {
@@ -36,7 +37,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
     let health_here = host.relay.as_ref().map(|(_, health)| health);
     let problem = capture_problem(capture.as_ref().ok(), health_here);
     let served_by = host.relay.as_ref().map(|(name, _)| format!(" · served by relay {name}")).unwrap_or_default();
-    let samples = host.samples.recent();
+    let samples = host.samples.as_ref().map(Samples::recent).unwrap_or_default();
     let series = |value: fn(&Sample) -> Option<f64>| samples.iter().map(value).collect::<Vec<_>>();
     // The gauges are sampled less often than this page loads, so their charts end with the current value.
     let gauge = |title, value, current: f64, unit| {
@@ -49,7 +50,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
     let oldest = status.oldest_pending_age_seconds.unwrap_or_default();
     let body = html! {
         (heading("Overview", text(&format!("Schema {}{served_by}", status.schema)), ""))
-        (health(&status, &routes, problem.as_ref()))
+        (health(&status, &routes, problem.as_ref(), admin.takes_turns()))
         .card.counts {
             a href="events?state=pending" {
                 small { "Backlog" }
@@ -60,11 +61,11 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
                 a href=(link) class=[(count.rows > 0).then_some(tone)] { small { (label) } .value { @if label == "Unrouted" { (format::estimate(count)) } @else { (format::count(count)) } } }
             }
         }
-        .charts {
+        @if host.samples.is_some() { .charts {
             (gauge("Throughput", |sample| sample.throughput, throughput, format::rate))
             (gauge("Backlog", |sample| sample.backlog, status.pending.rows as f64, format::rounded))
             (gauge("Oldest pending event", |sample| sample.oldest_seconds, oldest, format::duration))
-        }
+        } }
         (card("Routes", "", routes::list(&routes, &user)))
         @match &capture {
             Ok(capture) if capture.state != CaptureState::Off || problem.is_some() => (capture_card(capture, problem.as_ref())),
@@ -92,9 +93,9 @@ const fn problem_counts(status: &Status) -> [(&str, &str, &Count, Tone, &str); 4
 }
 
 /// One line with a link for each problem, the most severe first.
-fn health(status: &Status, routes: &RouteList, capture: Option<&CaptureProblem>) -> Markup {
+fn health(status: &Status, routes: &RouteList, capture: Option<&CaptureProblem>, takes_turns: bool) -> Markup {
     let mut problems = Vec::new();
-    if routes.items.is_empty() {
+    if routes.items.is_empty() && !takes_turns {
         problems.push((Tone::Bad, "No relay has run yet".to_owned(), "routes"));
     }
     problems.extend(capture.map(|problem| (Tone::Bad, format!("Capture {}", problem.state), "#capture")));

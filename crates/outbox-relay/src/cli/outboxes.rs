@@ -1,0 +1,232 @@
+//! `--outbox NAME`, and the commands that cover every outbox of `[outboxes]`.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::io::Write as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use outbox_pg::PgConfig;
+use outbox_pg::outboxes::Database;
+use serde::Serialize;
+use serde_json::json;
+
+use super::output::{Output, print};
+use crate::admin::check::Finding;
+use crate::admin::response::{Count, Status};
+use crate::admin::{AdminService, Limits, LocalConfig};
+use crate::escape::{excerpt, one_line};
+use crate::failure::Failure;
+use crate::failure::problem::nearest;
+use crate::outboxes::{Discovery, Listing};
+use crate::settings::Settings;
+
+/// How many outboxes a command works on at once, each on one connection. It is below the smallest connection budget.
+const CONCURRENCY: usize = 4;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Points the settings at one outbox, so that any command works on it.
+pub(super) async fn select(settings: &mut Settings, name: &str) -> Result<(), Failure> {
+    let needs_section = || Failure::Usage("--outbox: the configuration has no `[outboxes]` section".to_owned());
+    let Listing { mut outboxes, errors } =
+        Discovery::list(&settings.outboxes.take().ok_or_else(needs_section)?.sources).await;
+    let config = match (outboxes.remove(name), errors.first()) {
+        (Some(config), _) => {
+            config.map_err(|problem| Failure::Failed(format!("outbox `{}`: {problem}", excerpt(name))))?
+        }
+        (None, Some(error)) => return Err(Failure::Failed(format!("discovery failed: {error}"))),
+        (None, None) => {
+            let near = nearest(name, outboxes.keys().map(String::as_str));
+            let hint = near
+                .map_or_else(|| "`status` lists them".to_owned(), |near| format!("did you mean `{}`?", one_line(near)));
+            return Err(Failure::Usage(format!("--outbox: there is no outbox `{}`; {hint}", excerpt(name))));
+        }
+    };
+    settings.database.schema = config.schema.clone();
+    (settings.admin.pg, settings.database.pg) = (None, Some(config));
+    Ok(())
+}
+
+/// The result of a command for one outbox.
+#[derive(Debug, Serialize)]
+struct Item<T> {
+    outbox: String,
+    #[serde(flatten)]
+    result: Option<T>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Results<T> {
+    items: Vec<Item<T>>,
+    /// The sources that failed, and whose outboxes are therefore missing.
+    discovery_errors: Vec<String>,
+}
+
+impl<T> Results<T> {
+    /// Fails if a discovery failed or any outbox has an error.
+    fn verdict(&self) -> Result<(), Failure> {
+        let failed = self.items.iter().filter(|item| item.error.is_some()).count();
+        match self.discovery_errors.first() {
+            Some(error) => {
+                Err(Failure::Failed(format!("discovery failed, so some outboxes were left out: {}", one_line(error))))
+            }
+            None if failed > 0 => Err(Failure::Failed(format!("{failed} of {} outboxes failed", self.items.len()))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Runs `call` on every outbox, whatever the others return. Passes each result to `each` as it arrives, and reports
+/// progress on stderr.
+async fn for_all<T>(
+    settings: &Settings,
+    call: impl AsyncFn(AdminService, PgConfig) -> Result<T, String>,
+    mut each: impl FnMut(&Item<T>) -> Result<(), Failure>,
+) -> Result<Results<T>, Failure> {
+    let sources = settings.outboxes.as_ref().map_or(&[][..], |outboxes| &outboxes.sources);
+    let (Listing { outboxes, errors }, local) = (Discovery::list(sources).await, Arc::new(LocalConfig::of(settings)));
+    let (total, mut reported, mut items) = (outboxes.len(), Instant::now(), Vec::new());
+    let run = async |(outbox, config): (String, Result<PgConfig, String>)| {
+        let result = match config {
+            Ok(config) => {
+                Box::pin(call(AdminService::new(Some(config.clone()), Limits::CLI, Arc::clone(&local)), config)).await
+            }
+            Err(problem) => Err(problem),
+        };
+        Item { outbox, error: result.as_ref().err().cloned(), result: result.ok() }
+    };
+    let mut running = futures_util::stream::iter(outboxes).map(run).buffer_unordered(CONCURRENCY);
+    while let Some(item) = running.next().await {
+        each(&item)?;
+        items.push(item);
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            reported = Instant::now();
+            let _ = writeln!(std::io::stderr(), "{} of {total} outboxes done", items.len()); // progress is optional
+        }
+    }
+    items.sort_by(|one, other| one.outbox.cmp(&other.outbox));
+    Ok(Results { items, discovery_errors: errors })
+}
+
+#[derive(Debug, Serialize)]
+struct Migrated {
+    /// The versions that this run applied.
+    applied: Vec<i64>,
+}
+
+/// Applies pending migrations, or without `apply` only looks for them.
+pub(super) async fn migrate(
+    settings: &Settings,
+    apply: bool,
+    doorbell: Option<bool>,
+    output: Output,
+) -> Result<(), Failure> {
+    let call = async |mut admin: AdminService, _| {
+        if !apply {
+            return match admin.migrations().await.map_err(|error| error.message)?.pending.len() {
+                0 => Ok(Migrated { applied: Vec::new() }),
+                count => Err(format!("lacks {count} migrations: run `migrate up`")),
+            };
+        }
+        let applied = admin.migrate().await.map_err(|error| error.message)?;
+        if let Some(enabled) = doorbell {
+            admin.set_doorbell(enabled).await.map_err(|error| error.message)?;
+        }
+        Ok(Migrated { applied })
+    };
+    let line = |Item { outbox, result, error }: &Item<Migrated>| {
+        let text = match (error, result.as_ref().map_or(0, |result| result.applied.len())) {
+            (Some(error), _) => format!("error: {error}"),
+            (None, 0) => "up to date".to_owned(),
+            (None, 1) => "1 migration applied".to_owned(),
+            (None, count) => format!("{count} migrations applied"),
+        };
+        if output == Output::Text { print(output, &one_line(&format!("{outbox}: {text}")), &()) } else { Ok(()) }
+    };
+    let results = for_all(settings, call, line).await?;
+    print(output, if results.items.is_empty() { "no outboxes were found" } else { "" }, &results)?;
+    results.verdict()
+}
+
+/// Prints one line per outbox, worst first.
+pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Failure> {
+    let call = async |mut admin: AdminService, _| admin.status().await.map_err(|error| error.message);
+    let mut results = for_all(settings, call, |_| Ok(())).await?;
+    results.items.sort_by_key(|Item { result, .. }| {
+        let rank = |status: &Status| {
+            let age = Duration::try_from_secs_f64(status.oldest_pending_age_seconds.unwrap_or_default());
+            Reverse((
+                problem(status).is_some(),
+                status.blocked.rows > 0,
+                age.unwrap_or_default(),
+                status.dead_letters.rows,
+            ))
+        };
+        result.as_ref().map(rank)
+    });
+    let width = results.items.iter().map(|item| item.outbox.chars().count()).fold("OUTBOX".len(), usize::max);
+    let row = |name: &str, [pending, oldest, retrying, blocked, dead]: [&str; 5], note: &str| {
+        let line = format!("{name:<width$}  {pending:>8}  {oldest:>8}  {retrying:>8}  {blocked:>7}  {dead:>6}  {note}");
+        one_line(line.trim_end()) + "\n"
+    };
+    let count = |count: &Count| format!("{}{}", count.rows, if count.exact { "" } else { "+" });
+    let mut text = row("OUTBOX", ["PENDING", "OLDEST", "RETRYING", "BLOCKED", "DEAD"], "NOTE");
+    for Item { outbox, result, error } in &results.items {
+        text += &match result {
+            Some(status) => {
+                let oldest =
+                    status.oldest_pending_age_seconds.map_or_else(|| "-".to_owned(), |age| format!("{age:.0} s"));
+                let [pending, retrying, blocked, dead] =
+                    [&status.pending, &status.retrying, &status.blocked, &status.dead_letters].map(count);
+                let relay = status.owners.iter().find_map(|owner| Some(format!("owned by {}", owner.relay.as_ref()?)));
+                row(
+                    outbox,
+                    [&pending, &oldest, &retrying, &blocked, &dead],
+                    &problem(status).or(relay).unwrap_or_default(),
+                )
+            }
+            None => row(outbox, ["-"; 5], &format!("error: {}", error.as_deref().unwrap_or_default())),
+        };
+    }
+    print(output, &text, &json!(results))?;
+    results.verdict()
+}
+
+/// The reason why an outbox that can be read is not being delivered.
+fn problem(status: &Status) -> Option<String> {
+    let mut conditions = status.owners.iter().filter_map(|owner| owner.condition.clone());
+    let reported = conditions.find_map(|told| told.database_error.or(told.destination_error).or(told.paused_topic));
+    let paused = || status.paused_routes.first().map(|route| format!("route `{route}` is paused"));
+    let unrouted = || (status.unrouted.rows > 0).then(|| format!("{} events match no route", status.unrouted.rows));
+    reported.or_else(paused).or_else(unrouted)
+}
+
+/// The database checks of `check --connect` for every outbox.
+pub(super) async fn check(settings: &Settings) -> Result<Vec<Finding>, Failure> {
+    // Test notifications once per database, because that takes several connections.
+    let tested = std::sync::Mutex::new(HashSet::new());
+    let call = async |mut admin: AdminService, config: PgConfig| {
+        let is_first = tested.lock().is_ok_and(|mut tested| tested.insert(Database::key(&config)));
+        Ok(admin.check(settings, is_first).await)
+    };
+    let Results { items, discovery_errors } = for_all(settings, call, |_| Ok(())).await?;
+    let mut findings: Vec<_> =
+        discovery_errors.into_iter().map(|error| Finding::new("discovery", "error", one_line(&error))).collect();
+    findings.push(match items.len() {
+        0 => Finding::new("discovery", "warning", "no outboxes were found".to_owned()),
+        count => Finding::new("discovery", "ok", format!("outboxes found: {count}")),
+    });
+    for Item { outbox, result, error } in items {
+        let own = result.into_iter().flatten().chain(error.map(|error| Finding::new("database", "error", error)));
+        findings.extend(own.map(|finding| Finding {
+            text: one_line(&format!("outbox `{outbox}`: {}", finding.text)),
+            outbox: Some(outbox.clone()),
+            ..finding
+        }));
+    }
+    Ok(findings)
+}

@@ -1,0 +1,171 @@
+//! Configures and assembles a [`PgOutboxes`].
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::units::format_duration;
+use outbox_core::{ConfigError, Errors, Publisher};
+use outbox_pg::Partition;
+use outbox_pg::outboxes::{Budget, WatcherOptions};
+
+use super::PgOutboxes;
+use super::discovery::Discovery;
+use super::health::PgOutboxesHealth;
+use super::jobs::RetentionPolicy;
+use super::supervisor::Supervisor;
+use super::turn::Turns;
+use crate::RouteConfig;
+use crate::engine::check_routes;
+use crate::pg_relay::builder::{route_error, valid_period};
+
+pub(crate) const MAX_CONNECTIONS: u32 = 20;
+pub(crate) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const INTERVALS: RangeInclusive<Duration> = RouteConfig::MIN_POLL_INTERVAL..=RouteConfig::MAX_DURATION;
+
+/// Builds a [`PgOutboxes`].
+#[derive(Debug)]
+pub struct PgOutboxesBuilder {
+    discoveries: Vec<Discovery>,
+    turns: Turns,
+    max_connections: u32,
+    discovery_interval: Duration,
+    poll_interval: Duration,
+    listens: bool,
+    retention: RetentionPolicy,
+}
+
+impl PgOutboxesBuilder {
+    pub(super) fn new() -> Self {
+        Self {
+            discoveries: Vec::new(),
+            turns: Turns::new("outbox-relay"),
+            max_connections: MAX_CONNECTIONS,
+            discovery_interval: DISCOVERY_INTERVAL,
+            poll_interval: POLL_INTERVAL,
+            listens: true,
+            retention: RetentionPolicy::default(),
+        }
+    }
+
+    /// Adds a source of outboxes. Sources fail independently, and each keeps its last list while it fails.
+    #[must_use]
+    pub fn discover(mut self, discovery: Discovery) -> Self {
+        self.discoveries.push(discovery);
+        self
+    }
+
+    /// Appends a route for all outboxes. Its limits on memory and in-flight events apply to each turn.
+    #[must_use]
+    pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
+        self.turns.routes.push((config, publisher));
+        self
+    }
+
+    /// Sets the relay's label in `outbox-relay status`. Default `outbox-relay`.
+    #[must_use]
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        self.turns.relay_name = name.into();
+        self
+    }
+
+    /// Limits the connections to all databases together, from 8 to 1,000. Default 20, which allows 12 turns at once in
+    /// one database. See [`Budget`] for how they are divided.
+    #[must_use]
+    pub const fn with_max_connections(mut self, connections: u32) -> Self {
+        self.max_connections = connections;
+        self
+    }
+
+    /// Sets how often outboxes are discovered again. Default 10 s.
+    #[must_use]
+    pub const fn with_discovery_interval(mut self, interval: Duration) -> Self {
+        self.discovery_interval = interval;
+        self
+    }
+
+    /// Sets how often an outbox is polled if no connection listens for its commits. Default 1 s.
+    #[must_use]
+    pub const fn with_poll_interval(mut self, interval: Duration) -> Self {
+        self.poll_interval = interval;
+        self
+    }
+
+    /// Polls every outbox, instead of listening for commit notifications.
+    #[must_use]
+    pub const fn without_doorbell(mut self) -> Self {
+        self.listens = false;
+        self
+    }
+
+    /// Retains published events. See [`PgRelayBuilder::with_history`](crate::PgRelayBuilder::with_history).
+    #[must_use]
+    pub const fn with_history(mut self, keep: Duration, partition: Partition) -> Self {
+        self.retention.history = Some((keep, partition));
+        self.turns.keeps_history = true;
+        self
+    }
+
+    /// Deletes old dead letters. See
+    /// [`PgRelayBuilder::with_dead_letter_retention`](crate::PgRelayBuilder::with_dead_letter_retention).
+    #[must_use]
+    pub const fn with_dead_letter_retention(mut self, keep: Duration) -> Self {
+        self.retention.dead_letters = Some(keep);
+        self
+    }
+
+    /// Builds the relay without connecting.
+    ///
+    /// # Errors
+    /// Names the invalid setting, or every invalid route setting.
+    pub fn build(self) -> Result<PgOutboxes, Errors<ConfigError>> {
+        let configs: Vec<&RouteConfig> = self.turns.routes.iter().map(|(config, _)| config).collect();
+        check_routes(&configs).map_err(|errors| errors.into_iter().map(route_error).collect::<Vec<_>>())?;
+        let options = if self.listens { WatcherOptions::Listen } else { WatcherOptions::Poll }(self.poll_interval);
+        Ok(self.assemble(options).map_err(|error| vec![error])?)
+    }
+
+    /// Builds an observer for the console: it discovers the outboxes and counts their events, but takes no lease and
+    /// publishes nothing. Routes and retention are ignored.
+    ///
+    /// # Errors
+    /// Names the invalid setting.
+    pub fn build_observer(mut self) -> Result<PgOutboxes, ConfigError> {
+        self.turns.routes.clear();
+        self.retention = RetentionPolicy::default();
+        self.assemble(WatcherOptions::Observe)
+    }
+
+    fn assemble(self, options: WatcherOptions) -> Result<PgOutboxes, ConfigError> {
+        if self.discoveries.is_empty() {
+            return Err(ConfigError::new("discover", "needs at least one source of outboxes"));
+        }
+        for (field, interval) in
+            [("discovery_interval", self.discovery_interval), ("poll_interval", self.poll_interval)]
+        {
+            if !INTERVALS.contains(&interval) {
+                return Err(ConfigError::new(
+                    field,
+                    format!("must be 10ms to 365d, got {}", format_duration(interval)),
+                ));
+            }
+        }
+        self.retention.history.map(|(keep, _)| valid_period("history.keep", keep)).transpose()?;
+        self.retention.dead_letters.map(|keep| valid_period("dead_letters.keep", keep)).transpose()?;
+        let budget = Budget::new(self.max_connections)?;
+        let finders = self.discoveries.iter().map(|discovery| discovery.finder(&budget));
+        let finders = finders.collect::<Result<Vec<_>, _>>()?;
+        let routes = self.turns.routes.iter().map(|(config, _)| config.name.as_str());
+        let health = PgOutboxesHealth::new(budget, routes, finders.len());
+        let supervisor = Supervisor::new(self.turns, options, finders.len(), health.clone());
+        Ok(PgOutboxes {
+            supervisor,
+            finders,
+            discovery_interval: self.discovery_interval,
+            retention: self.retention,
+            health,
+        })
+    }
+}

@@ -1,0 +1,94 @@
+//! Background jobs that must also run while every outbox sleeps.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use outbox_core::{ConfigError, ErrorKind, Publisher};
+use outbox_pg::{Partition, PgConfig, Retention};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::Instrument as _;
+
+use super::health::PgOutboxesHealth;
+use crate::metrics::RetentionFigures;
+
+/// The interval between checks of a destination, and their timeout.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The interval while the check fails.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
+const RETENTION_RETRY: Duration = Duration::from_secs(60);
+
+/// How often retention looks for outboxes that are new or due.
+const RETENTION_SCAN: Duration = Duration::from_secs(2);
+
+/// Reports whether a route's destination is reachable.
+pub(super) async fn check_destination(publisher: Arc<dyn Publisher>, route: usize, health: PgOutboxesHealth) {
+    loop {
+        let problem = match timeout(CHECK_INTERVAL, AssertUnwindSafe(publisher.check()).catch_unwind()).await {
+            Ok(Ok(result)) => {
+                result.err().filter(|error| error.kind() != ErrorKind::Throttled).map(|error| error.report())
+            }
+            Ok(Err(_)) => Some("the publisher's check panicked".to_owned()),
+            Err(_) => Some(format!("no response within {CHECK_INTERVAL:?}")),
+        };
+        let pause = if problem.is_some() { RECHECK_INTERVAL } else { CHECK_INTERVAL };
+        health.board().set_destination(route, problem);
+        sleep(pause).await;
+    }
+}
+
+/// How long published events and dead letters are kept.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct RetentionPolicy {
+    pub(super) history: Option<(Duration, Partition)>,
+    pub(super) dead_letters: Option<Duration>,
+}
+
+impl RetentionPolicy {
+    fn job(self, config: &PgConfig) -> Result<Retention, ConfigError> {
+        let mut retention = Retention::new(config)?;
+        if let Some((keep, partition)) = self.history {
+            retention = retention.with_history(keep, partition);
+        }
+        Ok(match self.dead_letters {
+            Some(keep) => retention.with_dead_letters(keep),
+            None => retention,
+        })
+    }
+}
+
+/// Runs retention hourly on each readable outbox, one at a time, on a spare connection.
+pub(super) async fn expire(policy: RetentionPolicy, health: PgOutboxesHealth) {
+    if policy == RetentionPolicy::default() {
+        return;
+    }
+    let (mut jobs, mut figures) = (HashMap::new(), RetentionFigures::default());
+    loop {
+        let readable = health.board().readable();
+        jobs.retain(|id, _| readable.contains_key(id));
+        for (id, name) in readable {
+            if let Entry::Vacant(entry) = jobs.entry(id) {
+                let Some(Ok(job)) = health.config(&name).map(|config| policy.job(&config)) else { continue };
+                entry.insert((job, Instant::now()));
+            }
+            let Some((job, due)) = jobs.get_mut(&id).filter(|(_, due)| *due <= Instant::now()) else { continue };
+            let progress = job.health();
+            let before = (progress.published(), progress.dead_letters());
+            let _connection = health.budget().reserve().await;
+            let run = job.run_once().instrument(tracing::error_span!("outbox", outbox = &*name));
+            let is_done = Box::pin(run).await;
+            *due = Instant::now() + if is_done { RETENTION_INTERVAL } else { RETENTION_RETRY };
+            figures.published += progress.published() - before.0;
+            figures.dead_letters += progress.dead_letters() - before.1;
+        }
+        figures.age = jobs.values().map(|(job, _)| job.health().age()).max().unwrap_or_default();
+        health.board().retention = Some(figures);
+        sleep(RETENTION_SCAN).await;
+    }
+}

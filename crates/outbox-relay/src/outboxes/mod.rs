@@ -1,0 +1,111 @@
+//! One relay for many outboxes: a schema or database per tenant, or shards.
+//!
+//! All outboxes share the routes, the publishers and one budget of database connections. An outbox without work
+//! *sleeps*. When a commit wakes it, it gets a *turn*: an ordinary relay runs on it until it is idle, or until other
+//! outboxes have waited too long. Every guarantee therefore holds per outbox, with any number of processes.
+//!
+//! Each message carries the outbox's name in the header [`NAME_HEADER`], which replaces any that a producer wrote.
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//!
+//! use outbox_relay::outboxes::{Discovery, PgOutboxes};
+//! use outbox_relay::{Pattern, RouteConfig, StdoutPublisher, postgres::PgConfig};
+//!
+//! # async fn example(shutdown: impl Future<Output = ()>) -> Result<(), Box<dyn std::error::Error>> {
+//! let shards = async || Ok::<_, std::io::Error>([("eu", PgConfig::new("postgres://eu.example/app"))]);
+//! let relay = PgOutboxes::builder()
+//!     .discover(Discovery::schemas(PgConfig::new("postgres://localhost/app"), [Pattern::new("tenant_*")?]))
+//!     .discover(Discovery::callback(shards))
+//!     .with_max_connections(20)
+//!     .route(RouteConfig::new("events"), Arc::new(StdoutPublisher::new()?))
+//!     .build()?;
+//! relay.run(shutdown).await;
+//! # Ok(())
+//! # }
+//! ```
+
+mod builder;
+mod discovery;
+mod health;
+mod jobs;
+mod schedule;
+mod supervisor;
+mod turn;
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+pub use self::builder::PgOutboxesBuilder;
+#[cfg(feature = "cli")]
+pub(crate) use self::builder::{DISCOVERY_INTERVAL, MAX_CONNECTIONS, POLL_INTERVAL};
+use self::discovery::Finder;
+pub use self::discovery::{Discovery, Listing};
+pub use self::health::{OutboxState, OutboxStatus, PgOutboxesHealth};
+use self::jobs::RetentionPolicy;
+use self::supervisor::Supervisor;
+pub use crate::engine::NAME_HEADER;
+
+/// The timeout for closing a publisher.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A relay for a changing set of outboxes. See the [module documentation](self).
+#[derive(Debug)]
+pub struct PgOutboxes {
+    supervisor: Supervisor,
+    finders: Vec<Finder>,
+    discovery_interval: Duration,
+    retention: RetentionPolicy,
+    health: PgOutboxesHealth,
+}
+
+impl PgOutboxes {
+    /// Creates a builder with no outboxes, no routes and the binary's defaults.
+    #[must_use]
+    pub fn builder() -> PgOutboxesBuilder {
+        PgOutboxesBuilder::new()
+    }
+
+    /// Returns a handle for health checks, metrics and the state of each outbox.
+    #[must_use]
+    pub fn health(&self) -> PgOutboxesHealth {
+        self.health.clone()
+    }
+
+    /// Runs until `shutdown` completes, then waits for in-flight events, releases the leases, closes the publishers and
+    /// returns the output of `shutdown`. Every failure is retried, and reported through [`health`](Self::health).
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops all tasks immediately. No event is lost, but in-flight events are published again.
+    pub fn run<T>(self, shutdown: impl IntoFuture<Output = T>) -> impl Future<Output = T> {
+        // Boxed to keep the caller's future small.
+        Box::pin(self.run_until(shutdown.into_future()))
+    }
+
+    async fn run_until<T>(self, shutdown: impl Future<Output = T>) -> T {
+        let (mut jobs, routes) = (JoinSet::new(), self.supervisor.routes().to_vec());
+        for (index, finder) in self.finders.into_iter().enumerate() {
+            jobs.spawn(finder.run(self.discovery_interval, self.supervisor.on_found(index)));
+        }
+        for (index, (_, publisher)) in routes.iter().enumerate() {
+            jobs.spawn(jobs::check_destination(std::sync::Arc::clone(publisher), index, self.health.clone()));
+        }
+        jobs.spawn(jobs::expire(self.retention, self.health.clone()));
+        let stop = self.health.shutdown();
+        let stopping = pin!(async {
+            let output = shutdown.await;
+            stop.cancel();
+            output
+        });
+        let (output, ()) = tokio::join!(stopping, self.supervisor.run(stop));
+        jobs.shutdown().await;
+        for (config, publisher) in routes {
+            if tokio::time::timeout(CLOSE_TIMEOUT, publisher.close()).await.is_err() {
+                tracing::warn!(route = config.name, "the publisher did not close within {CLOSE_TIMEOUT:?}");
+            }
+        }
+        output
+    }
+}

@@ -1,0 +1,93 @@
+//! The `[outboxes]` section.
+
+use std::time::Duration;
+
+use outbox_core::SecretSource;
+use outbox_pg::outboxes::Budget;
+use outbox_pg::{PgConfig, SchemaName};
+
+use super::keys::{Value, parse_table};
+use super::lookup::Lookup;
+use super::path::Path;
+use crate::failure::problem::Problem;
+use crate::outboxes::{DISCOVERY_INTERVAL, Discovery, MAX_CONNECTIONS, POLL_INTERVAL};
+
+#[derive(Debug)]
+pub(crate) struct Outboxes {
+    pub(crate) sources: Vec<Discovery>,
+    pub(crate) max_connections: u32,
+    pub(crate) discovery_interval: Duration,
+    pub(crate) poll_interval: Duration,
+}
+
+fn path(name: &str) -> Path {
+    Path::new(None, format!("outboxes.{name}"))
+}
+
+/// Whether the outboxes are only those of `databases`, so that `database.url` is not needed.
+pub(super) fn has_own_urls(reader: &Lookup<'_>) -> bool {
+    reader.is_set(&path("databases")) && !reader.is_set(&path("schemas")) && !reader.is_set(&path("query"))
+}
+
+/// Reads the section, if it is present. `database` holds the settings of `[database]`.
+pub(super) fn read(reader: &Lookup<'_>, database: &PgConfig, problems: &mut Vec<Problem>) -> Option<Outboxes> {
+    reader.layers.values.keys().find(|path| path.key.starts_with("outboxes."))?;
+    if ["schemas", "databases", "query"].iter().all(|source| !reader.is_set(&path(source))) {
+        problems.push(Problem::new("outboxes", "names no outboxes").remedy("set `schemas`, `databases` or `query`"));
+    }
+    for (key, problem) in [
+        (
+            "capture.slot",
+            "cannot be combined with `[outboxes]`, because capture needs a replication slot per database; run a separate relay for each captured outbox",
+        ),
+        ("database.max_connections", "does not apply with `[outboxes]`; set `outboxes.max_connections`"),
+    ] {
+        let path = Path::new(None, key);
+        problems.extend(reader.is_set(&path).then(|| reader.problem(&path, problem)));
+    }
+    let mut sources = Vec::new();
+    if let Some(Value::Patterns(patterns)) = reader.value(&path("schemas")) {
+        let invalid = patterns.iter().filter_map(|pattern| SchemaName::new(pattern.as_str()).err());
+        problems.extend(invalid.map(|error| reader.problem(&path("schemas"), error.to_string())));
+        sources.push(Discovery::schemas(database.clone(), patterns));
+    }
+    if let Some(json) = reader.text(&path("databases")) {
+        for (name, config) in databases(database, &json).unwrap_or_default() {
+            let problem =
+                config.connect_options().err().map(|error| format!("`{}`: {}", name.escape_debug(), error.problem));
+            problems.extend(problem.map(|problem| reader.problem(&path("databases"), problem)));
+        }
+        let json = reader.source(&path("databases")).unwrap_or_else(|| SecretSource::new(move || json.clone()));
+        let database = database.clone();
+        sources.push(Discovery::callback(move || std::future::ready(databases(&database, &json.current()))));
+    }
+    sources.extend(reader.text(&path("query")).map(|sql| Discovery::query(database.clone(), sql)));
+    let max_connections = match reader.value(&path("max_connections")) {
+        Some(Value::Number(number)) => u32::try_from(number).unwrap_or(u32::MAX),
+        _ => MAX_CONNECTIONS,
+    };
+    problems.extend(
+        Budget::new(max_connections).err().map(|error| reader.problem(&path("max_connections"), error.problem)),
+    );
+    let duration = |path: Path, default| match reader.value(&path) {
+        Some(Value::Duration(duration)) => duration,
+        _ => default,
+    };
+    let discovery_interval = duration(path("discovery_interval"), DISCOVERY_INTERVAL);
+    if !(Duration::from_millis(100)..=Duration::from_hours(24)).contains(&discovery_interval) {
+        problems.push(reader.problem(&path("discovery_interval"), "must be 100ms to 24h"));
+    }
+    let poll_interval = duration(Path::new(None, "relay.poll_interval"), POLL_INTERVAL);
+    Some(Outboxes { sources, max_connections, discovery_interval, poll_interval })
+}
+
+/// Combines each named connection string with the other settings of `[database]`.
+fn databases(database: &PgConfig, json: &str) -> Result<Vec<(String, PgConfig)>, String> {
+    let outbox = |(name, url): (String, String)| {
+        let mut config = PgConfig::new(url).with_schema(database.schema.clone());
+        (config.ca_file, config.password_source) = (database.ca_file.clone(), database.password_source.clone());
+        (name, config)
+    };
+    let urls = parse_table(json).map_err(|problem| format!("outboxes.databases: {problem}"))?;
+    Ok(urls.into_iter().map(outbox).collect())
+}

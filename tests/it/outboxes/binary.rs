@@ -1,0 +1,64 @@
+//! Commands, the API and the console with an `[outboxes]` section.
+
+use serde_json::{Value, json};
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::until;
+use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
+
+/// Runs a command, and returns its exit code and its stdout followed by its stderr.
+fn call(config: &RelayConfig, arguments: &str) -> (i32, String) {
+    let output = config.call(&arguments.split(' ').collect::<Vec<_>>());
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[track_caller]
+fn expect((code, text): (i32, String), expected: i32, parts: &[&str]) {
+    assert!(code == expected && parts.iter().all(|part| text.contains(part)), "exit code {code}:\n{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_cover_all_outboxes_or_the_selected_one() {
+    let Some(db) = Database::shared("outboxes_cli").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    db.psql("CREATE SCHEMA t_a; CREATE SCHEMA t_clash; CREATE TABLE t_clash.events (); CREATE SCHEMA other");
+    let config = config
+        .with("route.0.stdout", "{}")
+        .with("outboxes.schemas", "t_*")
+        .with("outboxes.databases", &json!({ "main": db.url() }).to_string())
+        .with("outboxes.query", "SELECT 42 AS name, 'other' AS schema");
+    expect(
+        call(&config, "migrate up"),
+        1,
+        &["main: up to date", "t_a: 1", "42: 1", "t_clash: error", "1 of 4 outboxes failed"],
+    );
+    expect(call(&config, "check --connect"), 1, &["ok: outbox `t_a`", "error: outbox `t_clash`"]);
+    let enqueue = "enqueue --aggregate-type order --aggregate-id 1 --event-type placed --payload {}";
+    expect(call(&config, enqueue), 2, &["--outbox NAME is required"]);
+    expect(call(&config, &format!("{enqueue} --outbox t_b")), 2, &["there is no outbox `t_b`"]);
+    expect(call(&config, &format!("{enqueue} --outbox 42")), 0, &[]);
+    expect(call(&config, "events list --outbox 42"), 0, &["placed"]);
+    let status: Value = serde_json::from_slice(&config.call(&["status", "--output", "json"]).stdout).unwrap();
+    let names: Vec<_> = status["items"].as_array().unwrap().iter().map(|item| item["outbox"].clone()).collect();
+    assert_eq!(names, ["t_clash", "42", "main", "t_a"], "worst first");
+    expect(call(&config.clone().with("capture.slot", "s"), "check"), 2, &["cannot be combined with `[outboxes]`"]);
+
+    let relay = config.start_with(&[]).await;
+    until(WAIT_TIMEOUT, "the event is printed", async || relay.output().contains(r#""outbox-name":"42""#)).await;
+    until(WAIT_TIMEOUT, "only the clashing outbox fails", async || {
+        let (status, body) = relay.probe("/readyz").await;
+        status == 200 && body["outboxes"]["failing"] == 1 && body["outboxes"]["problems"][0]["name"] == "t_clash"
+    })
+    .await;
+    assert_eq!(relay.probe("/api/v1/outboxes").await.1["items"][0]["name"], "t_clash");
+    assert_eq!(relay.probe("/api/v1/status?outbox=42").await.1["schema"], "other");
+    for (path, status) in [("status", 400), ("status?outbox=none", 404), ("events?limit=1&outbox=t_a", 200)] {
+        assert_eq!(relay.probe(&format!("/api/v1/{path}")).await.0, status, "{path}");
+    }
+    for (path, text) in
+        [("", r#"href="outboxes/t_clash/""#), ("outboxes/t_a/", "Schema t_a"), ("outboxes/t_a/console.css", ".toolbar")]
+    {
+        assert!(relay.http_get(&format!("/ui/{path}"), "").await.1.contains(text), "{path}");
+    }
+    assert_eq!(relay.stop().await, Some(0));
+}
