@@ -79,7 +79,7 @@ impl Turns {
 async fn run(relay: Relay, mut idle: IdleWatch, stop: CancellationToken) -> Outcome {
     let (health, mut outcome) = (relay.health(), (End::Stalled, None));
     let until = async {
-        let lingered = stop.run_until_cancelled(idle.lingered(LINGER)).await;
+        let lingered = stop.run_until_cancelled(finished(&mut idle, &health)).await;
         // An event whose failure used no attempt looks like one that waits for its retry, but needs another turn.
         let has_failures = health.routes().iter().any(|route| !route.counters().recorded.failures().is_empty());
         let end = match lingered.or(idle.rest().filter(|_| !has_failures)) {
@@ -93,6 +93,18 @@ async fn run(relay: Relay, mut idle: IdleWatch, stop: CancellationToken) -> Outc
         Ok(()) if outcome.0 == End::Stalled && published(&health) > 0 => (End::Interrupted, outcome.1),
         Ok(()) => outcome,
         Err(error) => (End::Stalled, Some(error.to_string())),
+    }
+}
+
+/// Waits until the turn has lingered and can reach its database. Otherwise it could not release its lease, and the
+/// outbox would stand still until that expired.
+async fn finished(idle: &mut IdleWatch, health: &RelayHealth) -> Rest {
+    loop {
+        let rest = idle.lingered(LINGER).await;
+        if health.routes().iter().all(|route| route.status().store_error.is_none()) {
+            return rest;
+        }
+        tokio::time::sleep(MAX_POLL_INTERVAL).await;
     }
 }
 
