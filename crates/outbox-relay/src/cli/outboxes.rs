@@ -25,12 +25,15 @@ use crate::settings::Settings;
 /// How many outboxes a command works on at once, each on one connection. It is below the smallest connection budget.
 const CONCURRENCY: usize = 4;
 
+/// The findings shown for each outbox. A missing role causes about 30.
+const MAX_FINDINGS: usize = 4;
+
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Points the settings at one outbox, so that any command works on it.
 pub(super) async fn select(settings: &mut Settings, name: &str) -> Result<(), Failure> {
     let needs_section = || Failure::Usage("--outbox: the configuration has no `[outboxes]` section".to_owned());
-    let Listing { mut outboxes, errors } =
+    let Listing { mut outboxes, errors, .. } =
         Discovery::list(&settings.outboxes.take().ok_or_else(needs_section)?.sources).await;
     let config = match (outboxes.remove(name), errors.first()) {
         (Some(config), _) => {
@@ -88,7 +91,9 @@ async fn for_all<T>(
     mut each: impl FnMut(&Item<T>) -> Result<(), Failure>,
 ) -> Result<Results<T>, Failure> {
     let sources = settings.outboxes.as_ref().map_or(&[][..], |outboxes| &outboxes.sources);
-    let (Listing { outboxes, errors }, local) = (Discovery::list(sources).await, Arc::new(LocalConfig::of(settings)));
+    let (Listing { outboxes, errors, warnings }, local) =
+        (Discovery::list(sources).await, Arc::new(LocalConfig::of(settings)));
+    warnings.iter().for_each(|warning| tracing::warn!("{}", one_line(warning)));
     let (total, mut reported, mut items) = (outboxes.len(), Instant::now(), Vec::new());
     let run = async |(outbox, config): (String, Result<PgConfig, String>)| {
         let result = match config {
@@ -154,7 +159,12 @@ pub(super) async fn migrate(
 
 /// Prints one line per outbox, worst first.
 pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Failure> {
-    let call = async |mut admin: AdminService, _| admin.status().await.map_err(|error| error.message);
+    let call = async |mut admin: AdminService, _| {
+        if !admin.migrations().await.map_err(|error| error.message)?.is_current() {
+            return Err("the schema is missing or not migrated; run `outbox-relay migrate up`".to_owned());
+        }
+        admin.status().await.map_err(|error| error.message)
+    };
     let mut results = for_all(settings, call, |_| Ok(())).await?;
     results.items.sort_by_key(|Item { result, .. }| {
         let rank = |status: &Status| {
@@ -221,7 +231,16 @@ pub(super) async fn check(settings: &Settings) -> Result<Vec<Finding>, Failure> 
         count => Finding::new("discovery", "ok", format!("outboxes found: {count}")),
     });
     for Item { outbox, result, error } in items {
-        let own = result.into_iter().flatten().chain(error.map(|error| Finding::new("database", "error", error)));
+        let mut own = result.unwrap_or_default();
+        if own.len() > MAX_FINDINGS {
+            // Keep an error in sight, because it decides the exit code.
+            own.sort_by_key(|finding| finding.severity != "error");
+            let more = own.split_off(MAX_FINDINGS).len();
+            let hint =
+                "`check --connect --outbox NAME` lists them, and `migrate roles --outbox NAME` prints the grants";
+            own.push(Finding::new("database", "warning", format!("{more} more findings; {hint}")));
+        }
+        let own = own.into_iter().chain(error.map(|error| Finding::new("database", "error", error)));
         findings.extend(own.map(|finding| Finding {
             text: one_line(&format!("outbox `{outbox}`: {}", finding.text)),
             outbox: Some(outbox.clone()),

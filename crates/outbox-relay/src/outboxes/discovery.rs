@@ -60,6 +60,8 @@ pub struct Listing {
     pub outboxes: BTreeMap<String, Result<PgConfig, String>>,
     /// The errors of the sources that failed. Their outboxes are missing.
     pub errors: Vec<String>,
+    /// A message for each source that found no outbox.
+    pub warnings: Vec<String>,
 }
 
 impl Discovery {
@@ -92,7 +94,7 @@ impl Discovery {
 
     /// Asks each source once, for example to migrate every outbox.
     pub async fn list(sources: &[Self]) -> Listing {
-        let (mut found, mut errors) = (Vec::new(), Vec::new());
+        let (mut found, mut errors, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
         for source in sources {
             let finder = Budget::new(MAX_CONNECTIONS).and_then(|budget| source.finder(&budget));
             // Nothing else waits for a connection here, so use the longer timeout of a retry.
@@ -101,11 +103,16 @@ impl Discovery {
                 Err(error) => Err(error.to_string()),
             };
             match result {
+                Ok(outboxes) if outboxes.is_empty() => warnings.push(match &source.0 {
+                    Source::Schemas(_, patterns) => format!("no schema matches {patterns:?}"),
+                    Source::Query(..) => "the discovery query returned no rows".to_owned(),
+                    Source::Callback(_) => "the list of databases is empty".to_owned(),
+                }),
                 Ok(outboxes) => found.extend(outboxes),
                 Err(error) => errors.push(error),
             }
         }
-        Listing { outboxes: merge(&found, |_| false), errors }
+        Listing { outboxes: merge(&found, |_| false), errors, warnings }
     }
 
     pub(super) fn finder(&self, budget: &Budget) -> Result<Finder, ConfigError> {

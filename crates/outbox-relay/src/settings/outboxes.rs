@@ -52,7 +52,9 @@ pub(super) fn read(reader: &Lookup<'_>, database: &PgConfig, problems: &mut Vec<
         sources.push(Discovery::schemas(database.clone(), patterns));
     }
     if let Some(json) = reader.text(&path("databases")) {
-        for (name, config) in databases(database, &json).unwrap_or_default() {
+        // A file changes while the relay runs, so an invalid entry in it fails only that outbox.
+        let is_inline = reader.source(&path("databases")).is_none();
+        for (name, config) in databases(database, &json).into_iter().flatten().filter(|_| is_inline) {
             let problem =
                 config.connect_options().err().map(|error| format!("`{}`: {}", name.escape_debug(), error.problem));
             problems.extend(problem.map(|problem| reader.problem(&path("databases"), problem)));
@@ -88,6 +90,6 @@ fn databases(database: &PgConfig, json: &str) -> Result<Vec<(String, PgConfig)>,
         (config.ca_file, config.password_source) = (database.ca_file.clone(), database.password_source.clone());
         (name, config)
     };
-    let urls = parse_table(json).map_err(|problem| format!("outboxes.databases: {problem}"))?;
+    let urls = parse_table(json).map_err(|problem| format!("outboxes.databases_file: {problem}"))?;
     Ok(urls.into_iter().map(outbox).collect())
 }
