@@ -50,7 +50,9 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     for tenant in 0..1_000 / divisor {
         migrate::up(&mut connection, &SchemaName::new(schema(tenant))?).await?;
     }
-    sqlx::raw_sql("ANALYZE; CHECKPOINT").execute(&mut connection).await?;
+    // In one message, both would share a transaction, and ANALYZE would fill the lock table.
+    sqlx::raw_sql("ANALYZE").execute(&mut connection).await?;
+    sqlx::raw_sql("CHECKPOINT").execute(&mut connection).await?;
     let run_one = async |name: &'static str| {
         let stream = Stream::create(servers.nats()?).await?;
         let outboxes = name.parse::<usize>().ok().map(|count| count / divisor);
