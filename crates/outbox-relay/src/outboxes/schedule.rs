@@ -47,6 +47,8 @@ struct Past {
 #[derive(Debug)]
 struct Running {
     since: Instant,
+    /// Orders turns that started at the same time.
+    arrival: u64,
     is_stalled: bool,
     stopped: Option<Instant>,
 }
@@ -88,11 +90,11 @@ impl Schedule {
         take_turn: impl FnOnce() -> Option<T>,
     ) -> Option<(Id, T)> {
         let has_room = self.stalled_room(max_turns) > 0;
-        let place @ (.., id) = *self.waiting.iter().find(|(.., id)| has_room || !self.is_stalled(*id))?;
+        let place @ (_, arrival, id) = *self.waiting.iter().find(|(.., id)| has_room || !self.is_stalled(*id))?;
         let turn = take_turn()?;
         self.waiting.remove(&place);
         self.past.entry(id).or_default().is_waiting = false;
-        self.running.insert(id, Running { since: now, is_stalled: self.is_stalled(id), stopped: None });
+        self.running.insert(id, Running { since: now, arrival, is_stalled: self.is_stalled(id), stopped: None });
         Some((id, turn))
     }
 
@@ -104,7 +106,7 @@ impl Schedule {
         let mut stalled_room = self.stalled_room(max_turns);
         let candidates = self.running.iter().filter(|(_, turn)| turn.stopped.is_none());
         let mut candidates: Vec<_> =
-            candidates.map(|(id, turn)| (!is_idle(*id), turn.since, turn.is_stalled, *id)).collect();
+            candidates.map(|(id, turn)| (!is_idle(*id), turn.since, turn.arrival, turn.is_stalled, *id)).collect();
         candidates.sort_unstable();
         let mut victims = Vec::new();
         for (due, _, id) in &self.waiting {
@@ -116,10 +118,10 @@ impl Schedule {
                 continue;
             }
             let quantum = if is_stalled { STALLED_QUANTUM } else { QUANTUM };
-            let fits = |(is_busy, since, was_stalled, _): &(bool, Instant, bool, Id)| {
+            let fits = |(is_busy, since, _, was_stalled, _): &(bool, Instant, u64, bool, Id)| {
                 (*was_stalled || !needs_stalled) && (!is_busy || *due <= now && *since + quantum <= now)
             };
-            victims.extend(candidates.iter().position(fits).map(|at| candidates.remove(at).3));
+            victims.extend(candidates.iter().position(fits).map(|at| candidates.remove(at).4));
         }
         for id in &victims {
             self.running.entry(*id).and_modify(|turn| turn.stopped = Some(now));
