@@ -8,6 +8,7 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use crate::SchemaName;
 use crate::db::error::{replica, store_error};
+use crate::db::schema::filled;
 use crate::db::{session, sqlstate};
 
 const OPERATION: &str = "reading the outbox";
@@ -119,8 +120,11 @@ async fn each(
     targets: &[Target],
     selected: &[usize],
 ) -> Result<Vec<(usize, sqlx::Result<PgRow>)>, StoreError> {
-    let select =
-        |at: &usize| format!("(SELECT {at} AS place, probed.* FROM ({}) AS probed)", targets[*at].schema.sql(template));
+    let select = |at: &usize| {
+        let schema = &targets[*at].schema;
+        let places = [("{place}", &*at.to_string()), ("{statement}", &*schema.sql(template))];
+        filled(&schema.sql(include_str!("sql/probe_each.sql")), &places)
+    };
     let place = |row: PgRow| Some((usize::try_from(row.try_get::<i32, _>("place").ok()?).ok()?, Ok(row)));
     if selected.len() > 1 {
         let all: Vec<String> = selected.iter().map(select).collect();

@@ -13,7 +13,8 @@ use outbox_core::{ConfigError, MAX_NAME_BYTES, Pattern};
 use outbox_pg::outboxes::{Budget, Database, MAX_OUTBOXES, Row};
 use outbox_pg::{PgConfig, SchemaName};
 
-use super::builder::MAX_CONNECTIONS;
+/// The connection budget of [`Discovery::list`], which asks one source at a time.
+const LIST_CONNECTIONS: u32 = 20;
 
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -96,7 +97,7 @@ impl Discovery {
     pub async fn list(sources: &[Self]) -> Listing {
         let (mut found, mut errors, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
         for source in sources {
-            let finder = Budget::new(MAX_CONNECTIONS).and_then(|budget| source.finder(&budget));
+            let finder = Budget::new(LIST_CONNECTIONS).and_then(|budget| source.finder(&budget));
             // Nothing else waits for a connection here, so use the longer timeout of a retry.
             let result = match finder {
                 Ok(finder) => finder.find(true).await,
