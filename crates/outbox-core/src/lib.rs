@@ -54,6 +54,7 @@ mod bisect;
 mod buckets;
 mod condition;
 mod config_error;
+mod decode;
 mod envelope;
 mod error;
 mod event;
@@ -66,6 +67,7 @@ mod routes;
 mod secret;
 mod store;
 mod store_error;
+mod subscriber;
 mod timestamp;
 mod topic;
 pub mod units;
@@ -78,6 +80,7 @@ pub use bisect::Bisect;
 pub use buckets::{Buckets, fair_share};
 pub use condition::{BreakerState, Condition, RouteReport};
 pub use config_error::{ConfigError, Errors};
+pub use decode::{Decode, TypeNames};
 pub use envelope::Envelope;
 pub use error::{ErrorKind, PublishError};
 pub use event::{
@@ -107,12 +110,15 @@ pub use percent::is_percent_encoded;
 pub use publisher::{Capabilities, Outcome, PublishReport, Publisher, Receipt};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};
+#[doc(hidden)]
+pub use {decode::decode_json as __decode_json, serde::Deserialize as __Deserialize};
 // Re-exported so that derived code can refer to `Serialize` even if the user's crate renames its serde dependency.
 #[cfg(feature = "derive")]
 #[doc(hidden)]
 pub use serde::Serialize as __Serialize;
 pub use store::{Change, Confirmed, Promotion, RetryState, Store, WriteBack, WriteBackStatus};
 pub use store_error::{StoreError, StoreErrorKind};
+pub use subscriber::{Delivery, SubscribeError, Subscriber, Undecodable};
 pub use timestamp::{parse_rfc3339, rfc3339_micros};
 pub use topic::{TopicError, TopicSyntax, TopicTemplate};
 pub use wakeup::{Activity, WakeCause, Wakeup};

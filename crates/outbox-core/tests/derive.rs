@@ -81,3 +81,29 @@ fn event_id_and_headers_are_kept_through_generics_wrappers_and_smart_pointers() 
     let expected = expected("order", "noted", r#"{"key":17,"note":[1]}"#).with_event_id(ID).with_header("a", "b");
     assert_eq!(copy(Boxed(&Arc::new(Wrapper(noted)))), expected);
 }
+
+#[test]
+fn deserializable_events_and_enums_of_them_are_decoded_by_their_type_names() {
+    use outbox_core::Decode as _;
+
+    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize, outbox_core::Event)]
+    #[event(aggregate_type = "door")]
+    #[serde(untagged)]
+    enum Door {
+        #[event(event_type = "opened")]
+        Opened(#[event(aggregate_id)] u8),
+        #[event(event_type = "closed")]
+        Closed(#[event(aggregate_id)] u8),
+    }
+    #[derive(Debug, PartialEq, outbox_core::Event)]
+    #[event(transparent)]
+    enum Any {
+        Door(Box<Door>),
+    }
+
+    assert_eq!(Any::type_names(), [("door", "opened"), ("door", "closed")]);
+    assert_eq!(Any::decode(("door", "opened"), b"7").unwrap(), Any::Door(Box::new(Door::Opened(7))));
+    let error = |event_type, payload| Any::decode(("door", event_type), payload).unwrap_err().to_string();
+    assert_eq!(error("closed", b"7"), "the payload decodes as `opened`, not as `closed`");
+    assert!(!error("opened", br#""s3cret""#).contains("s3cret"));
+}

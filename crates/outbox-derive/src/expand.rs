@@ -3,7 +3,10 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 use syn::spanned::Spanned as _;
-use syn::{DeriveInput, GenericArgument, Path, PathArguments, Result, Type, WherePredicate, parse_quote_spanned};
+use syn::{
+    DeriveInput, GenericArgument, Generics, Path, PathArguments, Result, Type, WherePredicate, parse_quote,
+    parse_quote_spanned,
+};
 
 use crate::input::{self, Case, Field, Input};
 
@@ -55,10 +58,55 @@ pub(crate) fn event(item: &DeriveInput) -> Result<TokenStream> {
     let (name, mut generics) = (&item.ident, item.generics.clone());
     generics.make_where_clause().predicates.extend(cases.iter().flat_map(|(_, case)| bounds(item, case, &core)));
     let (impl_generics, type_generics, where_clause) = generics.split_for_impl();
+    let decode = decode(item, &cases, &core, generics.clone());
     Ok(quote! {
         #[automatically_derived]
         impl #impl_generics #core::Event for #name #type_generics #where_clause { #(#methods)* }
+        #decode
     })
+}
+
+/// Generates the `Decode` implementation. Its bounds are higher-ranked, so a type that cannot be deserialized simply
+/// does not implement the trait instead of failing to compile.
+fn decode(item: &DeriveInput, cases: &[(Path, Case)], core: &Path, mut generics: Generics) -> TokenStream {
+    let (mut names, mut attempts) = (Vec::new(), Vec::new());
+    for (path, case) in cases {
+        let predicates = &mut generics.make_where_clause().predicates;
+        match case {
+            Case::Transparent(Field { member, ty }) => {
+                predicates.push(parse_quote!(for<'__any> #ty: #core::Decode));
+                names.push(quote!(<#ty as #core::Decode>::type_names()));
+                attempts.push(quote! {
+                    if <#ty as #core::Decode>::type_names().contains(&__names) {
+                        return <#ty as #core::Decode>::decode(__names, __payload).map(|__field| #path { #member: __field });
+                    }
+                });
+            }
+            Case::Declared { aggregate_type, event_type, .. } => {
+                predicates.push(parse_quote!(for<'__de> Self: #core::__Deserialize<'__de>));
+                names.push(quote!(::std::vec![(#aggregate_type, #event_type)]));
+                attempts.push(quote! {
+                    if __names == (#aggregate_type, #event_type) {
+                        return #core::__decode_json(__names, __payload);
+                    }
+                });
+            }
+        }
+    }
+    let (name, (impl_generics, type_generics, where_clause)) = (&item.ident, generics.split_for_impl());
+    quote! {
+        #[automatically_derived]
+        impl #impl_generics #core::Decode for #name #type_generics #where_clause {
+            fn type_names() -> ::std::vec::Vec<#core::TypeNames> {
+                [#(#names),*].concat()
+            }
+
+            fn decode(__names: #core::TypeNames, __payload: &[u8]) -> ::std::result::Result<Self, #core::wire::Unreadable> {
+                #(#attempts)*
+                ::std::result::Result::Err(#core::wire::Unreadable::new("the event type", "is not one of this type's"))
+            }
+        }
+    }
 }
 
 /// Returns the trait bounds that the generated code needs for one struct or enum variant.

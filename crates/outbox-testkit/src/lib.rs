@@ -72,4 +72,5 @@ pub mod proxy;
 pub mod publisher_suite;
 pub mod round_trip;
 pub mod store_suite;
+pub mod subscriber_suite;
 pub use outbox_services as services;

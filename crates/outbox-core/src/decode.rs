@@ -1,0 +1,76 @@
+//! Typed events on the consuming side.
+
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+
+use crate::Event;
+use crate::wire::Unreadable;
+
+/// An aggregate type and an event type, which together identify a kind of event.
+pub type TypeNames = (&'static str, &'static str);
+
+/// A type that a consumer can decode from a message.
+///
+/// `#[derive(Event)]` implements it for every type that also implements `Deserialize`, and for enums of such types.
+/// Implement it directly for other encodings:
+///
+/// ```
+/// use outbox_core::{Decode, TypeNames, wire::Unreadable};
+///
+/// struct Note(String);
+///
+/// impl Decode for Note {
+///     fn type_names() -> Vec<TypeNames> {
+///         vec![("order", "order.noted")]
+///     }
+///
+///     fn decode(_: TypeNames, payload: &[u8]) -> Result<Self, Unreadable> {
+///         String::from_utf8(payload.to_vec()).map(Self).map_err(|_| Unreadable::new("the payload", "is not UTF-8"))
+///     }
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    note = "add `#[derive(serde::Serialize, serde::Deserialize, outbox_core::Event)]` to `{Self}`"
+)]
+pub trait Decode: Sized {
+    /// Returns the kinds of events that this type represents: one for a struct, and one per variant for an enum.
+    fn type_names() -> Vec<TypeNames>;
+
+    /// Decodes the payload of an event of one of those kinds.
+    ///
+    /// # Errors
+    /// Returns [`Unreadable`] if the payload does not match. The error must not quote the payload.
+    fn decode(names: TypeNames, payload: &[u8]) -> Result<Self, Unreadable>;
+}
+
+macro_rules! decode_into {
+    ($($pointer:ident),*) => {$(
+        impl<T: Decode> Decode for $pointer<T> {
+            fn type_names() -> Vec<TypeNames> {
+                T::type_names()
+            }
+
+            fn decode(names: TypeNames, payload: &[u8]) -> Result<Self, Unreadable> {
+                T::decode(names, payload).map(Self::new)
+            }
+        }
+    )*};
+}
+
+decode_into!(Box, Arc);
+
+/// Decodes JSON, and checks that the result is of the expected kind. An untagged enum could yield another variant.
+#[doc(hidden)]
+pub fn decode_json<E: Event + DeserializeOwned>(names: TypeNames, payload: &[u8]) -> Result<E, Unreadable> {
+    let event: E = serde_json::from_slice(payload).map_err(|error| {
+        // Other messages can quote the payload.
+        let problem = Some(error.to_string()).filter(|message| message.starts_with("missing field"));
+        let problem = problem.unwrap_or_else(|| format!("line {} column {}", error.line(), error.column()));
+        Unreadable::new("the payload", format!("does not match `{}`: {problem}", std::any::type_name::<E>()))
+    })?;
+    if (&*event.aggregate_type(), &*event.event_type()) == names {
+        return Ok(event);
+    }
+    Err(Unreadable::new("the payload", format!("decodes as `{}`, not as `{}`", event.event_type(), names.1)))
+}

@@ -1,0 +1,116 @@
+//! The contract between a consumer and an adapter for one broker.
+
+use std::fmt;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use crate::Headers;
+use crate::error::{MAX_ERROR_BYTES, sanitize};
+use crate::wire::{Received, Unreadable};
+
+/// One message from a broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Delivery {
+    /// A decoded event.
+    Event(Received),
+    /// A message that is not an event in the expected format.
+    Undecodable(Undecodable),
+}
+
+impl Delivery {
+    /// Wraps the result of decoding a message. `original` returns its headers and body, and is called only on failure.
+    pub fn new(decoded: Result<Received, Unreadable>, original: impl FnOnce() -> (Headers, Bytes)) -> Self {
+        decoded.map_or_else(
+            |error| {
+                let (headers, body) = original();
+                Self::Undecodable(Undecodable { reason: error.to_string(), headers, body })
+            },
+            Self::Event,
+        )
+    }
+}
+
+/// A message that could not be decoded, as it arrived.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Undecodable {
+    /// The part that is invalid, and why.
+    pub reason: String,
+    /// The headers that can be represented as text.
+    pub headers: Headers,
+    /// The body.
+    pub body: Bytes,
+}
+
+/// Shows the length of the body, never its content.
+impl fmt::Debug for Undecodable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Undecodable")
+            .field("reason", &self.reason)
+            .field("bytes", &self.body.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The reason that messages cannot be received or acknowledged now. The caller waits and tries again.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SubscribeError(String);
+
+impl SubscribeError {
+    /// Creates an error. `detail` is shown to operators: name the cause and the fix, and omit secrets and payloads.
+    pub fn new(detail: impl Into<String>) -> Self {
+        Self(sanitize(detail.into(), MAX_ERROR_BYTES))
+    }
+}
+
+/// Receives events from one *subscription*: a queue, a durable consumer or a consumer group. Several subscribers, in
+/// different processes, may share it.
+///
+/// The caller alternates strictly: it receives a batch, stores it durably, and acknowledges it.
+///
+/// # Contract
+/// - **At least once.** A message that is not acknowledged is delivered again, to this subscriber or another.
+/// - **No gaps.** A message is returned only if every earlier message of its aggregate, in the broker's order, has
+///   been acknowledged or precedes it in the same batch. This holds across subscribers, crashes and reconnects.
+///   Duplicates are allowed.
+/// - The subscriber connects on first use, reconnects after errors, bounds every wait and bounds what it prefetches.
+/// - A message that cannot be decoded is returned as [`Delivery::Undecodable`], and acknowledged like any other.
+/// - Errors, logs and `Debug` output never contain secrets or payloads.
+///
+/// # Cancel safety
+/// After dropping a `receive` or `acknowledge` future, the caller only closes or drops the subscriber.
+#[async_trait]
+pub trait Subscriber: fmt::Debug + Send + 'static {
+    /// Returns the next messages, at most `max`, as soon as there is one. Returns none after about a second if the
+    /// broker is reachable but has nothing for this subscriber.
+    ///
+    /// # Errors
+    /// Fails if the broker is unreachable, or the subscription is missing or cannot keep the contract.
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError>;
+
+    /// Acknowledges all messages of the last batch. Does nothing if there are none.
+    ///
+    /// # Errors
+    /// After an error, the messages may be delivered again. The caller goes on to receive.
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError>;
+
+    /// Leaves the subscription, so that other subscribers take over promptly. Acknowledges nothing. Idempotent.
+    async fn close(&mut self);
+}
+
+#[async_trait]
+impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        S::receive(self, max).await
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        S::acknowledge(self).await
+    }
+
+    async fn close(&mut self) {
+        S::close(self).await;
+    }
+}

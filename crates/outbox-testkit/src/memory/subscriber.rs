@@ -1,0 +1,136 @@
+//! An in-memory subscription, for testing consumers without a broker.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use outbox_core::wire::Format;
+use outbox_core::{Delivery, Envelope, Event, EventId, Headers, NewEvent, SubscribeError, Subscriber};
+use tokio::sync::Notify;
+
+use super::lock;
+
+const IDLE_WAIT: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+struct State {
+    messages: VecDeque<Delivery>,
+    /// A subscriber holds the first messages, so no other may receive any.
+    is_held: bool,
+    is_down: bool,
+}
+
+/// An ordered queue of messages that any number of [`MemorySubscriber`]s share. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct MemoryQueue {
+    state: Arc<Mutex<State>>,
+    changed: Arc<Notify>,
+}
+
+impl MemoryQueue {
+    /// Creates an empty queue.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Returns a new subscriber.
+    #[must_use]
+    pub fn subscriber(&self) -> MemorySubscriber {
+        MemorySubscriber { queue: self.clone(), held: 0 }
+    }
+
+    /// Adds an event, and returns its envelope, which [`send_envelope`](Self::send_envelope) can send as a duplicate.
+    ///
+    /// # Panics
+    /// If the event's payload cannot be serialized.
+    pub fn send(&self, event: &impl Event) -> Envelope {
+        let id = event.event_id().unwrap_or_else(|| EventId::from_uuid(uuid::Uuid::now_v7()));
+        let envelope = Envelope::new(0, id, NewEvent::copy_of(event).expect("the payload can be serialized"));
+        let envelope = envelope.with_created_at(std::time::SystemTime::now());
+        self.send_envelope(&envelope);
+        envelope
+    }
+
+    /// Adds an event as a relay would publish it.
+    pub fn send_envelope(&self, event: &Envelope) {
+        let message = Format::Plain.render(event, "");
+        let system = message.system.iter().map(|(name, value)| (&**name, &**value));
+        let headers = system.chain(message.own.iter().copied()).chain([("content-type", &*message.content_type)]);
+        self.send_raw(headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(), message.body.clone());
+    }
+
+    /// Adds any message.
+    pub fn send_raw(&self, headers: Headers, body: impl Into<Bytes>) {
+        let body = body.into();
+        let decoded = Format::Plain.read(headers.clone(), body.clone(), "");
+        lock(&self.state).messages.push_back(Delivery::new(decoded, || (headers, body)));
+        self.changed.notify_waiters();
+    }
+
+    /// Returns the number of messages that have not been acknowledged.
+    #[must_use]
+    pub fn unacknowledged(&self) -> usize {
+        lock(&self.state).messages.len()
+    }
+
+    /// Starts or ends an outage, during which receiving and acknowledging fail.
+    pub fn set_down(&self, is_down: bool) {
+        lock(&self.state).is_down = is_down;
+    }
+}
+
+/// A [`Subscriber`] of a [`MemoryQueue`]. Dropping it returns its unacknowledged messages to the queue.
+#[derive(Debug)]
+pub struct MemorySubscriber {
+    queue: MemoryQueue,
+    held: usize,
+}
+
+impl MemorySubscriber {
+    fn release(&mut self, acknowledges: bool) -> Result<(), SubscribeError> {
+        let (mut state, held) = (lock(&self.queue.state), std::mem::take(&mut self.held));
+        state.is_held &= held == 0;
+        self.queue.changed.notify_waiters();
+        if state.is_down {
+            return Err(SubscribeError::new("the in-memory queue is down"));
+        }
+        state.messages.drain(..if acknowledges { held } else { 0 });
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Subscriber for MemorySubscriber {
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        if self.held > 0 || lock(&self.queue.state).is_down {
+            self.release(false)?;
+        }
+        let changed = self.queue.changed.notified();
+        let is_available = |state: &State| !state.is_held && !state.messages.is_empty();
+        if !is_available(&lock(&self.queue.state)) {
+            let _ = tokio::time::timeout(IDLE_WAIT, changed).await; // either way, look again
+        }
+        let mut state = lock(&self.queue.state);
+        let batch: Vec<_> = state.messages.iter().take(if state.is_held { 0 } else { max }).cloned().collect();
+        self.held = batch.len();
+        state.is_held |= self.held > 0;
+        Ok(batch)
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        if self.held == 0 { Ok(()) } else { self.release(true) }
+    }
+
+    async fn close(&mut self) {
+        let _ = self.release(false); // closing works during an outage too
+    }
+}
+
+impl Drop for MemorySubscriber {
+    fn drop(&mut self) {
+        let _ = self.release(false); // as in `close`
+    }
+}

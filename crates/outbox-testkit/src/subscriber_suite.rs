@@ -1,0 +1,184 @@
+//! The conformance suite for [`Subscriber`]s. Implement [`Subscription`], then run each check on a new, empty one.
+
+use std::collections::HashSet;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outbox_core::{Delivery, Envelope, EventId, NewEvent, Payload, Subscriber};
+use tokio::time::{sleep, timeout};
+
+use crate::history::History;
+use crate::memory::MemoryQueue;
+
+/// The timeout of one check. It covers several takeovers on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+const AGGREGATES: i64 = 4;
+
+/// An empty, order-preserving subscription on the broker under test.
+#[async_trait]
+pub trait Subscription: Send + Sync {
+    /// Publishes events of different aggregates in the plain format, and returns once the broker has them.
+    async fn publish(&self, events: &[Envelope]);
+
+    /// Publishes a message without the outbox's headers.
+    async fn publish_raw(&self, body: &str);
+
+    /// Returns another subscriber, with a short takeover time.
+    fn subscriber(&self) -> Box<dyn Subscriber>;
+}
+
+#[async_trait]
+impl Subscription for MemoryQueue {
+    async fn publish(&self, events: &[Envelope]) {
+        events.iter().for_each(|event| self.send_envelope(event));
+    }
+
+    async fn publish_raw(&self, body: &str) {
+        self.send_raw(outbox_core::Headers::new(), body.to_owned());
+    }
+
+    fn subscriber(&self) -> Box<dyn Subscriber> {
+        Box::new(Self::subscriber(self))
+    }
+}
+
+/// The published events, and the order in which consumers would have stored them.
+#[derive(Debug, Default)]
+struct Ledger {
+    history: History,
+    published: i64,
+    stored: Vec<EventId>,
+}
+
+async fn publish(subscription: &dyn Subscription, ledger: &Mutex<Ledger>, rounds: usize) -> Vec<Envelope> {
+    let mut all = Vec::new();
+    for _ in 0..rounds {
+        let next = |aggregate: i64| {
+            let mut ledger = ledger.lock().expect("no check has panicked");
+            ledger.published += 1;
+            let (place, id) = (ledger.published, EventId::from_uuid(uuid::Uuid::now_v7()));
+            ledger.history.committed(id, &aggregate.to_string(), place);
+            let event =
+                NewEvent::new("order", aggregate.to_string(), "changed", Payload::raw_json(format!("[{place}]")));
+            Envelope::new(place, id, event.with_header("tenant", "zoë & co"))
+        };
+        let events: Vec<Envelope> = (0..AGGREGATES).map(next).collect();
+        subscription.publish(&events).await;
+        all.extend(events);
+    }
+    all
+}
+
+/// Receives until there is a batch. Errors are allowed, for example while a previous subscriber is still registered.
+async fn next_batch(subscriber: &mut dyn Subscriber, max: usize) -> Vec<Delivery> {
+    loop {
+        match subscriber.receive(max).await {
+            Ok(batch) if batch.is_empty() => {}
+            Ok(batch) => {
+                assert!(batch.len() <= max, "{} messages, but at most {max} were requested", batch.len());
+                return batch;
+            }
+            Err(error) => {
+                println!("receive: {error}");
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+/// Stores and acknowledges batches until `events` distinct events are stored.
+async fn consume(subscriber: &mut dyn Subscriber, ledger: &Mutex<Ledger>, events: usize) {
+    while ledger.lock().expect("no check has panicked").stored.iter().collect::<HashSet<_>>().len() < events {
+        let batch = next_batch(subscriber, 7).await;
+        // A real consumer takes time to store a batch, during which another subscriber could overtake it.
+        sleep(Duration::from_millis(5)).await;
+        ledger.lock().expect("no check has panicked").stored.extend(batch.iter().map(|delivery| match delivery {
+            Delivery::Event(event) => event.event_id,
+            Delivery::Undecodable(message) => panic!("{message:?}"),
+        }));
+        if let Err(error) = subscriber.acknowledge().await {
+            println!("acknowledge: {error}");
+        }
+    }
+}
+
+async fn judged(check: impl AsyncFnOnce(&Mutex<Ledger>)) {
+    let ledger = Mutex::default();
+    timeout(TIMEOUT, check(&ledger)).await.expect("the check finishes in time");
+    let Ledger { history, stored, .. } = ledger.into_inner().expect("no check has panicked");
+    let verdict = history.judge(stored);
+    assert!(verdict.holds(), "{verdict:?}");
+}
+
+/// Events arrive unchanged, an undecodable message is returned as such, and neither returns once acknowledged.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn acknowledged_messages_arrive_once_and_unchanged(subscription: &dyn Subscription) {
+    judged(async |ledger| {
+        let (mut subscriber, mut received) = (subscription.subscriber(), Vec::new());
+        let sent = publish(subscription, ledger, 1).await;
+        subscription.publish_raw("not an event").await;
+        while received.len() <= sent.len() {
+            received.extend(next_batch(&mut *subscriber, 2).await);
+            subscriber.acknowledge().await.expect("the broker is healthy");
+        }
+        subscriber.close().await;
+        subscriber.close().await;
+        for delivery in received {
+            let event = match delivery {
+                Delivery::Event(event) => event,
+                Delivery::Undecodable(message) => {
+                    assert!(message.body == "not an event" && message.reason.contains("event-id"), "{message:?}");
+                    continue;
+                }
+            };
+            let original = sent.iter().find(|sent| sent.event_id == event.event_id).expect("the event was published");
+            assert_eq!((&event.payload, &event.aggregate_id), (original.payload.data(), &original.aggregate_id));
+            assert_eq!((&*event.event_type, event.header("tenant")), ("changed", Some("zoë & co")));
+            ledger.lock().expect("no check has panicked").stored.push(event.event_id);
+        }
+        publish(subscription, ledger, 1).await;
+        consume(&mut *subscription.subscriber(), ledger, 2 * sent.len()).await;
+        assert_eq!(ledger.lock().expect("no check has panicked").stored.len(), 2 * sent.len(), "no duplicates");
+    })
+    .await;
+}
+
+/// A subscriber is dropped while it holds a batch. Its successor gets those events before any later ones.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn successor_of_a_crashed_subscriber_leaves_no_gap(subscription: &dyn Subscription) {
+    judged(async |ledger| {
+        let mut crashing = subscription.subscriber();
+        let mut events = publish(subscription, ledger, 8).await.len();
+        consume(&mut *crashing, ledger, 1).await;
+        next_batch(&mut *crashing, 5).await;
+        drop(crashing);
+        events += publish(subscription, ledger, 4).await.len();
+        consume(&mut *subscription.subscriber(), ledger, events).await;
+    })
+    .await;
+}
+
+/// Two subscribers consume at once, while events are published.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn concurrent_subscribers_keep_each_aggregates_order(subscription: &dyn Subscription) {
+    judged(async |ledger| {
+        let (mut one, mut other) = (subscription.subscriber(), subscription.subscriber());
+        let events = publish(subscription, ledger, 20).await.len();
+        let consuming = async {
+            tokio::select! {
+                () = consume(&mut *one, ledger, 2 * events) => {}
+                () = consume(&mut *other, ledger, 2 * events) => {}
+            }
+        };
+        tokio::join!(publish(subscription, ledger, 20), consuming);
+    })
+    .await;
+}
