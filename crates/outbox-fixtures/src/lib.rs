@@ -14,6 +14,8 @@ pub mod publishing;
 pub mod rabbitmq;
 #[cfg(feature = "sqs")]
 pub mod sqs;
+#[cfg(feature = "subscription")]
+pub mod subscription;
 #[cfg(feature = "tls")]
 pub mod tls;
 #[cfg(feature = "webhook")]

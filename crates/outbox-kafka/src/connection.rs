@@ -94,15 +94,7 @@ impl ConnectionManager {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
-        let brokers: Vec<&str> = config.brokers.iter().map(|broker| split_scheme(broker).1).collect();
-        Kafka::builder(brokers.join(","))
-            .client_id(&config.client_id)
-            .security(security(config, self.msk_iam.as_ref())?)
-            .connect_timeout(config.connect_timeout)
-            .request_timeout(config.confirm_timeout)
-            .tls_reload_interval(config.tls.then_some(TLS_RELOAD_INTERVAL))
-            .connect()
-            .await
+        connect_client(config, self.msk_iam.as_ref()).await
     }
 
     /// Closes the session and prevents new ones from being opened.
@@ -122,6 +114,19 @@ impl fmt::Debug for ConnectionManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConnectionManager").field("own_client", &self.client.is_some()).finish_non_exhaustive()
     }
+}
+
+/// Connects a new client to the bootstrap servers. The client never creates topics.
+pub(crate) async fn connect_client(config: &KafkaConfig, msk_iam: Option<&AuthConfig>) -> krafka::Result<Kafka> {
+    let brokers: Vec<&str> = config.brokers.iter().map(|broker| split_scheme(broker).1).collect();
+    Kafka::builder(brokers.join(","))
+        .client_id(&config.client_id)
+        .security(security(config, msk_iam)?)
+        .connect_timeout(config.connect_timeout)
+        .request_timeout(config.confirm_timeout)
+        .tls_reload_interval(config.tls.then_some(TLS_RELOAD_INTERVAL))
+        .connect()
+        .await
 }
 
 /// Closes a broken session without delaying its replacement. Records in flight have until `limit` to complete.

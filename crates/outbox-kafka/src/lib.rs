@@ -11,6 +11,8 @@ mod pacer;
 mod probe;
 mod publisher;
 mod receive;
+#[cfg(feature = "subscriber")]
+mod subscriber;
 mod tls;
 mod topic;
 mod transmit;
@@ -21,6 +23,9 @@ pub use config::{
     DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_TOPIC, KafkaConfig, Partitioner, SaslMechanism,
 };
 pub use converter::Converter;
+pub use krafka;
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::KafkaPublisher;
 pub use receive::receive;
+#[cfg(feature = "subscriber")]
+pub use subscriber::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriber, KafkaSubscriberConfig};

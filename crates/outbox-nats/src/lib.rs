@@ -14,9 +14,12 @@ mod probe;
 mod publisher;
 mod receive;
 mod response;
+#[cfg(feature = "subscriber")]
+mod subscriber;
 mod topic;
 mod transmit;
 
+pub use async_nats;
 pub use config::{
     DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_IN_FLIGHT, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_TOPIC,
     DEFAULT_URL, NatsConfig,
@@ -24,4 +27,6 @@ pub use config::{
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::NatsPublisher;
 pub use receive::receive;
+#[cfg(feature = "subscriber")]
+pub use subscriber::{NatsSubscriber, NatsSubscriberConfig};
 pub use transmit::QUESTION_TIMEOUT;

@@ -1,7 +1,7 @@
 //! Manages a single connection, opened on demand, and its pool of channels in confirm mode.
 
-mod nodes;
-mod socket;
+pub(crate) mod nodes;
+pub(crate) mod socket;
 
 use std::collections::VecDeque;
 use std::fmt;

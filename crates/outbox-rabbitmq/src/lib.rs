@@ -8,6 +8,8 @@ mod job_queue;
 mod publisher;
 mod receive;
 mod response;
+#[cfg(feature = "subscriber")]
+mod subscriber;
 #[cfg(feature = "tls")]
 mod tls;
 mod transmit;
@@ -16,6 +18,9 @@ pub use config::{
     DEFAULT_CHANNELS, DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_HEARTBEAT, DEFAULT_MAX_MESSAGE_BYTES,
     DEFAULT_TOPIC, DEFAULT_URL, RabbitMqConfig,
 };
+pub use lapin;
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::RabbitMqPublisher;
 pub use receive::receive;
+#[cfg(feature = "subscriber")]
+pub use subscriber::{RabbitMqSubscriber, RabbitMqSubscriberConfig};

@@ -4,7 +4,8 @@ use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::retry::RetryConfig;
 use aws_sdk_sqs::config::timeout::TimeoutConfig;
 use aws_sdk_sqs::config::{
-    BehaviorVersion, Builder, Config, Credentials, Region, SharedCredentialsProvider, SharedHttpClient,
+    BehaviorVersion, Builder, Config, Credentials, ProvideCredentials, Region, SharedCredentialsProvider,
+    SharedHttpClient,
 };
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{self, TlsContext, TrustStore};
@@ -20,6 +21,36 @@ pub(crate) fn credentials(config: &SqsConfig) -> Option<SharedCredentialsProvide
     let (id, secret) = (config.access_key_id.clone()?, config.secret_access_key.clone()?);
     let key = Credentials::new(id, secret, config.session_token.clone(), None, PROVIDER_NAME);
     Some(SharedCredentialsProvider::new(key))
+}
+
+/// Wraps an application's credentials provider. Fails if the configuration also contains an access key.
+pub(crate) fn provider(
+    config: &SqsConfig,
+    credentials: impl ProvideCredentials + 'static,
+) -> Result<SharedCredentialsProvider, Vec<ConfigError>> {
+    if config.access_key_id.is_some() || config.secret_access_key.is_some() {
+        return Err(vec![ConfigError::new("access_key_id", "must not be set when a credentials provider is used")]);
+    }
+    Ok(SharedCredentialsProvider::new(credentials))
+}
+
+/// Validates the connection settings and builds a client. `errors` holds the caller's own validation errors.
+pub(crate) fn checked_client(
+    config: &SqsConfig,
+    credentials: Option<SharedCredentialsProvider>,
+    mut errors: Vec<ConfigError>,
+) -> Result<Client, Vec<ConfigError>> {
+    match (config.check_connecting(), credentials) {
+        (Ok(destination), Some(credentials)) if errors.is_empty() => {
+            return connect(config, destination, credentials).map_err(|error| vec![error]);
+        }
+        (Ok(_), None) => {
+            let problem = "must be set together with secret_access_key, unless a credentials provider is used";
+            errors.push(ConfigError::new("access_key_id", problem));
+        }
+        (connecting, _) => errors.extend(connecting.err().unwrap_or_default()),
+    }
+    Err(errors)
 }
 
 /// Builds a client. The only I/O is reading `ca_file`.

@@ -211,7 +211,7 @@ fn lacks_credentials(error: &(dyn StdError + 'static)) -> bool {
     chain(error).any(<dyn StdError>::is::<CredentialsError>)
 }
 
-fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+pub(crate) fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |&error| error.source())
 }
 
@@ -220,12 +220,9 @@ fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (d
 #[error(transparent)]
 pub(crate) struct Cause(BoxError);
 
-/// Builds the error for a send or health check request that failed as a whole.
-pub(crate) fn request_error<E>(error: SdkError<E, HttpResponse>, kind: ErrorKind, context: &str) -> PublishError
-where
-    E: StdError + ProvideErrorMetadata + Send + Sync + 'static,
-{
-    let detail = match fault_of(&error) {
+/// Describes a failed request for the operator.
+pub(crate) fn describe<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>, context: &str) -> String {
+    match fault_of(error) {
         Fault::Refused { status, code, message } => {
             format!(
                 "{context}: sqs returned {}",
@@ -236,7 +233,15 @@ where
         Fault::NotConnected => format!("{context}: no connection to sqs"),
         Fault::NoResponse => format!("{context}: no conclusive response from sqs"),
         Fault::Unbuildable | Fault::Entry { .. } => format!("{context}: the client could not build the request"),
-    };
+    }
+}
+
+/// Builds the error for a send or health check request that failed as a whole.
+pub(crate) fn request_error<E>(error: SdkError<E, HttpResponse>, kind: ErrorKind, context: &str) -> PublishError
+where
+    E: StdError + ProvideErrorMetadata + Send + Sync + 'static,
+{
+    let detail = describe(&error, context);
     let refused = matches!(fault_of(&error), Fault::Refused { .. });
     let publish_error = PublishError::new(kind, detail);
     match error.into_source() {

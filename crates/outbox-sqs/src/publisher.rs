@@ -54,11 +54,8 @@ impl SqsPublisher {
         config: SqsConfig,
         credentials: impl ProvideCredentials + 'static,
     ) -> Result<Self, Errors<ConfigError>> {
-        if config.access_key_id.is_some() || config.secret_access_key.is_some() {
-            let problem = "must not be set when a credentials provider is used".to_owned();
-            return Err(vec![ConfigError::new("access_key_id", problem)].into());
-        }
-        Self::with_credentials(config, Some(SharedCredentialsProvider::new(credentials)))
+        let credentials = connection::provider(&config, credentials)?;
+        Self::with_credentials(config, Some(credentials))
     }
 
     /// Uses an existing client with its own TLS, credentials, proxy or endpoint.
@@ -77,22 +74,8 @@ impl SqsPublisher {
         config: SqsConfig,
         credentials: Option<SharedCredentialsProvider>,
     ) -> Result<Self, Errors<ConfigError>> {
-        let mut errors = config.check_publishing();
-        match (config.check_connecting(), credentials) {
-            (Ok(destination), Some(credentials)) if errors.is_empty() => {
-                let client = connection::connect(&config, destination, credentials).map_err(|error| vec![error])?;
-                Ok(Self::new(client, config))
-            }
-            (Ok(_), None) => {
-                let problem = "must be set together with secret_access_key, unless a credentials provider is used";
-                errors.push(ConfigError::new("access_key_id", problem));
-                Err(errors.into())
-            }
-            (connecting, _) => {
-                errors.extend(connecting.err().unwrap_or_default());
-                Err(errors.into())
-            }
-        }
+        let client = connection::checked_client(&config, credentials, config.check_publishing())?;
+        Ok(Self::new(client, config))
     }
 
     fn new(client: Client, config: SqsConfig) -> Self {

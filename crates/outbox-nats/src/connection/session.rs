@@ -44,6 +44,11 @@ impl Session {
         !self.monitor.has_ended()
     }
 
+    #[cfg(feature = "subscriber")]
+    pub(crate) const fn client(&self) -> &Client {
+        &self.client
+    }
+
     fn connected(&self) -> bool {
         self.alive() && self.client.connection_state() == State::Connected
     }

@@ -1,0 +1,41 @@
+//! A Kafka topic with three partitions, and a consumer group of the same name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use krafka::Record;
+use outbox_core::{Publisher, Subscriber};
+use outbox_kafka::{KafkaConfig, KafkaPublisher, KafkaSubscriber, KafkaSubscriberConfig};
+use outbox_testkit::services::kafka::create_topic;
+use uuid::Uuid;
+
+use crate::kafka::{address, client};
+
+const PARTITIONS: u32 = 3;
+/// The broker's default `group.min.session.timeout.ms`.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
+
+pub(super) async fn create() -> Option<(String, String)> {
+    let (address, name) = (address()?, format!("subscription-{}", Uuid::now_v7().simple()));
+    tokio::task::block_in_place(|| create_topic(&address, &name, PARTITIONS, &[])).unwrap();
+    Some((format!("kafka://{address}"), name))
+}
+
+pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {
+    Arc::new(KafkaPublisher::connect(KafkaConfig::new(brokers(url)).with_topic(name)).unwrap())
+}
+
+pub(super) fn subscriber(url: &str, name: &str) -> Box<dyn Subscriber> {
+    let config = KafkaSubscriberConfig::new(brokers(url), name, name).with_session_timeout(SESSION_TIMEOUT);
+    Box::new(KafkaSubscriber::connect(config).unwrap())
+}
+
+pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
+    let client = client(brokers(url)).await;
+    let producer = Box::pin(client.producer().build()).await.unwrap();
+    let _stored = Box::pin(producer.send(Record::new(name, body.to_owned()))).await.unwrap();
+}
+
+fn brokers(url: &str) -> &str {
+    url.trim_start_matches("kafka://").trim_end_matches('/')
+}

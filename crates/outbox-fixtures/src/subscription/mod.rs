@@ -1,0 +1,81 @@
+//! A destination with a subscription on each broker that has a subscriber, for tests of consumers.
+
+mod kafka;
+mod nats;
+mod rabbitmq;
+mod sqs;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use outbox_core::{Envelope, Publisher, Subscriber};
+
+/// Calls the function of the same name in the broker's module.
+macro_rules! on_broker {
+    ($broker:expr, $($call:tt)*) => {
+        match $broker {
+            "kafka" => kafka::$($call)*,
+            "nats" => nats::$($call)*,
+            "rabbitmq" => rabbitmq::$($call)*,
+            "sqs" => sqs::$($call)*,
+            other => panic!("{other} has no subscriber"),
+        }
+    };
+}
+
+/// The address of a subscription.
+#[derive(Debug, Clone)]
+pub struct Subscription {
+    /// `kafka`, `nats`, `rabbitmq` or `sqs`.
+    pub broker: String,
+    /// The server's URL.
+    pub url: String,
+    /// The name of the destination.
+    pub name: String,
+}
+
+impl Subscription {
+    /// Creates an empty destination on the shared server. Returns `None` if that is unavailable. The broker
+    /// `rabbitmq-quorum` selects a quorum queue instead of a classic one.
+    pub async fn create(broker: &str) -> Option<Self> {
+        if broker == "rabbitmq-quorum" {
+            let (url, name) = Box::pin(rabbitmq::create_quorum()).await?;
+            return Some(Self { broker: "rabbitmq".to_owned(), url, name });
+        }
+        let (url, name) = Box::pin(async { on_broker!(broker, create().await) }).await?;
+        Some(Self { broker: broker.to_owned(), url, name })
+    }
+
+    /// Returns a new publisher to the destination.
+    #[must_use]
+    pub fn publisher(&self) -> Arc<dyn Publisher> {
+        on_broker!(&*self.broker, publisher(&self.url, &self.name))
+    }
+
+    /// Returns a new subscriber.
+    #[must_use]
+    pub fn subscriber(&self) -> Box<dyn Subscriber> {
+        on_broker!(&*self.broker, subscriber(&self.url, &self.name))
+    }
+}
+
+/// A subscription and one publisher to it, for the conformance suite.
+#[derive(Debug)]
+pub struct Connected(pub Subscription, pub Arc<dyn Publisher>);
+
+#[async_trait]
+impl outbox_testkit::subscriber_suite::Subscription for Connected {
+    async fn publish(&self, events: &[Envelope]) {
+        for outcome in self.1.publish(events).await.into_outcomes(events.len()) {
+            outcome.unwrap();
+        }
+    }
+
+    async fn publish_raw(&self, body: &str) {
+        on_broker!(&*self.0.broker, send_raw(&self.0.url, &self.0.name, body).await);
+    }
+
+    fn subscriber(&self) -> Box<dyn Subscriber> {
+        self.0.subscriber()
+    }
+}

@@ -1,0 +1,48 @@
+//! A FIFO queue on the shared SQS emulator.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use outbox_core::{Publisher, Subscriber};
+use outbox_sqs::{SqsConfig, SqsPublisher, SqsSubscriber, SqsSubscriberConfig};
+use uuid::Uuid;
+
+use crate::sqs::{self, KEY, Kind, REGION, SECRET};
+
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Queue URLs by name. The emulator accepts only the exact URL that it assigned, which a proxy's URL does not reveal.
+static QUEUE_URLS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+
+pub(super) async fn create() -> Option<(String, String)> {
+    let (url, name) = (sqs::url()?, sqs::unique_name(Kind::Fifo));
+    let queue_url = Box::pin(sqs::create_queue(&sqs::client(&url), &name, &[])).await;
+    QUEUE_URLS.lock().unwrap().insert(name.clone(), queue_url);
+    Some((url, name))
+}
+
+pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {
+    Arc::new(SqsPublisher::connect(config(url, name)).unwrap())
+}
+
+pub(super) fn subscriber(url: &str, name: &str) -> Box<dyn Subscriber> {
+    let config = SqsSubscriberConfig::from(config(url, name)).with_visibility_timeout(VISIBILITY_TIMEOUT);
+    Box::new(SqsSubscriber::connect(config).unwrap())
+}
+
+pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
+    let request = sqs::client(url).send_message().queue_url(queue_url(url, name)).message_body(body);
+    let request = request.message_group_id("raw").message_deduplication_id(Uuid::now_v7().to_string());
+    Box::pin(request.send()).await.unwrap();
+}
+
+fn config(url: &str, name: &str) -> SqsConfig {
+    SqsConfig::new(queue_url(url, name)).with_region(REGION).with_endpoint_url(url).with_access_key(KEY, SECRET)
+}
+
+/// Returns the URL of a queue from [`create`], or a well-formed URL for a missing queue.
+fn queue_url(url: &str, name: &str) -> String {
+    let created = QUEUE_URLS.lock().unwrap().get(name).cloned();
+    created.unwrap_or_else(|| format!("{}/000000000000/{name}", url.trim_end_matches('/')))
+}

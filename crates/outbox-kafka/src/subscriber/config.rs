@@ -1,0 +1,99 @@
+//! Subscriber configuration and its validation.
+
+use std::time::Duration;
+
+use outbox_core::ConfigError;
+use outbox_core::wire::Format;
+
+use crate::config::KafkaConfig;
+use crate::topic;
+
+/// The default session timeout, which is also the default of Kafka's Java client.
+pub const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The longest time between two polls, after which the subscriber leaves its group.
+pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Kafka subscriber settings. `Debug` omits credentials.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KafkaSubscriberConfig {
+    /// The brokers, client ID, timeouts, TLS and SASL. `confirm_timeout` limits each request, including commits.
+    /// The publishing settings, including `topic` and `format`, are ignored.
+    pub connection: KafkaConfig,
+    /// The names of the topics, at least one. They must exist.
+    pub topics: Vec<String>,
+    /// The consumer group ID, 1 to 255 bytes. All subscribers of a group must use the same topics.
+    pub group: String,
+    /// How long the group waits for a silent subscriber before reassigning its partitions, 1 s to 5 min. The broker
+    /// rejects values below `group.min.session.timeout.ms`, 6 s by default. Default [`DEFAULT_SESSION_TIMEOUT`].
+    pub session_timeout: Duration,
+    /// The message format. [`Format::Debezium`] cannot be decoded. Default [`Format::Plain`].
+    pub format: Format,
+}
+
+impl KafkaSubscriberConfig {
+    /// Creates a default configuration. `bootstrap_servers` holds comma-separated `host:port` pairs.
+    pub fn new(bootstrap_servers: impl AsRef<str>, topic: impl Into<String>, group: impl Into<String>) -> Self {
+        Self {
+            connection: KafkaConfig::new(bootstrap_servers),
+            topics: vec![topic.into()],
+            group: group.into(),
+            session_timeout: DEFAULT_SESSION_TIMEOUT,
+            format: Format::default(),
+        }
+    }
+
+    /// Adds a topic. There is no order between topics.
+    #[must_use]
+    pub fn with_additional_topic(mut self, topic: impl Into<String>) -> Self {
+        self.topics.push(topic.into());
+        self
+    }
+
+    /// Uses the client ID, timeouts, TLS and SASL of a publisher configuration. Keeps the bootstrap servers.
+    #[must_use]
+    pub fn with_connection(mut self, mut connection: KafkaConfig) -> Self {
+        connection.brokers = self.connection.brokers;
+        self.connection = connection;
+        self
+    }
+
+    /// Sets the session timeout.
+    #[must_use]
+    pub const fn with_session_timeout(mut self, timeout: Duration) -> Self {
+        self.session_timeout = timeout;
+        self
+    }
+
+    /// Sets the message format.
+    #[must_use]
+    pub fn with_format(mut self, format: Format) -> Self {
+        self.format = format;
+        self
+    }
+
+    /// Returns the first invalid setting.
+    pub(super) fn check(&self) -> Result<(), ConfigError> {
+        if let Some(error) = self.connection.check_connecting().err().into_iter().flatten().next() {
+            return Err(error);
+        }
+        let require = |ok: bool, field: &'static str, problem: &str| {
+            if ok { Ok(()) } else { Err(ConfigError::new(field, problem)) }
+        };
+        let (connect, longest) = (self.connection.connect_timeout, Duration::from_secs(3600));
+        require((Duration::from_millis(100)..=longest).contains(&connect), "connect_timeout", "must be 100ms to 1h")?;
+        let is_valid = (connect..=longest).contains(&self.connection.confirm_timeout);
+        require(is_valid, "confirm_timeout", "must be connect_timeout to 1h")?;
+        let is_valid = (Duration::from_secs(1)..=MAX_POLL_INTERVAL).contains(&self.session_timeout);
+        require(is_valid, "session_timeout", "must be 1s to 5m")?;
+        let is_valid = (1..=255).contains(&self.group.len()) && !self.group.contains(char::is_control);
+        require(is_valid, "group", "must be 1 to 255 bytes without control characters")?;
+        require(!self.topics.is_empty(), "topics", "must name at least one topic")?;
+        for name in &self.topics {
+            let template = topic::parse(name).map_err(|problem| ConfigError::new("topics", problem))?;
+            require(template.is_static(), "topics", "must be topic names without placeholders")?;
+        }
+        require(self.format != Format::Debezium, "format", "`debezium` cannot be decoded")
+    }
+}

@@ -1,0 +1,146 @@
+//! One membership in a consumer group. After any error it must be closed, because its positions may be ahead of the
+//! acknowledged offsets.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::time::Duration;
+
+use krafka::ConsumerRecord;
+use krafka::admin::{AdminClient, DescribeTopicsOptions};
+use krafka::auth::AuthConfig;
+use krafka::consumer::{
+    AutoOffsetReset, Consumer, IsolationLevel, OffsetAndMetadata, PartitionAssignmentStrategy, TopicPartition,
+};
+use outbox_core::SubscribeError;
+use tokio::time::{Instant, timeout};
+
+use super::config::{KafkaSubscriberConfig, MAX_POLL_INTERVAL};
+use crate::connection::connect_client;
+
+/// How long an empty poll waits for a record.
+const POLL: Duration = Duration::from_secs(1);
+/// How often the topics are checked while records arrive. They are also checked after each empty poll.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
+
+pub(super) struct Member {
+    consumer: Consumer,
+    /// Has its own connections, so that a check never queues behind a request that waits for a rebalance.
+    admin: AdminClient,
+    partition_counts: BTreeMap<String, usize>,
+    checked_at: Instant,
+    /// Records that were polled but not yet returned. The client gives up partitions only during a poll, and a poll
+    /// starts only when this is empty. If the broker evicts the member in between, the next commit fails.
+    buffered: VecDeque<ConsumerRecord>,
+    /// For each partition in the last batch, the offset after its last returned record.
+    unacknowledged: HashMap<TopicPartition, OffsetAndMetadata>,
+}
+
+impl Member {
+    pub(super) async fn join(
+        config: &KafkaSubscriberConfig,
+        msk_iam: Option<&AuthConfig>,
+    ) -> Result<Self, SubscribeError> {
+        let (connection, limit) = (&config.connection, config.connection.connect_timeout * 2);
+        let connect = || bounded(Box::pin(connect_client(connection, msk_iam)), limit, "no connection to kafka");
+        let admin = connect().await?.admin();
+        let partition_counts = partition_counts(&admin, config).await?;
+        let client = connect().await?;
+        let builder = client
+            .consumer(config.group.clone())
+            // This also disables the client's commits on close and on revocation.
+            .enable_auto_commit(false)
+            .auto_offset_reset(AutoOffsetReset::Earliest)
+            .isolation_level(IsolationLevel::ReadCommitted)
+            // With an eager strategy, each rebalance discards the client's positions and prefetched records, and
+            // the member never rejoins in the background while a batch is unacknowledged.
+            .partition_assignment_strategy(PartitionAssignmentStrategy::Range)
+            .session_timeout(config.session_timeout)
+            .heartbeat_interval((config.session_timeout / 6).min(MAX_HEARTBEAT_INTERVAL))
+            .max_poll_interval(MAX_POLL_INTERVAL)
+            .metrics_push(false);
+        let context = format!("cannot join consumer group `{}`", config.group);
+        let consumer = bounded(Box::pin(builder.build()), limit, &context).await?;
+        bounded(Box::pin(consumer.subscribe(config.topics.clone())), limit, &context).await?;
+        Ok(Self {
+            consumer,
+            admin,
+            partition_counts,
+            checked_at: Instant::now(),
+            buffered: VecDeque::new(),
+            unacknowledged: HashMap::new(),
+        })
+    }
+
+    pub(super) fn has_unacknowledged(&self) -> bool {
+        !self.unacknowledged.is_empty()
+    }
+
+    pub(super) async fn next_batch(
+        &mut self,
+        max: usize,
+        config: &KafkaSubscriberConfig,
+    ) -> Result<Vec<ConsumerRecord>, SubscribeError> {
+        if self.buffered.is_empty() {
+            let context = format!("cannot receive in consumer group `{}`", config.group);
+            let limit = POLL + config.connection.confirm_timeout;
+            self.buffered = bounded(Box::pin(self.consumer.poll(POLL)), limit, &context).await?.into();
+            // The client retries failed fetches and joins internally, so an outage looks like an empty poll.
+            if self.buffered.is_empty() || self.checked_at.elapsed() >= CHECK_INTERVAL {
+                if partition_counts(&self.admin, config).await? != self.partition_counts {
+                    return Err(SubscribeError::new("the partition count changed; rejoining the consumer group"));
+                }
+                self.checked_at = Instant::now();
+            }
+        }
+        let count = max.min(self.buffered.len());
+        let batch: Vec<ConsumerRecord> = self.buffered.drain(..count).collect();
+        for record in &batch {
+            let mut next = OffsetAndMetadata::new(record.offset + 1);
+            next.leader_epoch = record.leader_epoch;
+            self.unacknowledged.insert(TopicPartition::new(&*record.topic, record.partition), next);
+        }
+        Ok(batch)
+    }
+
+    pub(super) async fn commit(&mut self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
+        let offsets = std::mem::take(&mut self.unacknowledged);
+        let context = format!("cannot commit the offsets of consumer group `{}`", config.group);
+        bounded(Box::pin(self.consumer.commit_offsets(offsets)), config.connection.confirm_timeout, &context).await
+    }
+
+    /// Leaves the group without committing. If that fails, the session expires instead.
+    pub(super) async fn leave(self, limit: Duration) {
+        if let Err(error) = bounded(Box::pin(self.consumer.close()), limit, "cannot leave the consumer group").await {
+            tracing::debug!(%error, "failed to close the kafka consumer");
+        }
+    }
+}
+
+/// Fetches each topic's partition count from the cluster. Fails if a topic is missing.
+async fn partition_counts(
+    admin: &AdminClient,
+    config: &KafkaSubscriberConfig,
+) -> Result<BTreeMap<String, usize>, SubscribeError> {
+    let limit = config.connection.connect_timeout;
+    let request = admin.describe_topics(config.topics.clone(), DescribeTopicsOptions::default().timeout(limit));
+    let described = bounded(Box::pin(request), limit, "cannot fetch topic metadata from kafka").await?;
+    let mut counts = BTreeMap::new();
+    for (topic, found) in described {
+        let found = found.map_err(|error| {
+            SubscribeError::new(format!("topic `{topic}` must exist and be readable by this client: {error}"))
+        })?;
+        counts.insert(topic, found.partitions.len());
+    }
+    Ok(counts)
+}
+
+async fn bounded<T>(
+    request: impl Future<Output = krafka::Result<T>>,
+    limit: Duration,
+    context: &str,
+) -> Result<T, SubscribeError> {
+    match timeout(limit, request).await {
+        Ok(result) => result.map_err(|error| SubscribeError::new(format!("{context}: {error}"))),
+        Err(_) => Err(SubscribeError::new(format!("{context}: no response within {limit:?}"))),
+    }
+}

@@ -1,0 +1,135 @@
+//! Receives events through a consumer group.
+
+mod config;
+mod member;
+
+use std::fmt;
+
+use async_trait::async_trait;
+use krafka::ConsumerRecord;
+use krafka::auth::{AuthConfig, AwsMskIamCredentials};
+use outbox_core::wire::Format;
+use outbox_core::{ConfigError, Delivery, SubscribeError, Subscriber};
+
+pub use self::config::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriberConfig};
+use self::member::Member;
+use crate::config::SaslMechanism;
+use crate::receive::receive;
+
+/// Receives committed records from Kafka topics as a member of a consumer group.
+///
+/// # Order
+/// An aggregate's events share a partition, and the group assigns each partition to one subscriber. Only
+/// [`Subscriber::acknowledge`] commits offsets, and only those of the returned batch. After a rebalance or an error,
+/// reading resumes at the committed offsets. A new group starts at the earliest retained record.
+///
+/// # Broker setup
+/// The topics must exist, and the client needs the `Read` permission on them and on the group. Keep an aggregate's
+/// events in one topic, do not add partitions while events are unread, and do not enable compaction. Retention must
+/// exceed the longest consumer outage: deleted records are skipped.
+///
+/// # Takeover
+/// Other subscribers take over a few seconds after [`Subscriber::close`], and about `session_timeout` after a crash or
+/// drop. A subscriber that does not poll the broker for 5 minutes leaves the group. A rebalance pauses the whole group
+/// until each subscriber has acknowledged the records that it has polled, at most 500.
+pub struct KafkaSubscriber {
+    config: KafkaSubscriberConfig,
+    msk_iam: Option<AuthConfig>,
+    member: Option<Member>,
+    closed: bool,
+}
+
+impl KafkaSubscriber {
+    /// Validates the configuration without I/O. The first receive connects and joins the group.
+    ///
+    /// # Errors
+    /// Returns the first invalid setting.
+    pub fn connect(config: KafkaSubscriberConfig) -> Result<Self, ConfigError> {
+        if config.connection.sasl == SaslMechanism::AwsMskIam {
+            let problem = "`aws-msk-iam` requires AWS credentials; use `KafkaSubscriber::connect_with`";
+            return Err(ConfigError::new("sasl", problem));
+        }
+        Self::validated(config, None)
+    }
+
+    /// Like [`connect`](Self::connect), with a source of credentials for [`SaslMechanism::AwsMskIam`].
+    ///
+    /// `aws_credentials` is called with `aws_region` for each new broker connection. Other mechanisms never call it.
+    ///
+    /// # Errors
+    /// Returns the first invalid setting.
+    pub fn connect_with<F, Fut>(config: KafkaSubscriberConfig, aws_credentials: F) -> Result<Self, ConfigError>
+    where
+        F: Fn(String) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = krafka::Result<AwsMskIamCredentials>> + Send + 'static,
+    {
+        let region = config.connection.aws_region.clone().unwrap_or_default();
+        Self::validated(config, Some(AuthConfig::aws_msk_iam_provider(move || aws_credentials(region.clone()))))
+    }
+
+    fn validated(mut config: KafkaSubscriberConfig, msk_iam: Option<AuthConfig>) -> Result<Self, ConfigError> {
+        config.check()?;
+        config.topics.sort();
+        config.topics.dedup();
+        Ok(Self { config, msk_iam, member: None, closed: false })
+    }
+
+    /// Discards the consumer with its positions and buffered records. The next one starts at the committed offsets.
+    async fn leave(&mut self) {
+        if let Some(member) = self.member.take() {
+            Box::pin(member.leave(self.config.connection.connect_timeout)).await;
+        }
+    }
+}
+
+#[async_trait]
+impl Subscriber for KafkaSubscriber {
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        if self.closed {
+            return Err(SubscribeError::new("the subscriber is closed"));
+        }
+        // Reading past an unacknowledged batch would leave a gap.
+        if self.member.as_ref().is_some_and(Member::has_unacknowledged) {
+            self.leave().await;
+        }
+        let member = match &mut self.member {
+            Some(member) => member,
+            empty @ None => empty.insert(Box::pin(Member::join(&self.config, self.msk_iam.as_ref())).await?),
+        };
+        let batch = member.next_batch(max, &self.config).await;
+        if batch.is_err() {
+            self.leave().await;
+        }
+        Ok(batch?.iter().map(|record| delivery(&self.config.format, record)).collect())
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        let Some(member) = self.member.as_mut().filter(|member| member.has_unacknowledged()) else { return Ok(()) };
+        let committed = member.commit(&self.config).await;
+        if committed.is_err() {
+            self.leave().await;
+        }
+        committed
+    }
+
+    async fn close(&mut self) {
+        self.closed = true;
+        self.leave().await;
+    }
+}
+
+impl fmt::Debug for KafkaSubscriber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaSubscriber").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
+fn delivery(format: &Format, record: &ConsumerRecord) -> Delivery {
+    Delivery::new(receive(format, record), || {
+        let headers = record.headers.iter().filter_map(|(name, value)| {
+            let text = std::str::from_utf8(value.as_deref().unwrap_or_default()).ok()?;
+            Some((name.clone(), text.to_owned()))
+        });
+        (headers.collect(), record.value.clone().unwrap_or_default())
+    })
+}

@@ -1,0 +1,220 @@
+//! The subscriber's JetStream requests, each with a timeout.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use async_nats::{Message, Request, Subject};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use outbox_core::SubscribeError;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::config::NatsSubscriberConfig;
+use crate::connection::Session;
+use crate::response::ApiError;
+
+/// How long a pull request waits for its first message.
+const PULL_EXPIRY: Duration = Duration::from_secs(1);
+/// The idle time after which the server deletes a temporary consumer that the subscriber failed to delete.
+const TEMPORARY_LIFETIME: Duration = Duration::from_secs(10);
+/// Allows 20 subscribers to hold 500 messages each.
+const MAX_ACK_PENDING: u32 = 10_000;
+/// The JetStream error code for a missing consumer.
+const CONSUMER_NOT_FOUND: u64 = 10014;
+
+/// A consumer's settings and state, or the error that the server returned instead.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ConsumerInfo {
+    error: Option<ApiError>,
+    name: String,
+    config: Value,
+    pub(super) created: String,
+    pub(super) delivered: Position,
+    pub(super) ack_floor: Position,
+    pub(super) num_ack_pending: usize,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Position {
+    pub(super) stream_seq: u64,
+    pub(super) consumer_seq: u64,
+}
+
+/// A message from a pull request.
+pub(super) struct Pulled {
+    pub(super) message: Message,
+    pub(super) ack_subject: Subject,
+    pub(super) stream_seq: u64,
+    pub(super) consumer_seq: u64,
+}
+
+impl Pulled {
+    /// Parses `$JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<count>.<stream seq>.<consumer seq>.<time>.<pending>`.
+    fn parse(message: Message) -> Option<Self> {
+        let ack_subject = message.reply.clone()?;
+        let tokens: Vec<&str> = ack_subject.as_str().split('.').collect();
+        let index = if tokens.len() == 9 { 5 } else { 7 };
+        let stream_seq = tokens.get(index)?.parse().ok()?;
+        let consumer_seq = tokens.get(index + 1)?.parse().ok()?;
+        Some(Self { message, ack_subject, stream_seq, consumer_seq })
+    }
+}
+
+/// Sends requests for one durable consumer on one session.
+pub(super) struct Api<'a> {
+    pub(super) session: &'a Session,
+    pub(super) config: &'a NatsSubscriberConfig,
+}
+
+impl Api<'_> {
+    /// Returns the durable consumer's state, after creating it if necessary and checking its settings.
+    pub(super) async fn consumer(&self) -> Result<ConsumerInfo, SubscribeError> {
+        let NatsSubscriberConfig { stream, consumer, filter_subject, ack_wait, .. } = self.config;
+        let mut info = self.call(format!("$JS.API.CONSUMER.INFO.{stream}.{consumer}"), Bytes::new()).await?;
+        if info.error.as_ref().is_some_and(|error| error.err_code == CONSUMER_NOT_FOUND) {
+            let settings = json!({
+                "durable_name": consumer,
+                "deliver_policy": "all",
+                "ack_policy": "all",
+                "ack_wait": nanos(*ack_wait),
+                "max_deliver": -1,
+                "max_ack_pending": MAX_ACK_PENDING,
+                "filter_subject": filter_subject.as_deref().unwrap_or_default(),
+            });
+            info = self.create(format!("$JS.API.CONSUMER.DURABLE.CREATE.{stream}.{consumer}"), settings).await?;
+        }
+        self.check_response(&info)?;
+        let found = &info.config;
+        let has_filter =
+            |filter: &str| found["filter_subject"] == filter || found["filter_subjects"] == json!([filter]);
+        let requirements = [
+            (found["deliver_subject"].as_str().is_none_or(str::is_empty), "be a pull consumer"),
+            (found["ack_policy"] == "all", "have ack_policy `all`"),
+            (found["deliver_policy"] == "all", "have deliver_policy `all`"),
+            (found["max_deliver"].as_i64().is_none_or(|limit| limit <= 0), "have an unlimited max_deliver"),
+            (found["headers_only"] != true, "not have headers_only"),
+            (filter_subject.as_deref().is_none_or(has_filter), "have the configured filter_subject"),
+        ];
+        match requirements.into_iter().find(|(is_met, _)| !is_met) {
+            Some((_, rule)) => Err(self.error(format!("the consumer must {rule}; change it or use another name"))),
+            None => Ok(info),
+        }
+    }
+
+    /// Pulls up to `max` messages. The server ends the request once it has sent some and has no more.
+    pub(super) async fn pull(&self, consumer: &str, max: usize) -> Result<Vec<Pulled>, SubscribeError> {
+        let client = self.session.client();
+        let inbox = client.new_inbox();
+        let mut replies = self.bounded(client.subscribe(inbox.clone())).await?;
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{consumer}", self.config.stream);
+        let body = json!({ "batch": max, "no_wait": true, "expires": nanos(PULL_EXPIRY) }).to_string();
+        self.bounded(client.publish_with_reply(subject, inbox, Bytes::from(body))).await?;
+        let mut batch = Vec::new();
+        while batch.len() < max {
+            let Ok(Some(message)) = timeout(PULL_EXPIRY + self.limit(), replies.next()).await else {
+                return Err(self.unresponsive());
+            };
+            match message.status.map(|status| status.as_u16()) {
+                None | Some(200) => {}
+                Some(404 | 408) => break,
+                Some(status) => {
+                    let text = message.description.unwrap_or_default();
+                    return Err(self.error(format!("the pull request failed with status {status} {text}")));
+                }
+            }
+            batch.push(Pulled::parse(message).ok_or_else(|| self.error("a message has no JetStream metadata"))?);
+        }
+        Ok(batch)
+    }
+
+    /// Reads up to `max` consecutive messages that follow sequence `after` and match the filter of `durable`.
+    pub(super) async fn replay(
+        &self,
+        durable: &ConsumerInfo,
+        after: u64,
+        max: usize,
+    ) -> Result<Vec<Pulled>, SubscribeError> {
+        let stream = &self.config.stream;
+        let mut settings = json!({
+            "deliver_policy": "by_start_sequence",
+            "opt_start_seq": after + 1,
+            "ack_policy": "none",
+            "inactive_threshold": nanos(TEMPORARY_LIFETIME),
+            "mem_storage": true,
+            "num_replicas": 1,
+        });
+        for key in ["filter_subject", "filter_subjects"] {
+            if let Some(filter) = durable.config.get(key) {
+                settings[key] = filter.clone();
+            }
+        }
+        let temporary = self.create(format!("$JS.API.CONSUMER.CREATE.{stream}"), settings).await?;
+        self.check_response(&temporary)?;
+        let batch = self.pull(&temporary.name, max).await?;
+        let delete = format!("$JS.API.CONSUMER.DELETE.{stream}.{}", temporary.name);
+        // If this fails, the server deletes the consumer after `TEMPORARY_LIFETIME`.
+        let _ = self.request(delete.into(), Bytes::new()).await;
+        // A reconnect can lose messages in the middle of a pull, so keep only the consecutive prefix.
+        let numbered = batch.into_iter().zip(1_u64..);
+        Ok(numbered.take_while(|(pulled, number)| pulled.consumer_seq == *number).map(|(pulled, _)| pulled).collect())
+    }
+
+    /// Sends a request and waits for the response.
+    pub(super) async fn request(&self, subject: Subject, body: Bytes) -> Result<Message, SubscribeError> {
+        let request = Request::new().payload(body).timeout(None);
+        self.bounded(self.session.client().send_request(subject, request)).await
+    }
+
+    async fn create(&self, subject: String, settings: Value) -> Result<ConsumerInfo, SubscribeError> {
+        let body = json!({ "stream_name": self.config.stream, "config": settings }).to_string();
+        self.call(subject, body.into()).await
+    }
+
+    async fn call(&self, subject: String, body: Bytes) -> Result<ConsumerInfo, SubscribeError> {
+        let response = self.request(subject.into(), body).await?;
+        serde_json::from_slice(&response.payload).map_err(|_| self.error("the JetStream API response is invalid"))
+    }
+
+    fn check_response(&self, info: &ConsumerInfo) -> Result<(), SubscribeError> {
+        let Some(error) = &info.error else { return Ok(()) };
+        Err(self.error(format!("{} ({})", error.description, error.err_code)))
+    }
+
+    fn bounded<T, E: Display>(
+        &self,
+        call: impl Future<Output = Result<T, E>>,
+    ) -> impl Future<Output = Result<T, SubscribeError>> {
+        let call = Box::pin(call);
+        async move {
+            match timeout(self.limit(), call).await {
+                Ok(result) => result.map_err(|error| self.error(error)),
+                Err(_) => Err(self.unresponsive()),
+            }
+        }
+    }
+
+    const fn limit(&self) -> Duration {
+        self.config.connection.connect_timeout
+    }
+
+    /// Ends the session, so that the next call reconnects.
+    fn unresponsive(&self) -> SubscribeError {
+        let error = self.error(format!("no response within connect_timeout ({:?})", self.limit()));
+        self.session.abandon();
+        error
+    }
+
+    fn error(&self, problem: impl Display) -> SubscribeError {
+        let NatsSubscriberConfig { stream, consumer, .. } = self.config;
+        let cause = self.session.server_error_suffix();
+        SubscribeError::new(format!("nats stream `{stream}`, consumer `{consumer}`: {problem}{cause}"))
+    }
+}
+
+fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}

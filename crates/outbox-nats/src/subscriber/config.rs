@@ -1,0 +1,111 @@
+//! Subscriber configuration and its validation.
+
+use std::fmt;
+use std::time::Duration;
+
+use outbox_core::ConfigError;
+use outbox_core::wire::Format;
+
+use crate::config::{ConnectParams, NatsConfig};
+
+/// NATS subscriber settings.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NatsSubscriberConfig {
+    /// The URL, login, TLS and inbox settings. `connect_timeout` also limits each wait for the server. The publishing
+    /// settings, including `format`, are ignored.
+    pub connection: NatsConfig,
+    /// The name of an existing stream.
+    pub stream: String,
+    /// The name of the durable pull consumer, which is created if it is missing.
+    pub consumer: String,
+    /// The consumer's subject filter, which may contain wildcards. An existing consumer must have the same filter.
+    /// Default none: the filter of an existing consumer, or else the whole stream.
+    pub filter_subject: Option<String>,
+    /// The time after which the server redelivers an unacknowledged message, 1 s to 1 h. Applies only when the consumer
+    /// is created. Default 30 s.
+    pub ack_wait: Duration,
+    /// The message format, except [`Format::Debezium`]. Default [`Format::Plain`].
+    pub format: Format,
+}
+
+impl NatsSubscriberConfig {
+    /// Creates a default configuration for a server (or cluster), stream and durable consumer.
+    pub fn new(url: impl Into<String>, stream: impl Into<String>, consumer: impl Into<String>) -> Self {
+        Self {
+            connection: NatsConfig { url: url.into(), ..NatsConfig::default() },
+            stream: stream.into(),
+            consumer: consumer.into(),
+            filter_subject: None,
+            ack_wait: Duration::from_secs(30),
+            format: Format::default(),
+        }
+    }
+
+    /// Replaces the connection settings, including the URL, with those of a publisher configuration.
+    #[must_use]
+    pub fn with_connection(mut self, connection: NatsConfig) -> Self {
+        self.connection = connection;
+        self
+    }
+
+    /// Sets the subject filter.
+    #[must_use]
+    pub fn with_filter_subject(mut self, filter: impl Into<String>) -> Self {
+        self.filter_subject = Some(filter.into());
+        self
+    }
+
+    /// Sets the redelivery timeout of a consumer that the subscriber creates.
+    #[must_use]
+    pub const fn with_ack_wait(mut self, ack_wait: Duration) -> Self {
+        self.ack_wait = ack_wait;
+        self
+    }
+
+    /// Sets the message format.
+    #[must_use]
+    pub fn with_format(mut self, format: Format) -> Self {
+        self.format = format;
+        self
+    }
+
+    /// Validates the settings and returns the first error.
+    pub(super) fn check(&self) -> Result<ConnectParams, ConfigError> {
+        let require = |ok: bool, field: &'static str, problem: &str| {
+            if ok { Ok(()) } else { Err(ConfigError::new(field, problem)) }
+        };
+        for (field, name) in [("stream", &self.stream), ("consumer", &self.consumer)] {
+            let fits = |c: char| c.is_ascii_graphic() && !".*>/\\".contains(c);
+            require(
+                (1..=255).contains(&name.len()) && name.chars().all(fits),
+                field,
+                "must be 1 to 255 printable ASCII characters without spaces, `.`, `*`, `>`, `/` and `\\`",
+            )?;
+        }
+        let is_token = |token: &str| !token.is_empty() && !token.contains(char::is_whitespace);
+        let is_subject = self.filter_subject.as_ref().is_none_or(|filter| filter.split('.').all(is_token));
+        require(is_subject, "filter_subject", "must not contain whitespace or an empty token")?;
+        let hour = Duration::from_secs(3600);
+        require((Duration::from_secs(1)..=hour).contains(&self.ack_wait), "ack_wait", "must be 1s to 1h")?;
+        let timeouts = Duration::from_millis(100)..=hour;
+        require(timeouts.contains(&self.connection.connect_timeout), "connect_timeout", "must be 100ms to 1h")?;
+        require(!matches!(self.format, Format::Debezium), "format", "must not be debezium, which cannot be decoded")?;
+        self.connection
+            .check_connecting()
+            .map_err(|errors| errors.into_iter().next().unwrap_or_else(|| ConfigError::new("connection", "is invalid")))
+    }
+}
+
+/// Omits the connection settings.
+impl fmt::Debug for NatsSubscriberConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NatsSubscriberConfig")
+            .field("stream", &self.stream)
+            .field("consumer", &self.consumer)
+            .field("filter_subject", &self.filter_subject)
+            .field("ack_wait", &self.ack_wait)
+            .field("format", &self.format)
+            .finish_non_exhaustive()
+    }
+}

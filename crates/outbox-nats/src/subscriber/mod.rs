@@ -1,0 +1,177 @@
+//! Receives events in order from a durable pull consumer.
+//!
+//! An acknowledgement covers all earlier messages, so it is sent only when all of them are stored. Every message up to
+//! the consumer's acknowledgement floor is therefore stored, and a batch that starts there has no gaps.
+
+mod api;
+mod config;
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_nats::{HeaderMap, Message, Subject};
+use async_trait::async_trait;
+use bytes::Bytes;
+use outbox_core::wire::Format;
+use outbox_core::{ConfigError, Delivery, SubscribeError, Subscriber};
+
+use self::api::{Api, ConsumerInfo, Pulled};
+pub use self::config::NatsSubscriberConfig;
+use crate::connection::{ConnectionManager, Session};
+use crate::receive::receive;
+
+/// Receives events from a JetStream durable pull consumer, which several processes may share. Needs nats-server 2.9.
+///
+/// # Order
+/// JetStream delivers new messages while earlier ones are unacknowledged. After each pull, the subscriber therefore
+/// checks that its batch contains all unacknowledged messages. If not, it reads the stream from the acknowledgement
+/// floor through a temporary consumer. Subscribers never wait for each other, but concurrent ones return many of the
+/// same messages: replicas add availability, not throughput.
+///
+/// # Setup
+/// The stream must exist and have limits or interest retention. Work queue retention allows neither cumulative
+/// acknowledgements nor a second consumer. The stream's `max_consumers` and the user's permissions must allow one
+/// temporary consumer for each subscriber.
+///
+/// A missing consumer is created. An existing one must be a pull consumer with `ack_policy` and `deliver_policy` set to
+/// `all`, an unlimited `max_deliver` and no `headers_only`. Other kinds of client must not use it, because their
+/// acknowledgements would skip messages. Stop the subscribers before recreating the stream or the consumer.
+///
+/// # Takeover
+/// After a crash, another subscriber takes over with the next new message, or after `ack_wait` at the latest.
+pub struct NatsSubscriber {
+    config: NatsSubscriberConfig,
+    connection: ConnectionManager,
+    /// The session on which the consumer's settings were accepted. `None` after a failed `receive`.
+    session: Option<Arc<Session>>,
+    claim: Option<Claim>,
+}
+
+/// The last message of a pull from the durable consumer, and the progress towards acknowledging it.
+struct Claim {
+    ack_subject: Subject,
+    stream_seq: u64,
+    /// The consumer's creation time. Sequence numbers do not apply to a recreated consumer.
+    created: String,
+    /// The stream sequence up to which all messages have been returned, here or by another subscriber.
+    returned: u64,
+    /// Whether the caller has acknowledged the messages up to `returned`.
+    is_stored: bool,
+}
+
+impl NatsSubscriber {
+    /// Validates the configuration. Performs no I/O: the subscriber connects on first use.
+    ///
+    /// # Errors
+    /// Returns the first invalid setting.
+    pub fn connect(config: NatsSubscriberConfig) -> Result<Self, ConfigError> {
+        let connection = ConnectionManager::new(config.check()?);
+        Ok(Self { config, connection, session: None, claim: None })
+    }
+}
+
+#[async_trait]
+impl Subscriber for NatsSubscriber {
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        if max == 0 {
+            return Ok(Vec::new());
+        }
+        let (previous, claim) = (self.session.take(), self.claim.take().filter(|claim| claim.is_stored));
+        let session = Box::pin(self.connection.session(&self.config.connection))
+            .await
+            .map_err(|error| SubscribeError::new(error.report()))?;
+        let api = Api { session: &session, config: &self.config };
+        if !previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session)) {
+            api.consumer().await?;
+        }
+        let (batch, claim) = Box::pin(next_batch(&api, claim, max)).await?;
+        self.claim = claim;
+        self.session = Some(session);
+        Ok(batch.iter().map(|pulled| decode(&self.config.format, &pulled.message)).collect())
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        let (Some(session), Some(claim)) = (&self.session, self.claim.take()) else { return Ok(()) };
+        if claim.returned < claim.stream_seq {
+            // The server's acknowledgement would also cover messages that have not been returned yet.
+            self.claim = Some(Claim { is_stored: true, ..claim });
+            return Ok(());
+        }
+        let api = Api { session, config: &self.config };
+        api.request(claim.ack_subject, Bytes::from_static(b"+ACK")).await.map(drop)
+    }
+
+    async fn close(&mut self) {
+        if let (Some(session), Some(claim)) = (self.session.take(), self.claim.take()) {
+            // Redelivering the last message makes its next subscriber replay the earlier ones.
+            let api = Api { session: &session, config: &self.config };
+            // If this fails, the server redelivers after `ack_wait`.
+            let _ = api.request(claim.ack_subject, Bytes::from_static(b"-NAK")).await;
+        }
+        self.connection.close(&self.config.connection).await;
+    }
+}
+
+impl fmt::Debug for NatsSubscriber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NatsSubscriber").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
+/// A batch without gaps, and the claim that it advances.
+type Batch = (Vec<Pulled>, Option<Claim>);
+
+/// Continues with an unfinished claim, or else pulls from the durable consumer.
+async fn next_batch(api: &Api<'_>, unfinished: Option<Claim>, max: usize) -> Result<Batch, SubscribeError> {
+    if let Some(claim) = unfinished {
+        let info = api.consumer().await?;
+        if info.created == claim.created && info.ack_floor.stream_seq < claim.stream_seq {
+            return catch_up(api, &info, claim, max).await;
+        }
+    }
+    let mut batch = api.pull(&api.config.consumer, max).await?;
+    batch.sort_by_key(|pulled| pulled.stream_seq);
+    batch.dedup_by_key(|pulled| pulled.stream_seq);
+    let Some(last) = batch.last() else { return Ok((batch, None)) };
+    // Read the state after the pull; otherwise a delivery to another subscriber in between is missed.
+    let info = api.consumer().await?;
+    let claim = Claim {
+        ack_subject: last.ack_subject.clone(),
+        stream_seq: last.stream_seq,
+        created: info.created.clone(),
+        returned: 0,
+        is_stored: false,
+    };
+    // If every message of the batch is pending and the counts match, no other message is pending. In a cluster, the
+    // reported state can lag behind the deliveries.
+    let is_pending = |pulled: &Pulled| {
+        pulled.stream_seq > info.ack_floor.stream_seq && pulled.consumer_seq <= info.delivered.consumer_seq
+    };
+    if batch.len() == info.num_ack_pending && batch.iter().all(is_pending) {
+        return Ok((batch, Some(Claim { returned: claim.stream_seq, ..claim })));
+    }
+    drop(batch);
+    catch_up(api, &info, claim, max).await
+}
+
+/// Reads the next messages up to the claimed one from the stream.
+async fn catch_up(api: &Api<'_>, info: &ConsumerInfo, claim: Claim, max: usize) -> Result<Batch, SubscribeError> {
+    let stored = claim.returned.max(info.ack_floor.stream_seq);
+    if stored >= claim.stream_seq {
+        return Ok((Vec::new(), None));
+    }
+    let max = max.min(usize::try_from(claim.stream_seq - stored).unwrap_or(max));
+    let mut batch = api.replay(info, stored, max).await?;
+    // Without a message, give up the claim. The server redelivers the claimed message if it still exists.
+    let claim = batch.last().map(|last| Claim { returned: last.stream_seq, is_stored: false, ..claim });
+    batch.retain(|pulled| claim.as_ref().is_some_and(|claim| pulled.stream_seq <= claim.stream_seq));
+    Ok((batch, claim))
+}
+
+fn decode(format: &Format, message: &Message) -> Delivery {
+    Delivery::new(receive(format, message), || {
+        let headers = message.headers.iter().flat_map(HeaderMap::iter);
+        let headers = headers.filter_map(|(name, values)| Some((name.to_string(), values.last()?.as_str().to_owned())));
+        (headers.collect(), message.payload.clone())
+    })
+}

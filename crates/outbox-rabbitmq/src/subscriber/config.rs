@@ -1,0 +1,73 @@
+//! Subscriber configuration and its validation.
+
+use std::time::Duration;
+
+use lapin::types::ShortString;
+use lapin::uri::AMQPUri;
+use outbox_core::ConfigError;
+use outbox_core::wire::Format;
+
+use crate::config::RabbitMqConfig;
+
+/// RabbitMQ subscriber settings. `Debug` omits the URL, which contains the password.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RabbitMqSubscriberConfig {
+    /// The connection settings. Only `url`, `connect_timeout`, `heartbeat` and the TLS files are used.
+    /// `connect_timeout` also limits each request to the broker.
+    pub connection: RabbitMqConfig,
+    /// The name of an existing classic or quorum queue, 1 to 255 bytes.
+    pub queue: String,
+    /// The format that the relay publishes, except [`Format::Debezium`]. Default [`Format::Plain`].
+    pub format: Format,
+}
+
+impl RabbitMqSubscriberConfig {
+    /// Creates a default configuration for a broker and queue. See [`RabbitMqConfig::url`] for the URL syntax.
+    pub fn new(url: impl Into<String>, queue: impl Into<String>) -> Self {
+        Self::from_connection(RabbitMqConfig::new(url, ""), queue)
+    }
+
+    /// Creates a configuration with a publisher's URL, TLS files, heartbeat and connect timeout.
+    pub fn from_connection(connection: RabbitMqConfig, queue: impl Into<String>) -> Self {
+        Self { connection, queue: queue.into(), format: Format::default() }
+    }
+
+    /// Sets the message format.
+    #[must_use]
+    pub fn with_format(mut self, format: Format) -> Self {
+        self.format = format;
+        self
+    }
+
+    /// Sets the AMQP heartbeat, which determines the takeover time after a host or network failure. Whole seconds from
+    /// 1 to 3600. Default [`DEFAULT_HEARTBEAT`](crate::DEFAULT_HEARTBEAT).
+    #[must_use]
+    pub const fn with_heartbeat(mut self, heartbeat: Duration) -> Self {
+        self.connection.heartbeat = heartbeat;
+        self
+    }
+
+    /// Sets how long a connection attempt or a request may take, 100 ms to 1 h. Default
+    /// [`DEFAULT_CONNECT_TIMEOUT`](crate::DEFAULT_CONNECT_TIMEOUT).
+    #[must_use]
+    pub const fn with_connect_timeout(mut self, timeout: Duration) -> Self {
+        self.connection.connect_timeout = timeout;
+        self
+    }
+
+    /// Validates the settings, and returns the parsed URLs and queue name.
+    pub(super) fn check(&self) -> Result<(Vec<AMQPUri>, ShortString), ConfigError> {
+        let uris = self.connection.check_connecting().map_err(|mut errors| errors.remove(0))?;
+        if !(Duration::from_millis(100)..=Duration::from_secs(3600)).contains(&self.connection.connect_timeout) {
+            return Err(ConfigError::new("connect_timeout", "must be 100ms to 1h"));
+        }
+        if matches!(self.format, Format::Debezium) {
+            return Err(ConfigError::new("format", "debezium cannot be decoded; use plain or cloudevents"));
+        }
+        match ShortString::try_new(self.queue.as_str()) {
+            Ok(queue) if !self.queue.is_empty() => Ok((uris, queue)),
+            _ => Err(ConfigError::new("queue", "must be 1 to 255 bytes")),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Receives events from a queue in order, with one consumer at a time.
+
+mod config;
+mod session;
+
+use std::fmt;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use lapin::types::{AMQPValue, ShortString};
+use outbox_core::{ConfigError, Delivery, Headers, SubscribeError, Subscriber};
+use tokio::time::timeout;
+
+pub use self::config::RabbitMqSubscriberConfig;
+use self::session::{Failure, IDLE_WAIT, Session};
+use crate::connection::nodes::Nodes;
+use crate::receive::receive;
+
+/// A [`Subscriber`] for an existing classic or quorum queue. Streams are not supported.
+///
+/// # Order
+/// One subscriber consumes, with a prefetch of 1,000 messages. The others are standbys: they return empty batches and
+/// check once a second whether the queue still has a consumer. When the consumer's connection ends, RabbitMQ requeues
+/// its unacknowledged messages ahead of the rest.
+///
+/// - A classic queue needs no arguments, because the consumer is exclusive. `x-single-active-consumer` also works.
+/// - **Declare a quorum queue with `x-single-active-consumer`.** Quorum queues ignore the exclusive flag, and AMQP
+///   cannot read a queue's arguments. Without the argument, two consumers that register at the same moment both
+///   receive messages. `receive` fails when it sees a second consumer or a message that one requeued, but events may
+///   already be out of order.
+/// - The queue must have no other clients that consume or get messages. All subscribers stand by while another
+///   application consumes.
+/// - Priorities, message TTLs, `drop-head` overflow and a quorum queue's delivery limit reorder or discard messages,
+///   and are not checked. The delivery limit is 20 by default since RabbitMQ 4.0, and each lost connection counts
+///   against every prefetched message: raise or disable it.
+///
+/// # Takeover
+/// A standby takes over about a second after the consumer closes, is dropped or its process exits. After a host or
+/// network failure, the broker first waits two to three heartbeats: 20 to 30 s by default.
+pub struct RabbitMqSubscriber {
+    config: RabbitMqSubscriberConfig,
+    queue: ShortString,
+    nodes: Nodes,
+    /// Taken during each operation, so that an error or a cancellation closes the connection.
+    session: Option<Session>,
+}
+
+impl RabbitMqSubscriber {
+    /// Validates the configuration. The connection opens on first use.
+    ///
+    /// # Errors
+    /// Returns the first validation error, naming its field.
+    pub fn connect(config: RabbitMqSubscriberConfig) -> Result<Self, ConfigError> {
+        let (uris, queue) = config.check()?;
+        Ok(Self { config, queue, nodes: Nodes::new(uris), session: None })
+    }
+}
+
+impl fmt::Debug for RabbitMqSubscriber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RabbitMqSubscriber").field("queue", &self.config.queue).finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl Subscriber for RabbitMqSubscriber {
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        let (queue, limit) = (self.config.queue.as_str(), self.config.connection.connect_timeout);
+        // If the last batch was not acknowledged, reconnect so that it is redelivered first.
+        let current = self.session.take().filter(|session| !session.has_unacknowledged());
+        let mut session = if let Some(session) = current {
+            session
+        } else {
+            let connected = Box::pin(self.nodes.connect(&self.config.connection)).await;
+            let (connection, socket) = connected.map_err(|error| SubscribeError::new(error.to_string()))?;
+            within(limit, queue, Box::pin(Session::open(connection, socket, self.queue.clone()))).await?
+        };
+        within(limit, queue, Box::pin(session.claim())).await?;
+        let batch = within(limit + IDLE_WAIT, queue, Box::pin(session.receive(max))).await?;
+        self.session = Some(session);
+        let format = &self.config.format;
+        Ok(batch.into_iter().map(|message| Delivery::new(receive(format, &message), || original(message))).collect())
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        if let Some(mut session) = self.session.take() {
+            within(self.config.connection.connect_timeout, &self.config.queue, Box::pin(session.acknowledge())).await?;
+            self.session = Some(session);
+        }
+        Ok(())
+    }
+
+    async fn close(&mut self) {
+        if let Some(session) = self.session.take() {
+            Box::pin(session.close(self.config.connection.connect_timeout)).await;
+        }
+    }
+}
+
+/// Awaits an operation for at most `limit`, and names the queue if it fails.
+async fn within<T>(
+    limit: Duration,
+    queue: &str,
+    operation: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, SubscribeError> {
+    let cause = match timeout(limit, operation).await {
+        Ok(Ok(value)) => return Ok(value),
+        Ok(Err(Failure::Client(error))) => error.to_string(),
+        Ok(Err(Failure::Cancelled)) => "rabbitmq cancelled the consumer; the queue may have been deleted".to_owned(),
+        Ok(Err(Failure::Shared)) => "it has or had a second consumer, which can reorder events unless the queue is \
+                                     declared with x-single-active-consumer"
+            .to_owned(),
+        Err(_) => format!("rabbitmq did not respond within {limit:?}"),
+    };
+    Err(SubscribeError::new(format!("can't consume from the queue `{queue}`: {cause}")))
+}
+
+/// Returns the text headers and the body of a message.
+fn original(message: lapin::message::Delivery) -> (Headers, Bytes) {
+    let text = |value: &AMQPValue| match value {
+        AMQPValue::LongString(text) => String::from_utf8(text.as_bytes().to_vec()).ok(),
+        AMQPValue::ShortString(text) => Some(text.to_string()),
+        _ => None,
+    };
+    let table = message.properties.headers().iter().flat_map(|table| table.inner());
+    let mut headers: Headers = table.filter_map(|(name, value)| Some((name.to_string(), text(value)?))).collect();
+    if let Some(content_type) = message.properties.content_type() {
+        headers.insert("content-type".to_owned(), content_type.to_string());
+    }
+    (headers, message.data.into())
+}

@@ -1,0 +1,160 @@
+//! One connection to a queue, as either its only consumer or a standby.
+
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt};
+use lapin::message::Delivery;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
+use lapin::types::{FieldTable, ShortString};
+use lapin::{Channel, Connection, Consumer};
+use tokio::time::{sleep, timeout};
+
+use crate::connection::socket::SocketGuard;
+use crate::error::{ACCESS_REFUSED, Fault};
+
+/// How long a receive waits for a message, and a standby waits between attempts.
+pub(super) const IDLE_WAIT: Duration = Duration::from_secs(1);
+
+/// The maximum number of unacknowledged messages. It must be equal for all subscribers: a quorum queue redelivers in
+/// the order of requeueing, so a subscriber that took only some requeued messages and failed would reorder them.
+const PREFETCH: u16 = 1000;
+
+/// The reason that a session cannot continue.
+pub(super) enum Failure {
+    Client(lapin::Error),
+    /// The broker cancelled the consumer.
+    Cancelled,
+    /// Another consumer is or was registered at the same time.
+    Shared,
+}
+
+impl From<lapin::Error> for Failure {
+    fn from(error: lapin::Error) -> Self {
+        Self::Client(error)
+    }
+}
+
+pub(super) struct Session {
+    /// Must be dropped first. Dropping `consumer` on an open socket sends `basic.cancel`, which admits the next
+    /// consumer before the unacknowledged messages are requeued.
+    _socket: SocketGuard,
+    connection: Connection,
+    channel: Channel,
+    queue: ShortString,
+    /// `None` on a standby.
+    consumer: Option<Consumer>,
+    /// Whether a first delivery has arrived. Requeued messages precede all of those.
+    has_first_delivery: bool,
+    /// The delivery tag of the last message of the unacknowledged batch.
+    unacknowledged: Option<u64>,
+}
+
+impl Session {
+    pub(super) async fn open(connection: Connection, socket: SocketGuard, queue: ShortString) -> Result<Self, Failure> {
+        let channel = open_channel(&connection).await?;
+        Ok(Self {
+            _socket: socket,
+            connection,
+            channel,
+            queue,
+            consumer: None,
+            has_first_delivery: false,
+            unacknowledged: None,
+        })
+    }
+
+    pub(super) const fn has_unacknowledged(&self) -> bool {
+        self.unacknowledged.is_some()
+    }
+
+    /// Becomes the consumer if the queue has none. Does nothing if this session is already the consumer.
+    pub(super) async fn claim(&mut self) -> Result<(), Failure> {
+        if self.consumer.is_some() {
+            return Ok(());
+        }
+        // A classic queue with single active consumer refuses every exclusive consumer, even when it has no other.
+        for exclusive in [true, false] {
+            // Quorum queues ignore the exclusive flag, so a standby must not register.
+            if consumer_count(&self.channel, &self.queue).await? > 0 {
+                break;
+            }
+            let options = BasicConsumeOptions { exclusive, ..BasicConsumeOptions::default() };
+            let result =
+                self.channel.basic_consume(self.queue.clone(), "".into(), options, FieldTable::default()).await;
+            match result {
+                Ok(consumer) => {
+                    self.consumer = Some(consumer);
+                    tracing::info!(queue = %self.queue, "consuming from rabbitmq");
+                    break;
+                }
+                // The refusal closes the channel.
+                Err(error) if is_in_exclusive_use(&error) => self.channel = open_channel(&self.connection).await?,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits up to [`IDLE_WAIT`] for a message, and returns it with those already prefetched.
+    pub(super) async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, Failure> {
+        let mut batch = Vec::new();
+        let Some(consumer) = &mut self.consumer else {
+            tracing::debug!(queue = %self.queue, "queue has another consumer; standing by");
+            sleep(IDLE_WAIT).await;
+            return Ok(batch);
+        };
+        while batch.len() < max {
+            let next = if batch.is_empty() {
+                timeout(IDLE_WAIT, consumer.next()).await.ok()
+            } else {
+                consumer.next().now_or_never()
+            };
+            let Some(next) = next else { break };
+            let message = next.ok_or(Failure::Cancelled)??;
+            if message.redelivered && self.has_first_delivery {
+                return Err(Failure::Shared);
+            }
+            self.has_first_delivery |= !message.redelivered;
+            batch.push(message);
+        }
+        // The round trip also rejects messages that were prefetched on a connection that has since been lost.
+        if consumer_count(&self.channel, &self.queue).await? > 1 {
+            return Err(Failure::Shared);
+        }
+        self.unacknowledged = batch.last().map(|message| message.delivery_tag);
+        Ok(batch)
+    }
+
+    /// Acknowledges the last batch and waits until the broker has read the acknowledgement.
+    pub(super) async fn acknowledge(&mut self) -> Result<(), Failure> {
+        if let Some(tag) = self.unacknowledged.take() {
+            self.channel.basic_ack(tag, BasicAckOptions { multiple: true }).await?;
+            // `basic.ack` has no reply, but the broker handles the methods of a channel in order.
+            consumer_count(&self.channel, &self.queue).await?;
+        }
+        Ok(())
+    }
+
+    /// Closes the connection, which removes the consumer and requeues its messages in one step.
+    pub(super) async fn close(self, limit: Duration) {
+        // Errors can be ignored: dropping the session shuts down the socket.
+        let _ = timeout(limit, self.connection.close(200, "OK".into())).await;
+    }
+}
+
+async fn open_channel(connection: &Connection) -> lapin::Result<Channel> {
+    let channel = connection.create_channel().await?;
+    channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
+    Ok(channel)
+}
+
+/// Fails if the queue is missing.
+async fn consumer_count(channel: &Channel, queue: &ShortString) -> lapin::Result<u32> {
+    let passive = QueueDeclareOptions::default().passive();
+    Ok(channel.queue_declare(queue.clone(), passive, FieldTable::default()).await?.consumer_count())
+}
+
+/// A missing permission has the same reply code, so only the text identifies this refusal.
+fn is_in_exclusive_use(error: &lapin::Error) -> bool {
+    matches!(Fault::of(error), Fault::Closed(ACCESS_REFUSED, text) if text.contains("in exclusive use"))
+}

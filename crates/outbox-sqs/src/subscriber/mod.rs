@@ -1,0 +1,224 @@
+//! The subscriber, which receives a batch with one request and deletes it with another.
+
+mod config;
+
+use std::error::Error;
+use std::time::Duration;
+use std::{fmt, mem};
+
+use async_trait::async_trait;
+use aws_sdk_sqs::Client;
+use aws_sdk_sqs::config::http::HttpResponse;
+use aws_sdk_sqs::config::{Builder, ProvideCredentials};
+use aws_sdk_sqs::error::{BuildError, ProvideErrorMetadata, SdkError};
+use aws_sdk_sqs::types::{
+    BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry, Message,
+};
+use outbox_core::{ConfigError, Delivery, Errors, Headers, SubscribeError, Subscriber};
+use tokio::time::timeout;
+
+pub use self::config::{DEFAULT_VISIBILITY_TIMEOUT, SqsSubscriberConfig};
+use crate::connection;
+use crate::error::{Fault, chain, describe, fault_of, server_message};
+
+/// The SQS limit on messages received or deleted per request.
+const MAX_BATCH: i32 = 10;
+/// The long-polling wait. Must not be zero, because short polling queries only a subset of SQS servers.
+const WAIT_SECONDS: u8 = 1;
+
+/// Receives events from one existing SQS queue, at most 10 per batch. Run several subscribers for more throughput.
+///
+/// # Order
+/// **Only a FIFO queue keeps the "no gaps" rule of [`Subscriber`].** SQS locks a message group while any of its
+/// messages is in flight, and the publisher groups messages by aggregate ID. A standard queue is accepted and delivers
+/// at least once, but **in no particular order**.
+///
+/// SQS skips a message that exceeds the queue's retention period or that a redrive policy moves to a dead-letter queue.
+/// Both create a gap, so set a long retention period and no redrive policy.
+///
+/// # Takeover
+/// After a crash or a lost `ReceiveMessage` response, the affected groups stay locked until the
+/// [visibility timeout](SqsSubscriberConfig::visibility_timeout) expires, and then resume at their oldest message.
+/// [`close`](Subscriber::close) releases the unacknowledged batch immediately.
+///
+/// If only part of a batch is deleted, acknowledging fails. The remaining messages are delivered again after the
+/// visibility timeout, as duplicates of messages that the caller has stored.
+///
+/// # Permissions
+/// Requires `sqs:ReceiveMessage`, `sqs:DeleteMessage` and `sqs:ChangeMessageVisibility`, and `kms:Decrypt` if the queue
+/// uses a KMS key.
+pub struct SqsSubscriber {
+    config: SqsSubscriberConfig,
+    client: Client,
+    overrides: Builder,
+    /// The receipt handles of the last batch, until it is acknowledged.
+    receipts: Vec<String>,
+}
+
+impl SqsSubscriber {
+    /// Validates the configuration and creates a client with its access key. The only I/O is reading `ca_file`.
+    ///
+    /// # Errors
+    /// Returns all validation errors, each naming its field. A missing access key is an error.
+    pub fn connect(config: SqsSubscriberConfig) -> Result<Self, Errors<ConfigError>> {
+        let client = connection::checked_client(&config.queue, connection::credentials(&config.queue), config.check())?;
+        Ok(Self::new(client, config))
+    }
+
+    /// Like [`connect`](Self::connect), with a credentials provider such as a role, a profile or instance credentials.
+    /// The configuration must not contain an access key.
+    ///
+    /// # Errors
+    /// Returns all validation errors, each naming its field.
+    pub fn connect_with(
+        config: SqsSubscriberConfig,
+        credentials: impl ProvideCredentials + 'static,
+    ) -> Result<Self, Errors<ConfigError>> {
+        let credentials = connection::provider(&config.queue, credentials)?;
+        let client = connection::checked_client(&config.queue, Some(credentials), config.check())?;
+        Ok(Self::new(client, config))
+    }
+
+    /// Uses an existing client with its own TLS, credentials, proxy or endpoint.
+    ///
+    /// Ignores the region, endpoint, access key and `ca_file`. Overrides the client's retry policy and connect timeout
+    /// for each request.
+    ///
+    /// # Errors
+    /// Returns all validation errors, each naming its field.
+    pub fn from_client(client: Client, config: SqsSubscriberConfig) -> Result<Self, Errors<ConfigError>> {
+        let errors = config.check();
+        if errors.is_empty() { Ok(Self::new(client, config)) } else { Err(errors.into()) }
+    }
+
+    fn new(client: Client, config: SqsSubscriberConfig) -> Self {
+        Self { overrides: connection::request_overrides(&config.queue), client, config, receipts: Vec::new() }
+    }
+
+    /// Makes messages visible again, which unlocks their groups.
+    async fn release(&self, receipts: Vec<String>) -> Result<(), SubscribeError> {
+        let context = self.context("release messages of");
+        let entries = entries(receipts, &context, |id, receipt| {
+            let entry = ChangeMessageVisibilityBatchRequestEntry::builder().id(id);
+            entry.receipt_handle(receipt).visibility_timeout(0).build()
+        })?;
+        let request = self.client.change_message_visibility_batch().queue_url(&self.config.queue.queue_url);
+        let request = request.set_entries(Some(entries));
+        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let response = self.response(sent, &context).await?;
+        check_entries(response.failed(), &context)
+    }
+
+    /// Waits for the response to a request until the timeout.
+    async fn response<T, E: Error + ProvideErrorMetadata + 'static>(
+        &self,
+        sent: impl Future<Output = Result<T, SdkError<E, HttpResponse>>>,
+        context: &str,
+    ) -> Result<T, SubscribeError> {
+        let limit = self.config.queue.request_timeout + Duration::from_secs(WAIT_SECONDS.into());
+        match timeout(limit, sent).await {
+            Ok(result) => result.map_err(|error| request_error(&error, context)),
+            Err(_) => Err(SubscribeError::new(format!("{context}: no response from sqs within {limit:?}"))),
+        }
+    }
+
+    /// Returns the start of an error message, which names the queue.
+    fn context(&self, action: &str) -> String {
+        format!("cannot {action} SQS queue `{}`", self.config.queue.queue_url.rsplit('/').next().unwrap_or_default())
+    }
+
+    fn decode(&self, message: &Message) -> Delivery {
+        Delivery::new(crate::receive::receive(&self.config.queue.format, message), || {
+            let attributes = message.message_attributes().into_iter().flatten();
+            let headers: Headers =
+                attributes.filter_map(|(name, value)| Some((name.clone(), value.string_value()?.to_owned()))).collect();
+            (headers, message.body().unwrap_or_default().as_bytes().to_vec().into())
+        })
+    }
+}
+
+#[async_trait]
+impl Subscriber for SqsSubscriber {
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        self.receipts.clear();
+        if max == 0 {
+            return Ok(Vec::new());
+        }
+        let context = self.context("receive from");
+        let request = self
+            .client
+            .receive_message()
+            .queue_url(&self.config.queue.queue_url)
+            .max_number_of_messages(i32::try_from(max).unwrap_or(MAX_BATCH).min(MAX_BATCH))
+            .wait_time_seconds(WAIT_SECONDS.into())
+            .visibility_timeout(i32::try_from(self.config.visibility_timeout.as_secs()).unwrap_or(i32::MAX))
+            .message_attribute_names("All");
+        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let messages = self.response(sent, &context).await?.messages.unwrap_or_default();
+        let receipts: Option<Vec<String>> = messages.iter().map(|message| message.receipt_handle.clone()).collect();
+        self.receipts =
+            receipts.ok_or_else(|| SubscribeError::new(format!("{context}: a message has no receipt handle")))?;
+        Ok(messages.iter().map(|message| self.decode(message)).collect())
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        if self.receipts.is_empty() {
+            return Ok(());
+        }
+        let context = self.context("delete messages from");
+        let entries = entries(mem::take(&mut self.receipts), &context, |id, receipt| {
+            DeleteMessageBatchRequestEntry::builder().id(id).receipt_handle(receipt).build()
+        })?;
+        let request = self.client.delete_message_batch().queue_url(&self.config.queue.queue_url);
+        let request = request.set_entries(Some(entries));
+        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let response = self.response(sent, &context).await?;
+        check_entries(response.failed(), &context)
+    }
+
+    async fn close(&mut self) {
+        let receipts = mem::take(&mut self.receipts);
+        if receipts.is_empty() {
+            return;
+        }
+        if let Err(error) = self.release(receipts).await {
+            tracing::warn!(%error, "messages not released; sqs redelivers them after the visibility timeout");
+        }
+    }
+}
+
+impl fmt::Debug for SqsSubscriber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SqsSubscriber").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
+/// Builds the entries of a batch request. `entry` receives an entry ID and a receipt handle.
+fn entries<T>(
+    receipts: Vec<String>,
+    context: &str,
+    entry: impl Fn(String, String) -> Result<T, BuildError>,
+) -> Result<Vec<T>, SubscribeError> {
+    let entries: Result<Vec<T>, BuildError> =
+        receipts.into_iter().enumerate().map(|(index, receipt)| entry(index.to_string(), receipt)).collect();
+    entries.map_err(|error| SubscribeError::new(format!("{context}: {error}")))
+}
+
+/// Fails if SQS refused any entry of a batch request, which it reports in a successful response.
+fn check_entries(failed: &[BatchResultErrorEntry], context: &str) -> Result<(), SubscribeError> {
+    let Some(first) = failed.first() else { return Ok(()) };
+    let reason = server_message(first.code(), first.message().unwrap_or_default());
+    Err(SubscribeError::new(format!("{context}: sqs refused {} of the batch's entries: {reason}", failed.len())))
+}
+
+fn request_error<E>(error: &SdkError<E, HttpResponse>, context: &str) -> SubscribeError
+where
+    E: Error + ProvideErrorMetadata + 'static,
+{
+    let detail = describe(error, context);
+    // Add the cause only if nothing was sent; an error from parsing a response could quote a payload.
+    SubscribeError::new(match (fault_of(error), chain(error).last()) {
+        (Fault::NotConnected | Fault::NoCredentials, Some(cause)) => format!("{detail}: {cause}"),
+        _ => detail,
+    })
+}
