@@ -52,7 +52,9 @@ const SUITES: [Suite; 13] = [
     suite("Quickstart", "curl", &["curl"], "curl", || Ok(())),
     extended(suite("NATS 2.11 cluster", "nats-2.11", &[], PYTHON, || nats::Binary::pinned("2.11.11").map(drop))),
     suite("CloudEvents SDK", "cloudevents-sdk", &["python3"], PYTHON, || install::cloudevents_sdk(&progress).map(drop)),
-    suite("Python producer", "python", &["python3"], PYTHON, || drivers::psycopg(&progress).map(drop)),
+    suite("Python examples", "python", &["python3"], PYTHON, || {
+        drivers::psycopg(&progress).and_then(|_| drivers::pika(&progress)).map(drop)
+    }),
     suite("Node.js producer", "node", &["node"], NODE, || drivers::node_pg(&progress).map(drop)),
     suite("Java producer", "java", &["java"], "JDK 17 or later", || drivers::jdbc(&progress).map(drop)),
     extended(suite("Console in a browser", "browser", &["node"], NODE, || browser::playwright(&progress).map(drop))),

@@ -65,6 +65,12 @@ fn rules() -> Vec<Rule> {
             remedy: "the examples must compile without a broker: put client code behind that broker's feature",
         },
         Rule {
+            package: "outbox-consumer",
+            features: vec!["--all-features"],
+            forbidden: [others("outbox-pg"), ALWAYS_FORBIDDEN.to_vec()].concat(),
+            remedy: "a consumer compiles only its own broker: use `dyn Subscriber`",
+        },
+        Rule {
             package: "outbox-producer",
             features: vec!["--all-features"],
             forbidden: [others(""), ALWAYS_FORBIDDEN.to_vec()].concat(),

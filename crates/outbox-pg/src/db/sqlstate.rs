@@ -15,6 +15,8 @@ pub(crate) const MISSING_OBJECT: States = States(&["42P01", "3F000", "42703"]);
 pub(crate) const PREPARED_MISMATCH: States = States(&["26000", "42P05"]);
 /// Untranslatable character, character not in repertoire, or check violation.
 pub(crate) const REJECTED_TEXT: States = States(&["22P05", "22021", "23514"]);
+/// Data exception, check violation, or a limit such as the nesting depth of JSON.
+pub(crate) const REJECTED_VALUE: States = States(&["22", "23514", "54"]);
 /// Invalid authorization, or the protocol violation with which PgBouncer reports it.
 pub(crate) const LOGIN_REJECTED: States = States(&["28", "08P01"]);
 /// Outages, login failures and rollbacks, which could hit any statement.

@@ -19,6 +19,8 @@
 //! # }
 //! ```
 
+mod queue;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +28,7 @@ use outbox_core::{EventId, MAX_NAME_BYTES};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
 use thiserror::Error;
 
+pub use self::queue::LocalQueue;
 use crate::SchemaName;
 use crate::db::sqlstate;
 
@@ -227,6 +230,28 @@ impl Inbox {
     /// # Cancel safety
     /// Dropping the future may leave the purge incomplete.
     pub async fn purge(&self, conn: &mut PgConnection, retention: Duration) -> Result<u64, InboxError> {
+        self.delete_old(conn, None, retention).await
+    }
+
+    /// Like [`purge`](Self::purge), for the entries of one consumer only.
+    ///
+    /// # Errors
+    /// See [`purge`](Self::purge).
+    pub async fn purge_consumer(
+        &self,
+        conn: &mut PgConnection,
+        consumer: &str,
+        retention: Duration,
+    ) -> Result<u64, InboxError> {
+        self.delete_old(conn, Some(consumer), retention).await
+    }
+
+    async fn delete_old(
+        &self,
+        conn: &mut PgConnection,
+        consumer: Option<&str>,
+        retention: Duration,
+    ) -> Result<u64, InboxError> {
         if retention < MIN_RETENTION {
             return Err(InboxError::ShortRetention { given: retention });
         }
@@ -234,7 +259,7 @@ impl Inbox {
         let mut purged = 0;
         loop {
             let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.purge))).persistent(self.named);
-            let query = query.bind(micros).bind(i64::from(PURGE_BATCH));
+            let query = query.bind(micros).bind(i64::from(PURGE_BATCH)).bind(consumer);
             let mut tx = conn.begin().await?;
             let done = query.execute(&mut *tx).await.map_err(|error| self.error(error))?.rows_affected();
             tx.commit().await?;

@@ -1,0 +1,211 @@
+//! Configures and assembles a consumer.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{ConfigError, Decode, Errors, Subscriber, TypeNames};
+use outbox_pg::inbox::{DEFAULT_RETENTION, Inbox, LocalQueue, MIN_RETENTION};
+use outbox_pg::{Outbox, PgConfig, SchemaName};
+use outbox_relay::{PgRelay, RouteConfig};
+use sqlx::PgPool;
+use sqlx::postgres::PgPoolOptions;
+
+use super::Consumer;
+use crate::dispatcher::Dispatcher;
+use crate::handler::{Handler, Handlers};
+use crate::health::ConsumerHealth;
+use crate::intake::{Intake, Store};
+use crate::upkeep::Upkeep;
+
+/// Leaves room for `consumer_` in a schema name.
+const MAX_NAME_BYTES: usize = 50;
+
+/// How long a handler waits for a connection before the database counts as unavailable.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Added to the handler's timeout to get the route's. It covers getting a connection from any pool, and the commit.
+const TRANSACTION_MARGIN: Duration = Duration::from_secs(40);
+
+/// Builds a [`Consumer`]. `S` is the type of the handlers' state.
+pub struct ConsumerBuilder<S = ()> {
+    name: String,
+    database: PgConfig,
+    subscriber: Box<dyn Subscriber>,
+    state: S,
+    handlers: Handlers<S>,
+    repeated: Vec<TypeNames>,
+    route: RouteConfig,
+    pool: Option<PgPool>,
+    inbox: Inbox,
+    concurrency: u32,
+    timeout: Duration,
+    max_backlog: u64,
+    retention: Option<Duration>,
+    migrates: bool,
+}
+
+impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
+    pub(crate) fn new(name: String, database: PgConfig, subscriber: Box<dyn Subscriber>, state: S) -> Self {
+        Self {
+            route: RouteConfig::new(&name),
+            name,
+            database,
+            subscriber,
+            state,
+            handlers: Handlers::new(),
+            repeated: Vec::new(),
+            pool: None,
+            inbox: Inbox::default(),
+            concurrency: 8,
+            timeout: Duration::from_secs(30),
+            max_backlog: 50_000,
+            retention: Some(DEFAULT_RETENTION),
+            migrates: true,
+        }
+    }
+
+    /// Registers `async fn(event: E, cx: &mut Context) -> HandlerResult` for the aggregate and event types of `E`. Events
+    /// that no handler has are acknowledged, skipped and counted.
+    #[must_use]
+    pub fn on<E: Decode>(mut self, handler: impl for<'a> Handler<'a, E, S>) -> Self {
+        self.repeated.extend(self.handlers.add(handler));
+        self
+    }
+
+    /// Sets how many handlers run at once, from 1 to 1,000, each on a connection of its own. Default 8.
+    #[must_use]
+    pub const fn with_concurrency(mut self, handlers: u32) -> Self {
+        self.concurrency = handlers;
+        self
+    }
+
+    /// Sets the timeout of one handler call, from 10 ms to 1 hour. Default 30 s.
+    #[must_use]
+    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Stops receiving while the local queue holds this many events, so that a backlog stays in the broker. Each replica
+    /// checks for itself. Default 50,000.
+    #[must_use]
+    pub const fn with_max_backlog(mut self, events: u64) -> Self {
+        self.max_backlog = events;
+        self
+    }
+
+    /// Adjusts attempts, backoff, `on_dead` and the lease, as for a relay's route. Its filter and `publish_timeout` are
+    /// ignored.
+    #[must_use]
+    pub fn with_route(mut self, adjust: impl FnOnce(RouteConfig) -> RouteConfig) -> Self {
+        self.route = adjust(self.route);
+        self
+    }
+
+    /// Runs the handlers on your own pool, which must lead to the same database. By default the consumer opens one, to
+    /// the first host of the connection string and without its password source.
+    #[must_use]
+    pub fn with_pool(mut self, pool: PgPool) -> Self {
+        self.pool = Some(pool);
+        self
+    }
+
+    /// Sets the inbox that records received event IDs. Default: the schema `inbox`.
+    #[must_use]
+    pub fn with_inbox(mut self, inbox: Inbox) -> Self {
+        self.inbox = inbox;
+        self
+    }
+
+    /// Sets how long event IDs are kept to detect duplicates: at least 14 days, or `None` to never purge. Default 30 days.
+    #[must_use]
+    pub const fn with_inbox_retention(mut self, retention: Option<Duration>) -> Self {
+        self.retention = retention;
+        self
+    }
+
+    /// Does not create or upgrade the local queue and the inbox at startup, for a role that may not.
+    #[must_use]
+    pub const fn without_migrations(mut self) -> Self {
+        self.migrates = false;
+        self
+    }
+
+    /// Builds the consumer without connecting. Must be called within a Tokio runtime.
+    ///
+    /// # Errors
+    /// Names every invalid setting.
+    pub fn build(self) -> Result<Consumer, Errors<ConfigError>> {
+        let problems = self.problems();
+        if !problems.is_empty() {
+            return Err(problems.into());
+        }
+        let schema = SchemaName::new(format!("consumer_{}", self.name));
+        let schema = schema.map_err(|error| vec![ConfigError::new("name", error.to_string())])?;
+        let outbox = Arc::new(Outbox::new(self.database.schema.clone()));
+        let database = self.database.with_schema(schema.clone());
+        let options = database.connect_options().map_err(|error| vec![error])?;
+        let pool = self.pool.unwrap_or_else(|| {
+            // A closed connection fails at BEGIN, before the handler runs, so a ping for each event is not needed.
+            let pool = PgPoolOptions::new().max_connections(self.concurrency).test_before_acquire(false);
+            pool.acquire_timeout(ACQUIRE_TIMEOUT).connect_lazy_with(options)
+        });
+        let (queue, handled) = (LocalQueue::new(&self.inbox, &self.name, schema), self.handlers.names());
+        let dispatcher = Dispatcher {
+            handlers: self.handlers,
+            state: Arc::new(self.state),
+            pool,
+            queue: queue.clone(),
+            outbox,
+            concurrency: self.concurrency as usize,
+            timeout: self.timeout,
+        };
+        let route = self
+            .route
+            .with_filter(outbox_core::Filter::default())
+            .with_publish_timeout(self.timeout + TRANSACTION_MARGIN);
+        let relay =
+            PgRelay::builder(database.clone()).with_name(&self.name).route(route, Arc::new(dispatcher)).build()?;
+        let health = ConsumerHealth::new(&self.name, relay.health());
+        let store = Store { database: database.clone(), queue, connection: None };
+        let intake = Intake::new(self.subscriber, handled, self.max_backlog, store, health.clone());
+        let upkeep =
+            Upkeep { name: self.name, database, inbox: self.inbox, migrates: self.migrates, retention: self.retention };
+        Ok(Consumer { relay, intake, upkeep, health })
+    }
+
+    fn problems(&self) -> Vec<ConfigError> {
+        let is_name = (1..=MAX_NAME_BYTES).contains(&self.name.len())
+            && self.name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
+        let needs_pool = self.pool.is_none() && self.database.password_source.is_some();
+        let rules = [
+            (is_name, "name", "must have 1 to 50 lowercase letters, digits, `_` or `-`"),
+            (!self.handlers.names().is_empty(), "on", "register at least one handler"),
+            ((1..=1_000).contains(&self.concurrency), "concurrency", "must be 1 to 1,000"),
+            (
+                (Duration::from_millis(10)..=Duration::from_hours(1)).contains(&self.timeout),
+                "timeout",
+                "must be 10ms to 1h",
+            ),
+            (self.max_backlog > 0, "max_backlog", "must be at least 1"),
+            (self.retention.is_none_or(|keep| keep >= MIN_RETENTION), "inbox_retention", "must be at least 14 days"),
+            (!needs_pool, "pool", "the default pool cannot use a password source; pass one to `with_pool`"),
+        ];
+        let broken =
+            rules.into_iter().filter(|(holds, ..)| !holds).map(|(_, field, problem)| ConfigError::new(field, problem));
+        let repeated = self.repeated.iter().map(|(aggregate_type, event_type)| {
+            ConfigError::new(
+                "on",
+                format!("two handlers have the event `{event_type}` of aggregate type `{aggregate_type}`"),
+            )
+        });
+        broken.chain(repeated).collect()
+    }
+}
+
+impl<S> fmt::Debug for ConsumerBuilder<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConsumerBuilder").field("name", &self.name).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,76 @@
+//! What a handler receives besides its event.
+
+use std::fmt;
+use std::sync::Arc;
+
+use outbox_core::{Envelope, Event, EventId, NewEvent};
+use outbox_pg::Outbox;
+use outbox_relay::HandlerError;
+use sqlx::{PgConnection, PgTransaction};
+
+/// The W3C headers that tie events to one trace.
+const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
+
+/// An event's metadata, the open transaction that handles it, and the application's state.
+///
+/// | The handler | Result |
+/// |---|---|
+/// | returns `Ok` | the transaction commits and the event leaves the queue |
+/// | returns an error, panics or times out | rolled back; retried after a backoff, then dead-lettered |
+/// | returns the `sqlx` error of a database outage | rolled back; retried without using an attempt |
+/// | returns a [`PublishError`](outbox_core::PublishError) | rolled back; `Rejected` dead-letters at once, and `Unavailable` pauses all events without using an attempt |
+///
+/// A handler can run more than once for an event; only its transaction is exactly once. For an external call, pass the
+/// event ID as an idempotency key, or [enqueue](Self::enqueue) an event. Never send `COMMIT` or `ROLLBACK`.
+pub struct Context<S = ()> {
+    pub(crate) tx: PgTransaction<'static>,
+    pub(crate) event: Envelope,
+    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) state: Arc<S>,
+}
+
+impl<S> Context<S> {
+    /// Returns the event's ID, names, headers, creation time and undecoded payload.
+    #[must_use]
+    pub const fn event(&self) -> &Envelope {
+        &self.event
+    }
+
+    /// Returns the transaction's connection, for `execute` and `fetch`.
+    pub fn db(&mut self) -> &mut PgConnection {
+        &mut self.tx
+    }
+
+    /// Returns the transaction, for savepoints and for [`Outbox::in_transaction`].
+    pub const fn tx(&mut self) -> &mut PgTransaction<'static> {
+        &mut self.tx
+    }
+
+    /// Returns the value that was passed to [`Consumer::builder_with_state`](crate::Consumer::builder_with_state).
+    #[must_use]
+    pub const fn state(&self) -> &Arc<S> {
+        &self.state
+    }
+
+    /// Writes an event to this service's outbox, in the same transaction. Unless it has its own `traceparent`, it
+    /// continues the trace of the event being handled.
+    ///
+    /// # Errors
+    /// Fails if the event is invalid, the outbox is not migrated or the database fails.
+    pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, HandlerError> {
+        let is_traced = event.headers().keys().any(|name| name.eq_ignore_ascii_case(TRACE_HEADERS[0]));
+        let mut copy = NewEvent::copy_of(event)?;
+        for name in TRACE_HEADERS.into_iter().filter(|_| !is_traced) {
+            if let Some(value) = self.event.header(name) {
+                copy = copy.with_header(name, value);
+            }
+        }
+        Ok(self.outbox.in_transaction(&mut self.tx).enqueue(&copy).await?)
+    }
+}
+
+impl<S> fmt::Debug for Context<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context").field("event_id", &self.event.event_id).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,60 @@
+//! Typed event handlers that are the same on every broker.
+//!
+//! A [`Consumer`] receives events from a [`Subscriber`](outbox_core::Subscriber), stores them once in a *local queue* in
+//! your PostgreSQL database, and acknowledges them. An embedded relay then calls your handlers, each in a transaction.
+//!
+//! - A handler's database effects commit exactly once.
+//! - An aggregate's events are handled in the order in which the broker delivered them, across retries, crashes and
+//!   replicas. Different aggregates are handled concurrently.
+//! - A failing event is retried and then dead-lettered. The local queue is an outbox schema, so `outbox-relay`'s commands
+//!   and console work on it.
+//!
+//! # Example
+//!
+//! ```no_run
+//! use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig};
+//!
+//! #[derive(serde::Serialize, serde::Deserialize, outbox_core::Event)]
+//! #[event(aggregate_type = "order", event_type = "order.placed")]
+//! struct OrderPlaced {
+//!     #[event(aggregate_id)]
+//!     order: i64,
+//! }
+//!
+//! async fn bill(event: OrderPlaced, cx: &mut Context) -> HandlerResult {
+//!     sqlx::query("INSERT INTO invoices (order_id) VALUES ($1)").bind(event.order).execute(cx.db()).await?;
+//!     Ok(())
+//! }
+//!
+//! # async fn example(subscriber: impl outbox_core::Subscriber) -> Result<(), Box<dyn std::error::Error>> {
+//! // `subscriber` comes from a broker's crate, with its `subscriber` feature.
+//! let consumer = Consumer::builder("billing", PgConfig::new("postgres://localhost/app"), subscriber).on(bill).build()?;
+//! consumer.run(tokio::signal::ctrl_c()).await??;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Cargo features
+//!
+//! This crate has no features, and depends on no broker.
+//!
+//! # Where to go next
+//!
+//! [`Context`] describes what a handler can do and how it fails, and [`ConsumerBuilder`] lists the settings. The manual's
+//! page is `docs/consuming.md`.
+
+mod consumer;
+mod context;
+mod dispatcher;
+mod handler;
+mod health;
+mod intake;
+mod upkeep;
+
+pub use consumer::Consumer;
+pub use consumer::builder::ConsumerBuilder;
+pub use context::Context;
+pub use handler::{Handler, HandlerResult};
+pub use health::{ConsumerCounters, ConsumerHealth};
+pub use outbox_pg::{PgConfig, SchemaName};
+pub use outbox_relay::{HandlerError, OnDead, RouteConfig, RunError};
