@@ -14,6 +14,8 @@ use crate::{Result, ServiceError};
 /// The Python driver, with a bundled libpq.
 const PSYCOPG: [&str; 2] = ["psycopg==3.3.10", "psycopg-binary==3.3.10"];
 
+const PIKA: &str = "pika==1.3.2";
+
 /// The Node.js driver.
 const NODE_PG: &str = "pg@8.23.1";
 
@@ -25,18 +27,30 @@ const JDBC: &str = "libpostgresql-jdbc-java";
 /// # Errors
 /// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
 pub fn psycopg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    let target = make_base_dir()?.join("psycopg");
-    if target.join("psycopg").is_dir() {
+    pip("psycopg", &PSYCOPG, progress)
+}
+
+/// Like [`psycopg`], for the Python consumer's RabbitMQ client.
+///
+/// # Errors
+/// See [`psycopg`].
+pub fn pika(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    pip("pika", &[PIKA], progress)
+}
+
+fn pip(module: &str, packages: &[&str], progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    let target = make_base_dir()?.join(module);
+    if target.join(module).is_dir() {
         return Ok(target);
     }
-    progress("psycopg: downloading with pip (about 5 MB)");
+    progress(&format!("{module}: downloading with pip (at most 5 MB)"));
     let work = recreate_dir(&staging_path(&target))?;
     run(Command::new("python3")
         .args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"])
         .args(["--only-binary", ":all:", "--root-user-action", "ignore", "--target"])
         .arg(&work)
-        .args(PSYCOPG))
-    .map_err(|error| unavailable("psycopg", "python3 with pip", &error))?;
+        .args(packages))
+    .map_err(|error| unavailable(module, "python3 with pip", &error))?;
     move_into_place(&work, &target)?;
     remove(&work)?;
     Ok(target)

@@ -12,6 +12,7 @@ use super::enqueue::EnqueueArgs;
 use super::events::EventsCommand;
 use super::generate::{Generate, version};
 use super::history::PurgeArgs;
+use super::inbox::InboxCommand;
 use super::migrate::SqlArgs;
 use super::output::Output;
 use super::retries::RetriesCommand;
@@ -177,6 +178,10 @@ pub(crate) enum Command {
     /// Relays with a `[capture]` section do the capturing. Changes are recorded in the `audit` table.
     #[command(subcommand, after_help = super::wal::EXAMPLES)]
     Wal(WalCommand),
+
+    /// Create or purge the inbox table with which a consumer skips duplicates
+    #[command(subcommand, after_help = super::inbox::EXAMPLES)]
+    Inbox(InboxCommand),
 
     /// Write events to the outbox in one transaction
     #[command(after_help = super::enqueue::EXAMPLES)]

@@ -16,6 +16,7 @@ mod filter;
 pub mod fuzzing;
 mod generate;
 mod history;
+mod inbox;
 mod init;
 mod list;
 mod logging;
@@ -37,6 +38,7 @@ use std::sync::Arc;
 use clap::{CommandFactory as _, Parser as _};
 
 use self::args::{Args, Command, Invocation, Migrate};
+use self::inbox::InboxCommand;
 use self::output::{Output, render_failure};
 use crate::admin::{AdminService, CaptureService, Limits, LocalConfig};
 use crate::failure::Failure;
@@ -93,6 +95,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     let needs = match &command {
         Command::Run | Command::Check { .. } => Needs { database: true, route: true },
         Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => Needs { database: args.outbox.is_some(), route: false },
+        Command::Inbox(InboxCommand::Sql { .. }) => Needs { database: false, route: false },
         _ => Needs { database: true, route: false },
     };
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
@@ -132,6 +135,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
             Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
             Command::Status if is_many => outboxes::status(&settings, output).await,
             Command::Status => status::run(admin, &settings, output).await,
+            Command::Inbox(command) => inbox::run(&settings, command, output).await,
             _ if is_many => Err(Failure::Usage(NEEDS_OUTBOX.to_owned())),
             Command::Migrate(Migrate::Sql(script)) => migrate::sql(&settings, &script, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),

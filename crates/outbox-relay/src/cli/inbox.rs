@@ -1,0 +1,61 @@
+//! `inbox sql` and `inbox purge`, for consumers in other languages.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use outbox_core::units::parse_duration;
+use outbox_pg::SchemaName;
+use outbox_pg::inbox::{Inbox, InboxError};
+use serde_json::json;
+
+use super::output::{Output, print};
+use crate::failure::{Failure, with_causes};
+use crate::settings::Settings;
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay inbox sql | psql -v ON_ERROR_STOP=1 consumer_database
+  outbox-relay inbox purge --keep 30d";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum InboxCommand {
+    /// Print the SQL that creates the inbox table, without connecting to the database
+    Sql {
+        /// Schema of the inbox
+        #[arg(long, default_value = "inbox")]
+        schema: SchemaName,
+    },
+    /// Delete old event IDs from the inbox in database.url, in batches
+    Purge {
+        /// Schema of the inbox
+        #[arg(long, default_value = "inbox")]
+        schema: SchemaName,
+        /// Retention, at least 14d; an older duplicate would be processed again
+        #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
+        keep: Duration,
+    },
+}
+
+pub(super) async fn run(settings: &Settings, command: InboxCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        InboxCommand::Sql { schema } => {
+            // tidy: this text is printed, not executed
+            let sql = format!("CREATE SCHEMA IF NOT EXISTS {};\n{}", schema.quoted(), Inbox::new(schema.clone()).sql());
+            print(output, &sql, &json!({ "sql": sql }))
+        }
+        InboxCommand::Purge { schema, keep } => {
+            let database =
+                settings.database.pg.as_ref().ok_or_else(|| Failure::Usage("database.url: is missing".to_owned()))?;
+            let mut connection = database.connect().await.map_err(|error| Failure::failed(&error))?;
+            let purged = Inbox::new(schema).without_named_statements().purge(&mut connection, keep).await;
+            let purged = purged.map_err(|error| match error {
+                InboxError::ShortRetention { .. } => Failure::Usage(format!("--keep: {error}")),
+                InboxError::Missing { schema, .. } => {
+                    Failure::Failed(format!("schema {schema:?} has no inbox table; `outbox-relay inbox sql` prints it"))
+                }
+                other => Failure::Failed(with_causes(&other)),
+            })?;
+            print(output, &format!("event IDs deleted: {purged}"), &json!({ "affected": purged }))
+        }
+    }
+}
