@@ -8,15 +8,16 @@
 //! | `src/bin/custom-relay.rs` | A custom relay binary for any broker |
 //! | `src/bin/idempotent-consumer.rs` | A consumer that ignores duplicate deliveries |
 //! | `src/bin/modular-monolith.rs` | In-process event handling without a broker |
-//! | `src/bin/saga.rs` | Two services and a compensating action |
+//! | `src/bin/saga.rs` | Two services with typed handlers and a compensating action |
+//! | `src/broker/` | A publisher and a subscriber for each broker |
 //! | `src/consumer/` | A consumer for JSON Lines and for each broker |
 //! | `src/bin/demo/` | The end-to-end demo: `cargo xtask demo` |
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "saga"))]
 #[doc = include_str!("../../README.md")]
 mod readme {}
 
-#[cfg(all(doctest, feature = "idempotent-consumer"))]
+#[cfg(all(doctest, feature = "saga", feature = "idempotent-consumer"))]
 #[doc = include_str!("../../docs/consuming.md")]
 mod consuming {}
 
@@ -32,6 +33,8 @@ mod embedding {}
 #[doc = include_str!("../../docs/writing-events.md")]
 mod writing_events {}
 
+#[cfg(feature = "saga")]
+pub mod broker;
 pub mod consumer;
 pub mod legacy_outbox;
 pub mod orders;
