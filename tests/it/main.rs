@@ -10,6 +10,7 @@ mod fixtures;
 mod brokers;
 mod chaos;
 mod clusters;
+mod consumers;
 mod database;
 mod debezium;
 mod delivery;

@@ -11,6 +11,7 @@ mod brokers;
 mod capture;
 mod chart;
 mod console;
+mod consumer;
 mod debezium_kafka;
 mod defaults;
 mod delay;
@@ -171,6 +172,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(outboxes::run(settings, servers)),
     },
     Scenario {
+        name: "consumer",
+        about: "a typed consumer against a hand-written loop",
+        run: |settings, servers| Box::pin(consumer::run(settings, servers)),
+    },
+    Scenario {
         name: "memory",
         about: "memory growth over ten minutes of steady load",
         run: |settings, servers| Box::pin(memory::run(settings, servers)),
@@ -206,6 +212,9 @@ fn selects(argument: &str, scenario: &str) -> bool {
 async fn main() -> Outcome {
     if std::env::args().nth(1).is_some_and(|first| first == brokers::webhook::RECEIVER) {
         return brokers::webhook::receive().await;
+    }
+    if std::env::args().nth(1).is_some_and(|first| first == consumer::CHILD) {
+        return consumer::consume().await;
     }
     let Some(settings) = Settings::from_arguments(std::env::args().skip(1))? else {
         println!("{}", settings::help(SCENARIOS));

@@ -1,0 +1,101 @@
+//! From a producer's commit to a handler's: relays, consumers and their broker connections are killed.
+
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use outbox_fixtures::subscription::Subscription;
+use outbox_testkit::proxy::FaultProxy;
+use tokio::process::Command;
+use tokio::time::Instant;
+
+use crate::fixtures::database::{Database, authority, run};
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
+use crate::fixtures::relay::RelayConfig;
+
+const SEED: u64 = 40;
+
+/// Gives a random third of the accounts their next version, and enqueues an event for each.
+const CHANGE: &str = "WITH changed AS (UPDATE accounts SET version = version + 1 WHERE random() < 0.3 RETURNING *)
+    SELECT outbox.enqueue('account', account::text, 'changed', to_json(changed)) FROM changed";
+
+/// Counts ledger rows whose version is not their position among their account's rows.
+const MISPLACED: &str =
+    "SELECT count(*) FROM (SELECT version, row_number() OVER (PARTITION BY account ORDER BY place) AS n
+                                                FROM ledger) AS placed WHERE version <> n";
+
+async fn ledger_is_exact(broker: &str) {
+    let Some(direct) = Subscription::create(broker).await else { return };
+    let Some(source) = Database::shared("chaos_source").await else { return };
+    let Some(sink) = Database::shared("chaos_sink").await else { return };
+    let Some(config) = RelayConfig::new(&source.url()) else { return };
+    source.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
+    sink.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
+    let proxy = FaultProxy::start(authority(&direct.url)).await.unwrap();
+    let Subscription { url, name, .. } = Subscription { url: proxy.url_for(&direct.url), ..direct };
+    let config = match broker {
+        "rabbitmq" => config.with_rabbitmq(&url, &name),
+        "nats" => config
+            .with("route.0.nats.url", &url)
+            .with("route.0.nats.topic", &outbox_fixtures::nats::topic_template(&name)),
+        _ => config.with("route.0.kafka.brokers", authority(&url)).with("route.0.kafka.topic", &name),
+    }
+    .with_short_lease();
+    let consumer = || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
+        command.args([&sink.url(), broker, &url, &name]).kill_on_drop(true).spawn().unwrap()
+    };
+    let (mut consumers, mut relays) =
+        (vec![consumer(), consumer()], vec![config.start_with(&[]).await, config.start_with(&[]).await]);
+    let is_done = AtomicBool::new(false);
+    let produce = async {
+        let (mut conn, mut rng) = (source.connect().await, fastrand::Rng::with_seed(SEED));
+        while !is_done.load(SeqCst) {
+            run(&mut conn, &format!("BEGIN; {CHANGE}; {}", if rng.u8(..10) == 0 { "ROLLBACK" } else { "COMMIT" }))
+                .await;
+            pass(Duration::from_millis(30)).await;
+        }
+    };
+    let faults = async {
+        let (end, mut rng) =
+            (Instant::now() + seconds(if is_full() { 90 } else { 10 }), fastrand::Rng::with_seed(SEED));
+        for step in (0..).take_while(|step| *step < 6 || Instant::now() < end) {
+            pass(Duration::from_millis(rng.u64(500..2_000))).await;
+            match step % 3 {
+                0 => proxy.cut(),
+                1 => {
+                    consumers.remove(0).kill().await.unwrap();
+                    consumers.push(consumer());
+                }
+                _ => {
+                    relays.remove(0).kill9().await;
+                    relays.push(config.start_with(&[]).await);
+                }
+            }
+        }
+        is_done.store(true, SeqCst);
+    };
+    tokio::join!(produce, faults);
+    let committed = source.number("SELECT sum(version)::bigint FROM accounts").await;
+    let handled = "SELECT count(*) FROM ledger";
+    until(seconds(180), "every event is handled", async || sink.number(handled).await >= committed).await;
+    until(seconds(60), "the outbox is empty", async || source.count("events").await == 0).await;
+    println!("{broker}: {committed} events");
+    assert_eq!((sink.number(handled).await, sink.number(MISPLACED).await), (committed, 0));
+    assert_eq!(sink.number("SELECT count(*) FROM consumer_ledger.all_events").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_rabbitmq() {
+    Box::pin(ledger_is_exact("rabbitmq")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_nats() {
+    Box::pin(ledger_is_exact("nats")).await;
+}
+
+/// Kafka clients use the proxy only to bootstrap, so here only the processes fail.
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_kafka() {
+    Box::pin(ledger_is_exact("kafka")).await;
+}

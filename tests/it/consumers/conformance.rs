@@ -1,0 +1,50 @@
+//! Every subscriber passes the same suite.
+
+use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_testkit::memory::MemoryQueue;
+use outbox_testkit::subscriber_suite as suite;
+
+use crate::fixtures::deadline::{seconds, until};
+
+async fn connected(broker: &str) -> Option<Connected> {
+    let subscription = Subscription::create(broker).await?;
+    Some(Connected(subscription.clone(), subscription.publisher()))
+}
+
+macro_rules! conformance {
+    ($module:ident, $subscription:expr) => {
+        mod $module {
+            conformance!(@ $subscription, acknowledged_messages_arrive_once_and_unchanged);
+            conformance!(@ $subscription, successor_of_a_crashed_subscriber_leaves_no_gap);
+            conformance!(@ $subscription, concurrent_subscribers_keep_each_aggregates_order);
+        }
+    };
+    (@ $subscription:expr, $check:ident) => {
+        #[tokio::test(flavor = "multi_thread")]
+        async fn $check() {
+            use super::*;
+            let Some(subscription) = $subscription else { return };
+            Box::pin(suite::$check(&subscription)).await;
+        }
+    };
+}
+
+conformance!(memory, Some(MemoryQueue::new()));
+conformance!(rabbitmq, connected("rabbitmq").await);
+conformance!(rabbitmq_quorum, connected("rabbitmq-quorum").await);
+conformance!(nats, connected("nats").await);
+conformance!(kafka, connected("kafka").await);
+conformance!(sqs, connected("sqs").await);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_destination_is_an_error_that_names_it() {
+    for broker in ["rabbitmq", "nats", "kafka", "sqs"] {
+        let Some(existing) = Subscription::create(broker).await else { continue };
+        let mut subscriber = Subscription { name: format!("absent{}", existing.name), ..existing }.subscriber();
+        until(seconds(60), broker, async || {
+            let error = subscriber.receive(1).await.err();
+            error.inspect(|error| println!("{error}")).is_some_and(|error| error.to_string().contains("absent"))
+        })
+        .await;
+    }
+}

@@ -1,0 +1,37 @@
+//! A consumer for chaos tests. Its handler appends each event to the table `ledger`, and fails one call in 50.
+//!
+//! Arguments: the database URL, and the broker, URL and name of the subscription.
+
+use std::error::Error;
+use std::time::Duration;
+
+use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig};
+use outbox_fixtures::subscription::Subscription;
+
+#[derive(serde::Serialize, serde::Deserialize, outbox_core::Event)]
+#[event(aggregate_type = "account", event_type = "changed")]
+struct Changed {
+    #[event(aggregate_id)]
+    account: i32,
+    version: i32,
+}
+
+async fn record(event: Changed, cx: &mut Context) -> HandlerResult {
+    let insert = sqlx::query("INSERT INTO ledger (account, version) VALUES ($1, $2)");
+    insert.bind(event.account).bind(event.version).execute(cx.db()).await?;
+    if fastrand::u8(..50) == 0 { Err("an injected failure".into()) } else { Ok(()) }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_max_level(tracing::Level::ERROR).init();
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [database, broker, url, name] =
+        arguments.try_into().map_err(|_| "usage: ledger DATABASE_URL BROKER URL NAME")?;
+    let consumer =
+        Consumer::builder("ledger", PgConfig::new(database), Subscription { broker, url, name }.subscriber())
+            .with_route(|route| route.with_lease(RouteConfig::MIN_LEASE).with_retry_initial(Duration::from_millis(20)))
+            .with_concurrency(4)
+            .on(record);
+    Ok(consumer.build()?.run(tokio::signal::ctrl_c()).await??)
+}
