@@ -64,13 +64,37 @@ decode_into!(Box, Arc);
 #[doc(hidden)]
 pub fn decode_json<E: Event + DeserializeOwned>(names: TypeNames, payload: &[u8]) -> Result<E, Unreadable> {
     let event: E = serde_json::from_slice(payload).map_err(|error| {
-        // Other messages can quote the payload.
-        let problem = Some(error.to_string()).filter(|message| message.starts_with("missing field"));
-        let problem = problem.unwrap_or_else(|| format!("line {} column {}", error.line(), error.column()));
+        let problem = without_values(&error);
         Unreadable::new("the payload", format!("does not match `{}`: {problem}", std::any::type_name::<E>()))
     })?;
     if (&*event.aggregate_type(), &*event.event_type()) == names {
         return Ok(event);
     }
     Err(Unreadable::new("the payload", format!("decodes as `{}`, not as `{}`", event.event_type(), names.1)))
+}
+
+/// Describes an error without the parts of its message that can quote the payload.
+fn without_values(error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    if !error.is_data() {
+        return format!("invalid JSON: {message}");
+    }
+    let is_mismatch = ["invalid type: ", "invalid value: "].iter().any(|start| message.starts_with(start));
+    match message.rsplit_once(", expected ") {
+        Some((_, expected)) if is_mismatch => format!("expected {expected}"),
+        _ if message.starts_with("missing field") => message,
+        _ => format!("invalid value at line {} column {}", error.line(), error.column()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_values;
+
+    #[test]
+    fn errors_name_the_cause_without_quoting_the_payload() {
+        let problem = |json| without_values(&serde_json::from_str::<i64>(json).unwrap_err());
+        assert_eq!(problem(r#""a, expected secret""#), "expected i64 at line 1 column 20");
+        assert_eq!(problem("secret"), "invalid JSON: expected value at line 1 column 1");
+    }
 }
