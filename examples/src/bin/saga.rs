@@ -70,6 +70,7 @@ async fn conclude(payment: Payment, cx: &mut Context) -> HandlerResult {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let usage = "usage: saga (orders | payments) DATABASE_URL BROKER BROKER_URL SEND_TO RECEIVE_FROM";
     let [service, database, kind, url, send_to, receive_from] = &arguments[..] else { return Err(usage.into()) };
