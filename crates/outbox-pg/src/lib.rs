@@ -39,7 +39,7 @@
 //! | Feature | Effect |
 //! |---|---|
 //! | `opentelemetry` | Adds the current trace context to enqueued events |
-//! | `wal` | Adds the `wal` module: change data capture from the write-ahead log |
+//! | `wal` | Adds `wal`, for change data capture from the write-ahead log, and `adopt`, for existing outbox tables |
 //!
 //! # Where to go next
 //!
@@ -57,6 +57,8 @@
 //! `outbox_relay::PgRelay`, which configures and runs them together.
 
 mod admin;
+#[cfg(feature = "wal")]
+pub mod adopt;
 mod db;
 mod doorbell;
 pub mod inbox;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
+use super::adopt::AdoptArgs;
 use super::audit::AuditCommand;
 use super::blocked::BlockedCommand;
 use super::change::RepublishArgs;
@@ -178,6 +179,13 @@ pub(crate) enum Command {
     /// Relays with a `[capture]` section do the capturing. Changes are recorded in the `audit` table.
     #[command(subcommand, after_help = super::wal::EXAMPLES)]
     Wal(WalCommand),
+
+    /// Propose a mapping for an existing outbox table, or print the SQL that cuts over from its relay
+    ///
+    /// Changes nothing, and needs only database.url. The output is a `[[capture.table]]` entry, with notes and sample
+    /// events as comments. A mapping for the table in --mapping, or else in the configuration, replaces the proposal.
+    #[command(after_help = super::adopt::EXAMPLES)]
+    Adopt(Box<AdoptArgs>),
 
     /// Create or purge the inbox table with which a consumer skips duplicates
     #[command(subcommand, after_help = super::inbox::EXAMPLES)]

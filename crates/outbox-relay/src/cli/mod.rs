@@ -2,6 +2,7 @@
 //!
 //! See `outbox-relay --help` and `docs/configuration.md`.
 
+mod adopt;
 mod args;
 mod audit;
 mod blocked;
@@ -149,6 +150,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
             Command::Replay(args) => history::replay(admin, args, output).await,
             Command::Purge(args) => history::purge(admin, &settings, args, output).await,
             Command::Wal(command) => Box::pin(wal::run(CaptureService::new(&settings)?, command, output)).await,
+            Command::Adopt(args) => Box::pin(adopt::run(&settings, &args, output)).await,
             Command::Enqueue(args) => enqueue::run(admin, &args, output).await,
         }
     });

@@ -1,0 +1,130 @@
+//! Reads a table's definition and some of its rows. Each query has its own read-only transaction.
+
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_identifier;
+use sqlx::postgres::types::Oid;
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Postgres};
+
+use super::error::AdoptError;
+use super::table::{Column, Table};
+use crate::db::error::RedactedError;
+use crate::db::schema::filled;
+use crate::db::sqlstate::{INSUFFICIENT_PRIVILEGE, SYNTAX_OR_ACCESS};
+
+/// Keeps the role's search path, which resolves an unqualified table name.
+const BEGIN_RESOLVING: &str = include_str!("sql/begin.sql");
+const BEGIN: &str = concat!(include_str!("sql/begin.sql"), ";\n", include_str!("sql/search_path.sql"));
+
+/// Longer than the statement timeout, so that it expires only if the server is unreachable.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// The result of reading a table's rows, or the reason why the server refused. A mapping can be proposed without rows.
+pub(super) type Readable<T> = Result<T, String>;
+
+/// Returns the OID of the relation that `name` refers to in SQL, or else literally.
+async fn find(conn: &mut PgConnection, name: &str) -> Result<Option<i64>, AdoptError> {
+    let query = sqlx::query(include_str!("sql/resolve.sql")).bind(name);
+    let mut found: Vec<(i64,)> = match fetch(conn, BEGIN_RESOLVING, query).await {
+        Err(AdoptError::Database(error)) if SYNTAX_OR_ACCESS.matches(&error) => Vec::new(),
+        found => found?,
+    };
+    if found.is_empty() {
+        found = fetch(conn, BEGIN_RESOLVING, sqlx::query(include_str!("sql/resolve_literal.sql")).bind(name)).await?;
+    }
+    Ok(found.pop().map(|(oid,)| oid))
+}
+
+pub(super) async fn describe(conn: &mut PgConnection, wanted: &str) -> Result<Table, AdoptError> {
+    type TableRow = (String, String, String, Option<String>, Vec<String>);
+    type ColumnRow = (String, Oid, String, String, bool, Option<String>, bool);
+
+    let missing = || {
+        let hint = "check database.url, and write schema.table if the table is not on the search path";
+        AdoptError::Table(format!("table {wanted:?} does not exist; {hint}"))
+    };
+    let oid = find(conn, wanted).await?.ok_or_else(missing)?;
+    let mut tables: Vec<TableRow> = fetch(conn, BEGIN, sqlx::query(include_str!("sql/table.sql")).bind(oid)).await?;
+    let (schema, name, kind, root, primary_key) = tables.pop().ok_or_else(missing)?;
+    let problem = match (kind.as_str(), root) {
+        ("v" | "m", _) => Some("is a view; name the table that the service inserts into".to_owned()),
+        ("f", _) => Some("is a foreign table; connect to the database that stores it".to_owned()),
+        ("r" | "p", Some(root)) => Some(format!("is a partition; name its root table, {root}")),
+        ("r" | "p", None) => {
+            schema.contains('.').then(|| "has a dot in its schema name, which a mapping cannot express".to_owned())
+        }
+        _ => Some("is not a table".to_owned()),
+    };
+    if let Some(problem) = problem {
+        return Err(AdoptError::Table(format!("{schema}.{name} {problem}")));
+    }
+    let columns: Vec<ColumnRow> = fetch(conn, BEGIN, sqlx::query(include_str!("sql/columns.sql")).bind(oid)).await?;
+    let column = |(name, oid, base_type, category, not_null, default, is_generated): ColumnRow| {
+        let category = category.chars().next().unwrap_or('X');
+        Column { name, base_type_oid: oid.0, base_type, category, not_null, default, is_generated }
+    };
+    let columns = columns.into_iter().map(column).collect();
+    Ok(Table { schema, name, columns, primary_key, is_partitioned: kind == "p" })
+}
+
+/// Returns the text of `columns` in up to `limit` rows.
+pub(super) async fn rows(
+    conn: &mut PgConnection,
+    table: &Table,
+    columns: &[&str],
+    limit: u16,
+) -> Result<Readable<Vec<Vec<Option<String>>>>, AdoptError> {
+    // `format` calls the type's output function, as logical decoding does. A cast to text differs for some types.
+    let text = |name: &&str| {
+        let name = escape_identifier(name);
+        format!("CASE WHEN num_nulls({name}) = 0 THEN format('%s', {name}) END")
+    };
+    let values = columns.iter().map(text).collect::<Vec<_>>().join(", ");
+    let sql = filled(include_str!("sql/rows.sql"), &[("{values}", values.as_str()), ("{table}", &quoted(table))]);
+    readable(fetch(conn, BEGIN, sqlx::query(AssertSqlSafe(sql)).bind(i64::from(limit))).await, table)
+}
+
+/// Returns some of the distinct values of `column`.
+pub(super) async fn distinct(
+    conn: &mut PgConnection,
+    table: &Table,
+    column: &str,
+) -> Result<Readable<Vec<String>>, AdoptError> {
+    let column = escape_identifier(column);
+    let sql = filled(include_str!("sql/distinct.sql"), &[("{column}", column.as_str()), ("{table}", &quoted(table))]);
+    readable(fetch(conn, BEGIN, sqlx::query(AssertSqlSafe(sql))).await, table)
+}
+
+fn quoted(table: &Table) -> String {
+    format!("{}.{}", escape_identifier(&table.schema), escape_identifier(&table.name))
+}
+
+fn readable<T>(result: Result<Vec<(T,)>, AdoptError>, table: &Table) -> Result<Readable<Vec<T>>, AdoptError> {
+    match result {
+        Ok(rows) => Ok(Ok(rows.into_iter().map(|(value,)| value).collect())),
+        Err(AdoptError::Database(error)) if INSUFFICIENT_PRIVILEGE.matches(&error) => {
+            let cause = error.as_database_error().map_or("", |error| error.message());
+            // tidy: this text is printed, not executed
+            Ok(Err(format!("the role needs the SELECT privilege on all rows of {} ({cause})", quoted(table))))
+        }
+        Err(AdoptError::Database(error)) if error.as_database_error().is_some() => {
+            Ok(Err(RedactedError(error).to_string()))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn fetch<T: for<'r> FromRow<'r, PgRow>>(
+    conn: &mut PgConnection,
+    begin: &'static str,
+    query: sqlx::query::Query<'_, Postgres, PgArguments>,
+) -> Result<Vec<T>, AdoptError> {
+    let call = async move {
+        let mut transaction = conn.begin_with(begin).await?;
+        let rows = query.persistent(false).fetch_all(&mut *transaction).await;
+        transaction.rollback().await.and(rows)
+    };
+    let rows = tokio::time::timeout(DEADLINE, Box::pin(call)).await.map_err(|_| AdoptError::Timeout)??;
+    rows.iter().map(|row| T::from_row(row).map_err(AdoptError::from)).collect()
+}

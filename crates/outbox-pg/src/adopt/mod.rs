@@ -1,0 +1,36 @@
+//! Adopts an existing outbox table: proposes a mapping, previews its events and generates a trigger cut-over.
+//!
+//! Nothing in this module changes the database. The same mapping works for [capture](crate::wal) and for a [`Cutover`].
+//!
+//! ```no_run
+//! use outbox_pg::adopt::{AdoptError, SourceTable};
+//!
+//! # async fn example(conn: &mut sqlx::PgConnection) -> Result<(), AdoptError> {
+//! let table = SourceTable::inspect(conn, "public.outbox_events").await?;
+//! let proposal = table.propose(conn).await?;
+//! println!("{}", proposal.to_toml());
+//! for event in table.samples(conn, &proposal, 3).await?.events {
+//!     println!("{event:?}");
+//! }
+//! # Ok(())
+//! # }
+//! ```
+
+mod catalog;
+mod cutover;
+mod error;
+mod marker;
+mod names;
+mod proposal;
+mod render;
+mod shapes;
+mod source;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub use cutover::{Cutover, OldRelay};
+pub use error::AdoptError;
+pub use proposal::Proposal;
+pub use render::to_toml;
+pub use source::{Samples, SourceTable};

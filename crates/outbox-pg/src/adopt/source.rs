@@ -1,0 +1,147 @@
+//! An existing outbox table, and the operations on it.
+
+use sqlx::PgConnection;
+
+use super::cutover::{Cutover, OldRelay};
+use super::error::AdoptError;
+use super::proposal::{self, FILTER, Proposal};
+use super::shapes::Shape;
+use super::table::Table;
+use super::{catalog, marker};
+use crate::db::schema::SchemaName;
+use crate::wal::{PreviewEvent, TableMapping, preview};
+
+/// The minimum number of rows that are read to find samples for a mapping with a filter.
+const FILTERED_ROWS: u16 = 200;
+
+/// The definition of an existing outbox table.
+///
+/// Methods that take a connection run read-only transactions with timeouts on it, so it must not be in a transaction.
+/// If one is cancelled, close the connection.
+#[derive(Debug, Clone)]
+pub struct SourceTable {
+    table: Table,
+}
+
+/// The events that some existing rows would become.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Samples {
+    /// The events, in no particular order.
+    pub events: Vec<PreviewEvent>,
+    /// Why there are no events, if some were requested.
+    pub unavailable: Option<String>,
+}
+
+impl SourceTable {
+    /// Reads a table's definition, which needs no privilege on it. `name` is `table` or `schema.table`. It is resolved
+    /// as in SQL, or else taken literally.
+    ///
+    /// # Errors
+    /// [`AdoptError::Table`] if the table is missing or is a view or a partition. Also fails if a query fails.
+    pub async fn inspect(conn: &mut PgConnection, name: &str) -> Result<Self, AdoptError> {
+        Ok(Self { table: catalog::describe(conn, name).await? })
+    }
+
+    /// Returns the name as [`TableMapping::name`] has it.
+    #[must_use]
+    pub fn name(&self) -> String {
+        format!("{}.{}", self.table.schema, self.table.name)
+    }
+
+    /// Proposes a mapping, from the table's shape if it is known and otherwise from its column names.
+    ///
+    /// # Errors
+    /// Fails if the connection does. Rows that cannot be read only add a note.
+    pub async fn propose(&self, conn: &mut PgConnection) -> Result<Proposal, AdoptError> {
+        let repeats = match Shape::of(&self.table).and_then(|shape| shape.repeated_by) {
+            Some(column) => catalog::distinct(conn, &self.table, column).await?,
+            None => Ok(Vec::new()),
+        };
+        let mut proposal = Proposal::infer(&self.table, repeats.as_deref().unwrap_or_default());
+        proposal.notes.extend(repeats.err().map(|reason| format!("No rows could be read: {reason}.")));
+        Ok(proposal)
+    }
+
+    /// Checks an existing mapping against the table, and adds the caveats that apply to it.
+    ///
+    /// # Errors
+    /// [`AdoptError::Invalid`] names the keys that are invalid or refer to a missing column.
+    pub fn review(&self, mapping: TableMapping) -> Result<Proposal, AdoptError> {
+        proposal::check(&self.table, &mapping).map_err(AdoptError::Invalid)?;
+        Ok(Proposal::review(&self.table, mapping))
+    }
+
+    /// Maps up to `count` existing rows, as capture would.
+    ///
+    /// # Errors
+    /// Fails if the connection does, or if the mapping does not fit the table. An incomplete proposal, an empty table
+    /// and a missing privilege are reported in [`Samples::unavailable`].
+    pub async fn samples(
+        &self,
+        conn: &mut PgConnection,
+        proposal: &Proposal,
+        count: u16,
+    ) -> Result<Samples, AdoptError> {
+        let unavailable = |reason: &str| Samples { events: Vec::new(), unavailable: Some(reason.to_owned()) };
+        if count == 0 {
+            return Ok(Samples::default());
+        }
+        if proposal.unresolved.iter().any(|&key| key != FILTER) {
+            return Ok(unavailable("the mapping is incomplete"));
+        }
+        let mapping = &proposal.mapping;
+        proposal::check(&self.table, mapping).map_err(AdoptError::Invalid)?;
+        let names = mapping.columns();
+        let limit = if mapping.filter.is_some() { count.max(FILTERED_ROWS) } else { count };
+        let rows = match catalog::rows(conn, &self.table, &names, limit).await? {
+            Ok(rows) if rows.is_empty() => return Ok(unavailable("the table is empty")),
+            Ok(rows) => rows,
+            Err(reason) => return Ok(unavailable(&reason)),
+        };
+        let columns = names.iter().filter_map(|name| self.table.column(name));
+        let columns: Vec<_> = columns.map(|column| (column.name.as_str(), column.base_type_oid)).collect();
+        let mut events = Vec::new();
+        for row in &rows {
+            let row: Vec<_> = row.iter().map(Option::as_deref).collect();
+            events.extend(preview(mapping, &columns, &row).map_err(|error| AdoptError::Invalid(error.to_string()))?);
+        }
+        if events.is_empty() {
+            return Ok(unavailable(&format!("the filter matches none of the rows read ({})", rows.len())));
+        }
+        events.truncate(count.into());
+        Ok(Samples { events, unavailable: None })
+    }
+
+    /// Returns how the old relay finds its rows, if the table's definition leaves no doubt.
+    #[must_use]
+    pub fn old_relay(&self) -> Option<OldRelay> {
+        marker::infer(&self.table)
+    }
+
+    /// Returns the value that a new row has in `column`: its constant default, or `None` for NULL.
+    ///
+    /// # Errors
+    /// [`AdoptError::Invalid`] if the column is missing, or has no constant default and cannot be NULL.
+    pub fn initial_value(&self, column: &str) -> Result<Option<String>, AdoptError> {
+        marker::initial_value(&self.table, column).map_err(AdoptError::Invalid)
+    }
+
+    /// Returns the SQL that forwards the table's new rows to the outbox in `schema`.
+    ///
+    /// # Errors
+    /// [`AdoptError::Invalid`] if the proposal has unresolved keys, or if it or `old` does not fit the table.
+    pub fn cutover(&self, schema: &SchemaName, proposal: &Proposal, old: &OldRelay) -> Result<Cutover, AdoptError> {
+        if !proposal.unresolved.is_empty() {
+            return Err(AdoptError::Invalid(format!("could not infer {}", proposal.unresolved.join(", "))));
+        }
+        if self.table.schema == schema.as_str() && self.table.name == "events" {
+            let name = self.name();
+            return Err(AdoptError::Invalid(format!(
+                "{name} cannot forward to itself; choose another database.schema"
+            )));
+        }
+        proposal::check(&self.table, &proposal.mapping).map_err(AdoptError::Invalid)?;
+        Cutover::new(schema, &self.table, &proposal.mapping, old).map_err(AdoptError::Invalid)
+    }
+}

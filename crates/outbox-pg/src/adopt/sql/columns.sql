@@ -1,0 +1,14 @@
+-- Called by: catalog::describe. Returns the columns of table $1, with domains resolved to their base types.
+-- Index: catalogs only. Locks: pg_get_expr may briefly take AccessShareLock on the table.
+WITH RECURSIVE chain (attnum, type_oid) AS (
+  SELECT attnum, atttypid FROM pg_attribute WHERE attrelid = $1::int8::oid AND attnum > 0 AND NOT attisdropped
+  UNION ALL
+  SELECT chain.attnum, t.typbasetype FROM chain JOIN pg_type AS t ON t.oid = chain.type_oid WHERE t.typbasetype <> 0
+)
+SELECT a.attname::text, t.oid, t.typname::text, t.typcategory::text, a.attnotnull, pg_get_expr(d.adbin, d.adrelid),
+       a.attgenerated <> ''
+  FROM chain
+  JOIN pg_type AS t ON t.oid = chain.type_oid AND t.typbasetype = 0
+  JOIN pg_attribute AS a ON a.attrelid = $1::int8::oid AND a.attnum = chain.attnum
+  LEFT JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+ ORDER BY a.attnum
