@@ -1,5 +1,5 @@
 //! Fuzzes logical decoding messages: any content produces exactly one insertable row, and malformed content is kept as
-//! that row's payload.
+//! that row's payload. The same input is also read as a column: through a JSON path, as an epoch time and as properties.
 
 #![no_main]
 

@@ -49,7 +49,7 @@ pub(super) fn hashed_id(parts: &[&[u8]]) -> Uuid {
     uuid::Builder::from_custom_bytes(std::array::from_fn(|index| digest[index])).into_uuid()
 }
 
-/// The values of one row of `events`.
+/// The values of one row of `events` or `scheduled`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Event<'a> {
     pub(super) origin: Origin,
@@ -60,6 +60,9 @@ pub(super) struct Event<'a> {
     pub(super) content_type: Option<&'a str>,
     pub(super) headers: Option<&'a str>,
     pub(super) created_at: Option<&'a str>,
+    pub(super) due_at: Option<&'a str>,
+    /// The source table's name and the row's key as a JSON object, if clean-up may delete the row once it is copied.
+    pub(super) key: Option<(&'a str, &'a str)>,
 }
 
 impl Event<'_> {
@@ -81,7 +84,7 @@ impl Event<'_> {
     /// row or message is no longer available.
     pub(super) fn dump(&self) -> String {
         let [aggregate_type, aggregate_id, event_type] = self.names;
-        json!({
+        let mut fields = json!({
             "aggregate_type": aggregate_type,
             "aggregate_id": aggregate_id,
             "event_type": event_type,
@@ -90,8 +93,19 @@ impl Event<'_> {
             "content_type": self.content_type,
             "headers": self.headers,
             "created_at": self.created_at,
-        })
-        .to_string()
+        });
+        if let Some(due_at) = self.due_at {
+            fields["due_at"] = due_at.into();
+        }
+        fields.to_string()
+    }
+
+    /// Returns the name of the timestamp that an error message of the server quotes. The message for an invalid
+    /// timestamp does not name the column.
+    fn timestamp_quoted_in(&self, message: &str) -> Option<&'static str> {
+        [("created_at", self.created_at), ("due_at", self.due_at)]
+            .into_iter()
+            .find_map(|(name, text)| message.contains(&format!(": \"{}\"", text?)).then_some(name))
     }
 }
 
@@ -102,7 +116,7 @@ fn is_valid_name(name: &str) -> bool {
 /// The byte range of a value in one of the batch's buffers, or `None` for NULL.
 type Span = Option<Range<usize>>;
 
-/// The number of text columns of an [`Event`].
+/// The number of text columns of an [`Event`] that `events` has.
 const TEXT_COLUMNS: usize = 7;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -112,6 +126,8 @@ struct Entry {
     /// The text columns, in the order of the parameters of `insert.sql`.
     texts: [Span; TEXT_COLUMNS],
     payload_bytes: Span,
+    due_at: Span,
+    key: [Span; 2],
     is_defect: bool,
 }
 
@@ -145,6 +161,17 @@ impl Batch {
 
     pub(super) fn defects(&self, range: Range<usize>) -> usize {
         self.entries[range].iter().filter(|entry| entry.is_defect).count()
+    }
+
+    /// Whether an event has a due time. Only `insert.sql` can store such a batch, not `COPY`.
+    pub(super) fn has_due_times(&self) -> bool {
+        self.entries.iter().any(|entry| entry.due_at.is_some())
+    }
+
+    /// Iterates over the table name and the key of each source row in `range` that clean-up may delete. A defect has no
+    /// key.
+    pub(super) fn keys(&self, range: Range<usize>) -> impl Iterator<Item = (&str, &str)> {
+        self.entries[range].iter().filter_map(|entry| self.key(entry))
     }
 
     pub(super) fn xids(&self) -> impl Iterator<Item = u32> {
@@ -181,7 +208,8 @@ impl Batch {
     /// Replaces an event that PostgreSQL refused to insert with an unpublishable row that records the reason.
     pub(super) fn reject(&mut self, index: usize, reason: &str) {
         let (event, mut replacement) = (self.get(index), Self::default());
-        replacement.push_defect(&event, event.dump().as_bytes(), reason);
+        let named = event.timestamp_quoted_in(reason).map(|field| format!("{field} is not a timestamp: {reason}"));
+        replacement.push_defect(&event, event.dump().as_bytes(), named.as_deref().unwrap_or(reason));
         self.append(&replacement.get(0), true);
         self.entries.swap_remove(index);
     }
@@ -190,17 +218,22 @@ impl Batch {
         let Event {
             names: [aggregate_type, aggregate_id, event_type], payload, content_type, headers, created_at, ..
         } = *event;
-        let texts =
-            [aggregate_type, aggregate_id, event_type, payload, content_type, headers, created_at].map(|text| {
-                let start = self.text.len();
-                self.text.push_str(text?);
-                Some(start..self.text.len())
-            });
+        let texts = [aggregate_type, aggregate_id, event_type, payload, content_type, headers, created_at]
+            .map(|text| self.append_text(text));
+        let due_at = self.append_text(event.due_at);
+        let (table, key) = event.key.unzip();
+        let key = [self.append_text(table), self.append_text(key)];
         let payload_bytes = event.payload_bytes.map(|bytes| {
             self.binary.extend_from_slice(bytes);
             self.binary.len() - bytes.len()..self.binary.len()
         });
-        self.entries.push(Entry { origin: event.origin, id: event.id, texts, payload_bytes, is_defect });
+        self.entries.push(Entry { origin: event.origin, id: event.id, texts, payload_bytes, due_at, key, is_defect });
+    }
+
+    fn append_text(&mut self, text: Option<&str>) -> Span {
+        let start = self.text.len();
+        self.text.push_str(text?);
+        Some(start..self.text.len())
     }
 
     pub(super) fn get(&self, index: usize) -> Event<'_> {
@@ -208,10 +241,21 @@ impl Batch {
         let [names @ .., payload, content_type, headers, created_at] =
             entry.texts.each_ref().map(|span| self.text(span));
         let payload_bytes = self.binary(&entry.payload_bytes);
-        Event { origin: entry.origin, id: entry.id, names, payload, payload_bytes, content_type, headers, created_at }
+        Event {
+            origin: entry.origin,
+            id: entry.id,
+            names,
+            payload,
+            payload_bytes,
+            content_type,
+            headers,
+            created_at,
+            due_at: self.text(&entry.due_at),
+            key: self.key(entry),
+        }
     }
 
-    /// Binds the events in `range` as the ten arrays of `insert.sql`.
+    /// Binds the events in `range` as the eleven arrays of `insert.sql`.
     pub(super) fn bind<'q>(
         &self,
         range: Range<usize>,
@@ -225,6 +269,12 @@ impl Batch {
             .bind(Vec::from_iter(entries().map(|entry| self.binary(&entry.payload_bytes))))
             .bind(Vec::from_iter(entries().map(|entry| entry.id)))
             .bind(Vec::from_iter(entries().map(|entry| entry.origin.commit_time)))
+            .bind(Vec::from_iter(entries().map(|entry| self.text(&entry.due_at))))
+    }
+
+    fn key(&self, entry: &Entry) -> Option<(&str, &str)> {
+        let [table, key] = &entry.key;
+        self.text(table).zip(self.text(key))
     }
 
     fn text(&self, span: &Span) -> Option<&str> {

@@ -4,6 +4,8 @@ use sqlx::PgConnection;
 
 use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
+use super::field::{Field, RowFilter};
+use super::table::TableMapping;
 use crate::admin::check::{Finding, Severity};
 use crate::db::schema::SchemaName;
 use crate::db::session::begin_query;
@@ -60,20 +62,12 @@ pub(super) async fn run(
     application_name: &str,
     purpose: Purpose,
 ) -> Result<Report> {
-    let (mut tables, mut columns, mut is_time, mut fields) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut tables, mut columns, mut fields) = (Vec::new(), Vec::new(), Vec::new());
     for table in &config.tables {
-        for column in table.columns() {
+        for (column, field) in column_uses(table) {
             tables.push(table.name.as_str());
-            columns.push(column.as_str());
-            is_time.push(table.created_at.as_ref() == Some(column));
-            let is_headers = table.headers.as_ref() == Some(column);
-            fields.push(if *column == table.payload {
-                "payload"
-            } else if is_headers {
-                "headers"
-            } else {
-                ""
-            });
+            columns.push(column);
+            fields.push(field);
         }
     }
     let query = sqlx::query_as(include_str!("sql/checks.sql"))
@@ -84,7 +78,6 @@ pub(super) async fn run(
         .bind(config.message_prefix.is_some() && !config.public_messages)
         .bind(tables)
         .bind(columns)
-        .bind(is_time)
         .bind(fields);
     let rows: Vec<(String, String)> = within(CALL_TIMEOUT, async {
         let mut transaction = begin_query(conn).await?;
@@ -101,4 +94,22 @@ pub(super) async fn run(
     let mut findings: Vec<Finding> = rows.into_iter().map(finding).collect();
     findings.sort_by_key(|finding| finding.severity != Severity::Error);
     Ok(Report { findings, lacks_column })
+}
+
+/// Lists every mapped column, and again with each use that may restrict its type, as `checks.sql` expects them.
+fn column_uses(table: &TableMapping) -> Vec<(String, &'static str)> {
+    let mut uses: Vec<_> = table.columns().into_iter().map(|column| (column.to_owned(), "")).collect();
+    let fields = Field::ALL.into_iter().filter_map(|field| Some((field.name(), table.source(field)?)));
+    let others = table.all_headers().into_values().chain(table.filter.as_ref().map(RowFilter::source));
+    for (field, source) in fields.chain(others.map(|source| ("", source))) {
+        for link in source.chain() {
+            let kind = match (link.path.is_empty(), link.epoch) {
+                (false, _) => "path",
+                (true, Some(_)) => "epoch",
+                (true, None) => field,
+            };
+            uses.extend(link.column.clone().map(|column| (column, kind)));
+        }
+    }
+    uses
 }

@@ -4,9 +4,12 @@ use super::batch::{Batch, Origin};
 use super::config::{CaptureConfig, TableMapping};
 use super::decoder::Decoder;
 use super::error::Result;
+use super::field::{Epoch, Field, FieldSource};
+use super::mapping::RowMapper;
 use super::position::{Lsn, Position};
 use super::protocol::frame::{COPY_DATA, Framer};
 use super::protocol::{pgoutput, response};
+use super::reader::BYTEA_OID;
 
 /// Decodes `input` as output of the server. Checks that the result does not depend on how the input is split into
 /// reads, and that resuming after the first event yields the remaining ones.
@@ -26,12 +29,36 @@ pub fn stream(input: &[u8]) {
 }
 
 /// Converts `content` as a logical message. Checks that it yields exactly one insertable row, and that a malformed
-/// message is preserved as that row's payload.
+/// message is preserved as that row's payload. Also converts `content` as the text of a column.
 pub fn message(content: &[u8]) {
     let mut batch = Batch::default();
     super::message::map(content, Origin::default(), &mut batch);
     assert_eq!((batch.len(), batch.get(0).validate()), (1, Ok(())));
     assert!(batch.defects(0..1) == 0 || batch.get(0).payload_bytes == Some(content));
+    column(&String::from_utf8_lossy(content));
+}
+
+/// Reads `text` through a path, as an epoch time and as properties. Checks that each yields exactly one insertable row.
+fn column(text: &str) {
+    let columns = [("id", 0), ("text", 0), ("bytes", BYTEA_OID)];
+    let columns = columns.map(|(name, type_oid)| response::Column { name, type_oid });
+    let table = TableMapping::new("public.t").with_unordered(true).with_aggregate_type("id").with_event_type("id");
+    let table = table.with_payload("id");
+    let mut batch = Batch::default();
+    for (field, source) in [
+        (Field::Payload, FieldSource::member("text", ["payload", "a"])),
+        (Field::EventType, FieldSource::member("bytes", ["0"]).or(FieldSource::member("text", ["0", "-1"]))),
+        (Field::CreatedAt, FieldSource::column("text").with_epoch(Epoch::Seconds)),
+        (Field::DueAt, FieldSource::column("text").with_epoch(Epoch::Microseconds)),
+        (Field::TraceContext, FieldSource::column("text")),
+    ] {
+        let table = table.clone().with_source(field, source);
+        let row = [Some("1"), Some(text), Some(text)];
+        let mapper = RowMapper::new(&table, &columns, false);
+        assert_eq!(mapper.and_then(|mapper| mapper.map(&row, Origin::default(), &mut batch)), Ok(()));
+        assert_eq!((batch.len(), batch.get(0).validate()), (1, Ok(())));
+        batch.clear();
+    }
 }
 
 fn decode(input: &[u8], chunk_size: usize, start: Position, batch: &mut Batch) -> Result<Position> {

@@ -1,19 +1,18 @@
 //! Converts table rows into events.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::de::IgnoredAny;
 use uuid::Uuid;
 
 use super::batch::{Batch, Event, Origin, hashed_id};
-use super::config::TableMapping;
 use super::error::{CaptureError, Result};
+use super::extract::{self, Unreadable};
+use super::field::{Field, FieldSource};
 use super::protocol::response::Column;
-
-const BYTEA_OID: u32 = 17;
-const BOOL_OID: u32 = 16;
-const JSON_OID: u32 = 114;
-const JSONB_OID: u32 = 3802;
+use super::reader::{BOOL_OID, BYTEA_OID, JSON_OID, JSONB_OID, Reader, Value};
+use super::table::TableMapping;
 
 /// The header that preserves a row's original ID when it differs from the event ID.
 const ID_HEADER: &str = "outbox-id";
@@ -33,17 +32,16 @@ pub(super) fn converted_type(name: &str) -> Option<u32> {
 /// A [`TableMapping`] resolved to column indexes for one version of the table.
 pub(super) struct RowMapper<'c> {
     table: &'c TableMapping,
-    /// The type OID of each column.
-    types: Vec<u32>,
+    column_count: usize,
     /// The name and index of every mapped column.
     mapped: Vec<(&'c str, usize)>,
-    event_id: usize,
-    names: [usize; 3],
-    payload: usize,
-    created_at: Option<usize>,
-    headers: Option<usize>,
-    content_type: Option<usize>,
-    header_columns: Vec<(&'c str, usize)>,
+    /// The reader of each field, in the order of [`Field::ALL`].
+    fields: [Reader; Field::ALL.len()],
+    headers: Vec<(String, Reader)>,
+    /// The value that the filter compares, and the texts that match.
+    filter: Option<(Reader, &'c [String])>,
+    /// The name and index of each key column. Empty if rows have no key.
+    key: Vec<(&'c str, usize)>,
 }
 
 impl<'c> RowMapper<'c> {
@@ -51,76 +49,109 @@ impl<'c> RowMapper<'c> {
     /// then read as NULL instead of causing an error.
     pub(super) fn new(table: &'c TableMapping, columns: &[Column<'_>], is_older: bool) -> Result<Self> {
         let index_of = |name: &str| columns.iter().position(|column| column.name == name);
-        let find = |name: &str| {
-            index_of(name).ok_or_else(|| {
+        let require = |name: &str| {
+            index_of(name).map(drop).ok_or_else(|| {
                 let table = &table.name;
                 CaptureError::refused(format!("a row of {table} has no column {name:?}; update its capture.table"))
             })
         };
         if !is_older {
-            table.columns().try_for_each(|name| find(name).map(drop))?;
+            table.columns().into_iter().try_for_each(require)?;
         }
-        let labelled = |(label, column): (&'c String, &'c String)| Some((label.as_str(), index_of(column)?));
+        // The filter's column is never optional, because reading it as NULL would silently skip the row.
+        let required =
+            Field::ALL.into_iter().filter(|field| field.is_required()).filter_map(|field| table.source(field));
+        for source in required.chain(table.filter.iter().map(|filter| FieldSource::column(&filter.column))) {
+            source.columns().try_for_each(require)?;
+        }
+        let indexed = |name: &'c str| Some((name, index_of(name)?));
+        let reader = |source: FieldSource| Reader::new(&source, columns);
         Ok(Self {
             table,
-            types: columns.iter().map(|column| column.type_oid).collect(),
-            mapped: table.columns().filter_map(|name| labelled((name, name))).collect(),
-            event_id: find(&table.event_id)?,
-            names: [find(&table.aggregate_type)?, find(&table.aggregate_id)?, find(&table.event_type)?],
-            payload: find(&table.payload)?,
-            created_at: table.created_at.as_deref().and_then(index_of),
-            headers: table.headers.as_deref().and_then(index_of),
-            content_type: table.content_type.as_deref().and_then(index_of),
-            header_columns: table.header_columns.iter().filter_map(labelled).collect(),
+            column_count: columns.len(),
+            mapped: table.columns().into_iter().filter_map(indexed).collect(),
+            fields: Field::ALL.map(|field| table.source(field).map(reader).unwrap_or_default()),
+            headers: table.all_headers().into_iter().map(|(name, source)| (name, reader(source))).collect(),
+            filter: table.filter.as_ref().map(|filter| (reader(filter.source()), filter.equals.as_slice())),
+            key: table.key_columns().into_iter().map(indexed).collect::<Option<Vec<_>>>().unwrap_or_default(),
         })
     }
 
-    /// Adds the row to `batch`. A row that is not a valid event is added as an unpublishable event that records the
-    /// reason.
+    /// Adds the row to `batch`, unless the filter excludes it. A row that is not a valid event is added as an
+    /// unpublishable event that records the reason.
     pub(super) fn map(&self, row: &[Option<&str>], origin: Origin, batch: &mut Batch) -> Result<()> {
-        if row.len() != self.types.len() {
+        if row.len() != self.column_count {
             return Err(CaptureError::protocol("a row does not match its relation"));
         }
+        if !self.is_selected(row) {
+            return Ok(());
+        }
+        let values = Values::read(&self.fields, row);
+        let names = [Field::AggregateType, Field::AggregateId, Field::EventType].map(|field| values.text(field));
         // An ID that is not a UUID is hashed together with the table name and the aggregate. Without the aggregate,
         // serial IDs from tables of the same name would collide between services that share a broker or a consumer.
         let hashed = |id: &str| {
-            let [aggregate_type, aggregate_id, _] = self.names.map(|index| row[index].unwrap_or_default().as_bytes());
+            let [aggregate_type, aggregate_id, _] = names.map(|name| name.unwrap_or_default().as_bytes());
             hashed_id(&[self.table.name.as_bytes(), b"\0", aggregate_type, b"\0", aggregate_id, b"\0", id.as_bytes()])
         };
-        let id = row[self.event_id].map(|id| Uuid::try_parse(id).unwrap_or_else(|_| hashed(id)));
+        let id = values.text(Field::EventId).map(|id| Uuid::try_parse(id).unwrap_or_else(|_| hashed(id)));
+        let key = self.key(row);
         let event = Event {
             origin,
             id: id.unwrap_or_else(|| origin.event_id()),
-            names: self.names.map(|index| row[index]),
-            content_type: self.content_type.and_then(|index| row[index]).filter(|text| !text.is_empty()),
-            created_at: self.created_at.and_then(|index| row[index]),
+            names,
+            content_type: values.text(Field::ContentType).filter(|text| !text.is_empty()),
+            created_at: values.text(Field::CreatedAt),
+            due_at: values.text(Field::DueAt),
+            key: key.as_deref().map(|key| (self.table.name.as_str(), key)),
             ..Event::default()
         };
-        if let Err(reason) = self.complete(event, row, batch) {
-            let input: serde_json::Value = self.mapped.iter().map(|(name, index)| (*name, row[*index])).collect();
-            batch.push_defect(&event, input.to_string().as_bytes(), &format!("row of {}: {reason}", self.table.name));
+        if let Err(reason) = self.complete(event, &values, row, batch) {
+            let input = json_object(&self.mapped, row);
+            batch.push_defect(&event, input.as_bytes(), &format!("row of {}: {reason}", self.table.name));
         }
         Ok(())
     }
 
-    fn complete(&self, event: Event<'_>, row: &[Option<&str>], batch: &mut Batch) -> Result<(), String> {
-        let headers = self.headers(event.id, row)?;
+    fn is_selected(&self, row: &[Option<&str>]) -> bool {
+        let Some((reader, equals)) = &self.filter else { return true };
+        let text = reader.read(row).ok().flatten().map(Value::spelled);
+        text.is_some_and(|text| equals.iter().any(|expected| *expected == text))
+    }
+
+    /// Returns the row's key as a JSON object, or `None` if rows have no key or a part of it is NULL.
+    fn key(&self, row: &[Option<&str>]) -> Option<String> {
+        let is_complete = !self.key.is_empty() && self.key.iter().all(|(_, index)| row[*index].is_some());
+        is_complete.then(|| json_object(&self.key, row))
+    }
+
+    fn complete(
+        &self,
+        event: Event<'_>,
+        values: &Values<'_>,
+        row: &[Option<&str>],
+        batch: &mut Batch,
+    ) -> Result<(), String> {
+        if let Some((field, problem)) = values.unreadable {
+            return Err(format!("{} {problem}", field.name()));
+        }
+        let headers = self.headers(event.id, values, row)?;
         let decoded;
         let mut event = Event { headers: headers.as_deref(), ..event };
         // A payload with any other content type must be stored as bytes, because the JSON column of `events` is always
         // published as application/json.
         let may_be_json = event.content_type.is_none_or(|text| text == "application/json");
-        match (row[self.payload], self.types[self.payload]) {
-            (None, _) => event.payload = Some("null"),
-            (Some(json), JSON_OID | JSONB_OID) if may_be_json => event.payload = Some(json),
-            (Some(hex), BYTEA_OID) => {
-                decoded = decode_bytea(hex).ok_or("payload is not in bytea hex format")?;
+        match values.get(Field::Payload).map(|value| (&*value.text, value.type_oid)) {
+            None => event.payload = Some("null"),
+            Some((json, JSON_OID | JSONB_OID)) if may_be_json => event.payload = Some(json),
+            Some((hex, BYTEA_OID)) => {
+                decoded = extract::bytea(hex).ok_or("payload is not in bytea hex format")?;
                 event.payload_bytes = Some(&decoded);
             }
-            (Some(text), _) if may_be_json && serde_json::from_str::<IgnoredAny>(text).is_ok() => {
-                event.payload = Some(text)
+            Some((text, _)) if may_be_json && serde_json::from_str::<IgnoredAny>(text).is_ok() => {
+                event.payload = Some(text);
             }
-            (Some(text), _) => {
+            Some((text, _)) => {
                 event.payload_bytes = Some(text.as_bytes());
                 event.content_type.get_or_insert("text/plain; charset=utf-8");
             }
@@ -131,27 +162,30 @@ impl<'c> RowMapper<'c> {
     }
 
     /// Returns the headers as JSON. Does not allocate if there are none.
-    fn headers(&self, id: Uuid, row: &[Option<&str>]) -> Result<Option<String>, String> {
-        let source_id = row[self.event_id].ok_or("event_id is NULL")?;
-        let stored = self.headers.and_then(|index| row[index]).filter(|json| !json.trim_ascii().is_empty());
+    fn headers(&self, id: Uuid, values: &Values<'_>, row: &[Option<&str>]) -> Result<Option<String>, String> {
+        let source_id = values.text(Field::EventId).ok_or("event_id is NULL")?;
+        let stored = values.text(Field::Headers).filter(|json| !json.trim_ascii().is_empty());
         let stored = stored.map(|json| outbox_core::parse_headers(json.as_bytes()));
         let stored = stored.transpose().map_err(|error| error.to_string())?.unwrap_or_default();
-        let mut headers = BTreeMap::new();
-        headers.extend(stored.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-        for &(name, index) in &self.header_columns {
-            let value = match (row[index], self.types[index]) {
-                (None, _) => continue,
-                (Some("t"), BOOL_OID) => "true",
-                (Some("f"), BOOL_OID) => "false",
-                (Some(text), _) => text,
-            };
-            headers.insert(name, value);
+        let mut headers: BTreeMap<&str, Cow<'_, str>> = BTreeMap::new();
+        headers.extend(stored.iter().map(|(name, value)| (name.as_str(), Cow::Borrowed(value.as_str()))));
+        if let Some(text) = values.text(Field::TraceContext) {
+            headers.extend(extract::properties(text).map(|(name, value)| (name, Cow::Owned(value))));
+        }
+        for (name, reader) in &self.headers {
+            match reader.read(row) {
+                Ok(Some(value)) => {
+                    headers.insert(name.as_str(), value.spelled());
+                }
+                Ok(None) | Err(Unreadable::NoMember) => {}
+                Err(problem) => return Err(format!("header_columns.{name} {problem}")),
+            }
         }
         if source_id != id.hyphenated().encode_lower(&mut Uuid::encode_buffer()) {
-            headers.insert(ID_HEADER, source_id);
+            headers.insert(ID_HEADER, Cow::Borrowed(source_id));
         }
-        if self.is_tombstone(row[self.payload]) {
-            headers.insert(NULL_PAYLOAD_HEADER, "true");
+        if self.is_tombstone(values.text(Field::Payload)) {
+            headers.insert(NULL_PAYLOAD_HEADER, Cow::Borrowed("true"));
         }
         (!headers.is_empty()).then(|| serde_json::to_string(&headers)).transpose().map_err(|error| error.to_string())
     }
@@ -166,12 +200,86 @@ impl<'c> RowMapper<'c> {
     }
 }
 
-fn decode_bytea(text: &str) -> Option<Vec<u8>> {
-    let (pairs, []) = text.strip_prefix("\\x")?.as_bytes().as_chunks() else { return None };
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let mut bytes = Vec::with_capacity(pairs.len());
-    for &[high, low] in pairs {
-        bytes.push(u8::try_from(digit(high)? << 4 | digit(low)?).ok()?);
+/// The fields of one row.
+#[derive(Default)]
+struct Values<'a> {
+    /// The values in the order of [`Field::ALL`]. An unreadable one is `None`, so that a defect keeps the others.
+    fields: [Option<Value<'a>>; Field::ALL.len()],
+    /// The first field that makes the row a defect.
+    unreadable: Option<(Field, Unreadable)>,
+}
+
+impl<'a> Values<'a> {
+    fn read(readers: &'a [Reader], row: &[Option<&'a str>]) -> Self {
+        let mut values = Self::default();
+        for (field, reader) in Field::ALL.into_iter().zip(readers) {
+            match reader.read(row) {
+                Ok(value) => values.fields[field as usize] = value,
+                // A missing member is NULL, except for the payload, which would then be published as `null`.
+                Err(Unreadable::NoMember) if field != Field::Payload => {}
+                Err(problem) => values.unreadable = values.unreadable.or(Some((field, problem))),
+            }
+        }
+        values
     }
-    Some(bytes)
+
+    fn get(&self, field: Field) -> Option<&Value<'a>> {
+        self.fields[field as usize].as_ref()
+    }
+
+    fn text(&self, field: Field) -> Option<&str> {
+        self.get(field).map(|value| &*value.text)
+    }
+}
+
+/// Returns a JSON object with the text of these columns, which are given by name and index.
+fn json_object(columns: &[(&str, usize)], row: &[Option<&str>]) -> String {
+    columns.iter().map(|(name, index)| (*name, row[*index])).collect::<serde_json::Value>().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{Batch, Column, Field, FieldSource, Origin, RowMapper, TableMapping};
+    use crate::wal::field::RowFilter;
+
+    fn columns() -> [Column<'static>; 6] {
+        ["id", "aggregatetype", "aggregateid", "type", "payload", "n"].map(|name| Column { name, type_oid: 25 })
+    }
+
+    #[test]
+    fn field_indexes_match_their_order() {
+        assert!(Field::ALL.into_iter().enumerate().all(|(index, field)| field as usize == index));
+    }
+
+    #[test]
+    fn only_copied_rows_with_a_complete_key_are_listed_for_clean_up() {
+        let table = TableMapping::new("a.b").with_retention(Duration::ZERO).with_retention_key(["id", "n"]);
+        let table = table.with_filter(RowFilter::new("aggregatetype", ["o"]));
+        let mapper = RowMapper::new(&table, &columns(), false).unwrap();
+        let mut batch = Batch::default();
+        for (id, aggregate_type, event_type, n) in [
+            ("copied", "o", "e", Some("1")),
+            ("filtered", "x", "e", Some("2")),
+            ("defect", "o", "", Some("3")),
+            ("no key", "o", "e", None),
+            ("rejected", "o", "e", Some("5")),
+        ] {
+            let row = [Some(id), Some(aggregate_type), Some("1"), Some(event_type), None, n];
+            mapper.map(&row, Origin::default(), &mut batch).unwrap();
+        }
+        batch.reject(3, "refused");
+        assert_eq!(batch.len(), 4);
+        assert_eq!(batch.keys(0..4).collect::<Vec<_>>(), [("a.b", r#"{"id":"copied","n":"1"}"#)]);
+    }
+
+    #[test]
+    fn older_rows_may_lack_an_optional_column_but_not_that_of_the_filter() {
+        let table = TableMapping::new("a.b").with_source(Field::DueAt, FieldSource::column("new"));
+        assert!(RowMapper::new(&table, &columns(), true).is_ok());
+        assert!(RowMapper::new(&table, &columns(), false).is_err());
+        let table = table.with_filter(RowFilter::new("new", ["x"]));
+        assert!(RowMapper::new(&table, &columns(), true).is_err());
+    }
 }

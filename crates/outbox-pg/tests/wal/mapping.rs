@@ -1,7 +1,7 @@
 //! Tests of how captured rows and logical messages are mapped to events, and of their order.
 
 use outbox_pg::operator::Operator;
-use outbox_pg::wal::{Start, TableMapping};
+use outbox_pg::wal::{Epoch, Field, FieldSource, RowFilter, Start, TableMapping};
 use sqlx::Executor as _;
 
 use crate::fixture::{Fixture, TABLE, eventually, insert, logical};
@@ -261,4 +261,88 @@ async fn capture_stores_the_same_values_whether_it_writes_with_copy_or_insert() 
         results.push(pg.sql(stored).await);
     }
     assert_eq!(results[0], results[1]);
+}
+
+#[tokio::test]
+async fn rows_that_do_not_fit_their_sources_become_defects_that_name_the_field() {
+    let ddl = "CREATE TABLE t (id serial, type text, body text, at numeric DEFAULT 86400000.5, due text)";
+    let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
+    let table = TableMapping::new("public.t")
+        .with_source(Field::AggregateType, FieldSource::value("order"))
+        .with_source(Field::AggregateId, FieldSource::member("body", ["key"]).or(FieldSource::column("id")))
+        .with_source(Field::Payload, FieldSource::member("body", ["data"]))
+        .with_source(Field::CreatedAt, FieldSource::column("at").with_epoch(Epoch::Milliseconds))
+        .with_source(Field::DueAt, FieldSource::column("due"));
+    pg.config.tables = vec![table];
+    pg.init().await;
+    let _capture = pg.capture();
+    pg.sql(
+        r#"INSERT INTO t (type, body, at, due) VALUES
+             ('good', '{"key": "k", "data": [1.0,  2]}', DEFAULT, NULL), ('text', 'hi', DEFAULT, NULL),
+             ('missing', '{}', DEFAULT, NULL), ('negative', '{"data": 1}', -1, NULL),
+             ('never', '{"data": 1}', DEFAULT, 'never'), ('infinite', '{"data": 1}', DEFAULT, 'infinity')"#,
+    )
+    .await;
+
+    pg.expect("good text missing negative never infinite").await;
+    let rows = "SELECT aggregate_id, payload,
+                       substring(headers #>> '{outbox-defect,reason}' FROM 'payload|created_at|due_at')
+                  FROM outbox.events ORDER BY id";
+    assert_eq!(pg.sql(rows).await, "k|[1.0,  2]|\n2||payload\n3||payload\n4||created_at\n5||due_at\n6||due_at");
+    assert_eq!(pg.sql("SELECT extract(epoch FROM min(created_at)) FROM outbox.events").await, "86400.000500");
+}
+
+#[tokio::test]
+async fn only_rows_due_after_their_creation_and_commit_are_scheduled() {
+    let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD at timestamptz, ADD due timestamp");
+    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let table = TableMapping::new("public.outboxevent").with_created_at("at");
+    pg.config.tables = vec![table.with_source(Field::DueAt, FieldSource::column("due"))];
+    pg.init().await;
+    // The first statement makes a batch that is large enough for `COPY`, which cannot schedule.
+    pg.sql(
+        "INSERT INTO outboxevent (type, due) SELECT 'later', '2999-01-01' FROM generate_series(1, 300);
+         INSERT INTO outboxevent (id, type, due) SELECT id, type, due FROM outboxevent LIMIT 1;
+         INSERT INTO outboxevent (type, at, due) VALUES
+           ('past', '2001-01-01', '2002-01-01'), ('skewed', '2999-01-02', '2999-01-01'), ('null', NULL, NULL)",
+    )
+    .await;
+    let _capture = pg.capture();
+
+    pg.expect("past skewed null").await;
+    let scheduled = "SELECT count(*), bool_and(due_at = '2999-01-01 00:00+00') FROM outbox.scheduled";
+    assert_eq!(pg.sql(scheduled).await, "300|t");
+}
+
+#[tokio::test]
+async fn filter_skips_rows_in_the_backfill_and_the_stream() {
+    let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD n serial, ADD queue text");
+    let rows = "INSERT INTO outboxevent (type, queue) VALUES ('a', 'x'), ('other', 'X'), ('b', 'y'), ('null', NULL)";
+    let Some(mut pg) = Fixture::with(logical(), &format!("{ddl}; {rows}")).await else { return };
+    pg.config.tables[0].filter = Some(RowFilter::new("queue", ["x", "y"]));
+    pg.publish().await;
+    let start = Start::Backfill { order_by: "n".to_owned(), since: None };
+    pg.admin().init(&start, &Operator::default(), drop).await.unwrap();
+    let _capture = pg.capture();
+    pg.sql(rows).await;
+    pg.caught_up().await;
+
+    assert_eq!(pg.event_types().await, "a b a b");
+}
+
+#[tokio::test]
+async fn init_refuses_a_column_whose_type_does_not_suit_its_source() {
+    let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD n bigint, ADD at timestamptz");
+    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    pg.publish().await;
+    for (field, source, expected) in [
+        (Field::DueAt, FieldSource::column("n"), "mapped to due_at but is neither a timestamp nor text; set epoch"),
+        (Field::CreatedAt, FieldSource::column("at").with_epoch(Epoch::Seconds), "with epoch but has type timestamp"),
+        (Field::EventType, FieldSource::column("type").or(FieldSource::member("n", ["a"])), "path but has type bigint"),
+        (Field::TraceContext, FieldSource::column("payload"), "mapped to trace_context but has type jsonb"),
+    ] {
+        pg.config.tables = vec![TableMapping::new("public.outboxevent").with_source(field, source)];
+        let error = pg.admin().init(&Start::Now, &Operator::default(), drop).await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
 }

@@ -258,8 +258,8 @@ impl Layers {
     }
 }
 
-/// Converts nested TOML tables to JSON. Only strings and booleans are valid in them, so any other scalar becomes a
-/// number, which validation then rejects.
+/// Converts nested TOML tables to JSON. Only strings, booleans and decimal integers are valid in them, so any other
+/// scalar becomes a float, which validation then rejects.
 fn json(value: &DeValue<'_>) -> serde_json::Value {
     match value {
         DeValue::String(text) => text.as_ref().into(),
@@ -268,7 +268,11 @@ fn json(value: &DeValue<'_>) -> serde_json::Value {
         DeValue::Table(table) => {
             table.iter().map(|(key, item)| (key.get_ref().to_string(), json(item.get_ref()))).collect()
         }
-        other => other.as_integer().and_then(|number| number.as_str().parse().ok()).unwrap_or(0_i64).into(),
+        other => {
+            let decimal = other.as_integer().filter(|number| number.radix() == 10);
+            let integer = decimal.and_then(|number| number.as_str().parse::<i64>().ok());
+            integer.map_or_else(|| 0.0_f64.into(), serde_json::Value::from)
+        }
     }
 }
 

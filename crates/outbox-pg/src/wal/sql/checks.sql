@@ -1,8 +1,8 @@
 -- Called by: checks::run. Checks the server, the publication and the table mappings. Returns a level and a message for
 -- each problem; Purpose::severity decides which levels are errors.
 -- $1 outbox schema, $2 publication, $3 application name of the replication connection, $4 whether PUBLIC must be unable
--- to emit messages. $5 to $8 are arrays with one element per mapped column: $5 table, $6 column name, $7 whether it is
--- mapped to created_at, $8 whether it is mapped to payload, headers or neither (empty).
+-- to emit messages. $5 to $7 are arrays with one element per use of a column: $5 table, $6 column name, $7 the field
+-- that the whole column is mapped to, or 'path' or 'epoch' if it is read that way, or empty if any type will do.
 -- Catalog columns and tables that PostgreSQL 14 lacks are read through to_jsonb and pg_depend.
 -- Index: catalogs only. Locks: none on source tables.
 WITH RECURSIVE publication AS (
@@ -23,7 +23,7 @@ WITH RECURSIVE publication AS (
             UNION ALL
             SELECT t.oid, t.typbasetype FROM pg_type AS t JOIN chain ON t.oid = chain.typbasetype
           ) SELECT oid::regtype FROM chain WHERE typbasetype = 0) AS base_type
-    FROM unnest($5::text[], $6::text[], $7::boolean[], $8::text[]) AS w (name, col, is_time, field)
+    FROM unnest($5::text[], $6::text[], $7::text[]) AS w (name, col, field)
     LEFT JOIN member AS m ON m.name = w.name
     LEFT JOIN pg_attribute AS a ON a.attrelid = m.oid AND a.attname = w.col AND a.attnum > 0
 )
@@ -64,15 +64,28 @@ UNION
 SELECT 'error', format('publication %I must not include the outbox''s own table %s', $2, name)
   FROM member
  WHERE nspname = $1 AND relname ~ ('^(events|retries|dead_letters|history(_default|_[0-9]{8})?|scheduled|buckets|relays|'
-                                   'config_in_force|audit|capture_position)$')
+                                   'config_in_force|audit|capture_position|capture_copied)$')
 UNION
 SELECT 'error', format('partition %s is unlogged, so its rows never reach the WAL', oid::regclass)
   FROM pg_class WHERE oid = ANY (ARRAY(TABLE tree)) AND relpersistence <> 'p'
 UNION
 SELECT 'error', format('column %I of %s is generated and cannot be captured', col, name) FROM mapped WHERE attgenerated <> ''
 UNION
-SELECT 'error', format('column %I of %s is mapped to created_at but is neither a timestamp nor text', col, name)
-  FROM mapped WHERE is_time AND category NOT IN ('D', 'S')
+SELECT 'error', format('column %I of %s is mapped to %s but is neither a timestamp nor text%s', col, name, field,
+                       CASE category WHEN 'N' THEN '; set epoch to the unit of its numbers' END)
+  FROM mapped WHERE field IN ('created_at', 'due_at') AND category NOT IN ('D', 'S')
+UNION
+SELECT 'error', format('column %I of %s is mapped with epoch but has type %s; use a number or text', col, name, base_type)
+  FROM mapped WHERE field = 'epoch' AND category NOT IN ('N', 'S')
+UNION
+SELECT 'error', format('column %I of %s is mapped with a path but has type %s; use json, jsonb, text or bytea',
+                       col, name, base_type)
+  FROM mapped
+ WHERE field = 'path' AND category <> 'S' AND base_type NOT IN ('json'::regtype, 'jsonb'::regtype, 'bytea'::regtype)
+UNION
+SELECT 'setup', format('column %I of %s is mapped to trace_context but has type %s; use text, or map JSON to headers',
+                       col, name, base_type)
+  FROM mapped WHERE field = 'trace_context' AND category <> 'S'
 UNION
 SELECT 'error', format('column %I of %s refers to a large object, whose content capture cannot read; store the payload as '
                        'json, jsonb, text or bytea', col, name)

@@ -1,0 +1,156 @@
+//! Extracts values from the text of a column: bytes, JSON members, epoch timestamps and Java properties.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use outbox_core::rfc3339_micros;
+use serde_json::value::RawValue;
+
+use super::field::Epoch;
+
+/// 10000-01-01 UTC, in microseconds since 1970.
+const YEAR_10000: u64 = 253_402_300_800_000_000;
+
+/// Why a value cannot be extracted. The message follows the field's name, and never quotes the row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unreadable {
+    #[error("has a path, but its column is not readable JSON")]
+    NotJson,
+    #[error("has a path that its column does not contain")]
+    NoMember,
+    #[error("is not an epoch time between the years 1970 and 9999")]
+    NotEpoch,
+}
+
+/// Decodes the hex output format of `bytea`.
+pub(super) fn bytea(text: &str) -> Option<Vec<u8>> {
+    let (pairs, []) = text.strip_prefix("\\x")?.as_bytes().as_chunks() else { return None };
+    let digit = |byte: u8| char::from(byte).to_digit(16);
+    let mut bytes = Vec::with_capacity(pairs.len());
+    for &[high, low] in pairs {
+        bytes.push(u8::try_from(digit(high)? << 4 | digit(low)?).ok()?);
+    }
+    Some(bytes)
+}
+
+/// Returns the member at `path`, as `json #>> path` does: the text of a string, `None` for `null`, and the exact JSON
+/// text of anything else.
+pub(super) fn member<'a>(json: &'a str, path: &[String]) -> Result<Option<Cow<'a, str>>, Unreadable> {
+    let mut current = parse::<&RawValue>(json)?.get();
+    for step in path {
+        let child = if current.starts_with('{') {
+            parse::<BTreeMap<String, &RawValue>>(current)?.remove(step)
+        } else if current.starts_with('[') {
+            element(&parse::<Vec<&RawValue>>(current)?, step)
+        } else {
+            None
+        };
+        current = child.ok_or(Unreadable::NoMember)?.get();
+    }
+    if !current.starts_with('"') {
+        return Ok((current != "null").then_some(Cow::Borrowed(current)));
+    }
+    // PostgreSQL's text cannot hold a NUL character.
+    let text: String = parse(current)?;
+    if text.contains('\0') { Err(Unreadable::NotJson) } else { Ok(Some(Cow::Owned(text))) }
+}
+
+fn parse<'a, T: serde::Deserialize<'a>>(json: &'a str) -> Result<T, Unreadable> {
+    serde_json::from_str(json).map_err(|_| Unreadable::NotJson)
+}
+
+/// Indexes an array as `#>>` does, for which a negative index counts from the end.
+fn element<'a>(array: &[&'a RawValue], step: &str) -> Option<&'a RawValue> {
+    let index: isize = step.trim_ascii_start().parse().ok()?;
+    let start = if index < 0 { array.len() } else { 0 };
+    array.get(start.checked_add_signed(index)?).copied()
+}
+
+/// Converts digits with an optional fraction into an RFC 3339 timestamp, truncated to microseconds.
+pub(super) fn timestamp(number: &str, unit: Epoch) -> Result<String, Unreadable> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    if [whole, fraction].iter().any(|part| part.is_empty() || !part.bytes().all(|byte| byte.is_ascii_digit())) {
+        return Err(Unreadable::NotEpoch);
+    }
+    let places = match unit {
+        Epoch::Seconds => 6,
+        Epoch::Milliseconds => 3,
+        Epoch::Microseconds => 0,
+    };
+    let mut digits = whole.bytes().chain(fraction.bytes().chain(std::iter::repeat(b'0')).take(places));
+    let micros = digits.try_fold(0_u64, |sum, digit| sum.checked_mul(10)?.checked_add(u64::from(digit - b'0')));
+    let micros = micros.filter(|micros| *micros < YEAR_10000).ok_or(Unreadable::NotEpoch)?;
+    Ok(rfc3339_micros(UNIX_EPOCH + Duration::from_micros(micros)))
+}
+
+/// Iterates over the `name=value` lines of Java properties text. Ignores other lines, such as comments.
+pub(super) fn properties(text: &str) -> impl Iterator<Item = (&str, String)> {
+    text.split('\n').filter_map(|line| {
+        let (name, value) = line.strip_suffix('\r').unwrap_or(line).split_once('=')?;
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-'));
+        (is_plain && !name.is_empty()).then(|| (name, unescape(value)))
+    })
+}
+
+/// Replaces each `\X` by `X`.
+fn unescape(value: &str) -> String {
+    let (mut text, mut characters) = (String::with_capacity(value.len()), value.chars());
+    while let Some(character) = characters.next() {
+        text.push(if character == '\\' { characters.next().unwrap_or(character) } else { character });
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Epoch, Unreadable, member, properties, timestamp};
+
+    #[test]
+    fn path_selects_a_member_as_postgresql_does() {
+        let json = r#" {"a": 0, "a": "x\n\u017c", "list": [1.50, {"b":  [ ]}], "0": true, "nil": null} "#;
+        for (json, path, expected) in [
+            (json, "a", Ok(Some("x\n\u{17c}"))),
+            (json, "0", Ok(Some("true"))),
+            (json, "list 0", Ok(Some("1.50"))),
+            (json, "list 1", Ok(Some(r#"{"b":  [ ]}"#))),
+            (json, "list -1 b", Ok(Some("[ ]"))),
+            (json, "nil", Ok(None)),
+            (json, "nil a", Err(Unreadable::NoMember)),
+            (json, "list 2", Err(Unreadable::NoMember)),
+            (json, "list -3", Err(Unreadable::NoMember)),
+            (json, "list b", Err(Unreadable::NoMember)),
+            (json, "A", Err(Unreadable::NoMember)),
+            ("7", "a", Err(Unreadable::NoMember)),
+            ("", "a", Err(Unreadable::NotJson)),
+            (r#"{"a": 1} x"#, "a", Err(Unreadable::NotJson)),
+            (r#"{"a": "\u0000"}"#, "a", Err(Unreadable::NotJson)),
+            (r#"{"a": "\ud800"}"#, "a", Err(Unreadable::NotJson)),
+        ] {
+            let steps: Vec<String> = path.split(' ').map(str::to_owned).collect();
+            assert_eq!(member(json, &steps), expected.map(|text| text.map(Into::into)), "{path} in {json}");
+        }
+    }
+
+    #[test]
+    fn epoch_is_truncated_to_microseconds_and_must_be_before_year_10000() {
+        for (number, unit, expected) in [
+            ("86400", Epoch::Seconds, "1970-01-02T00:00:00.000000Z"),
+            ("1.5", Epoch::Seconds, "1970-01-01T00:00:01.500000Z"),
+            ("1700000000123.4569", Epoch::Milliseconds, "2023-11-14T22:13:20.123456Z"),
+            ("253402300799999999.9", Epoch::Microseconds, "9999-12-31T23:59:59.999999Z"),
+        ] {
+            assert_eq!(timestamp(number, unit).unwrap(), expected);
+        }
+        for number in ["", "-1", "+1", " 1", "1.", ".5", "1.2.3", "1e3", "253402300800", "99999999999999999999"] {
+            assert_eq!(timestamp(number, Epoch::Seconds), Err(Unreadable::NotEpoch), "{number}");
+        }
+    }
+
+    #[test]
+    fn properties_are_unescaped_and_other_lines_are_ignored() {
+        let text = "#Mon=1\r\ntraceparent=00-a\r\ntracestate=k\\=v\\\\\nbad name=1\n=1\nnone\nempty=\nend=\\";
+        let found: Vec<String> = properties(text).map(|(name, value)| format!("{name} {value}")).collect();
+        assert_eq!(found, ["traceparent 00-a", "tracestate k=v\\", "empty ", "end \\"]);
+    }
+}

@@ -1,0 +1,481 @@
+//! The mapping of one source table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use outbox_core::ConfigError;
+use postgres_protocol::escape::escape_identifier;
+use serde::{Deserialize, Deserializer};
+
+use super::field::{Field, FieldSource, RowFilter, is_name};
+use crate::db::row::DEFECT_HEADER;
+
+const DEFAULT_AGGREGATE_ID: &str = "aggregateid";
+const MAX_RETENTION: Duration = Duration::from_hours(3650 * 24);
+const UNORDERED_CONFLICT: &str = "sets both `unordered` and `aggregate_id`; remove one of them";
+
+/// Maps a table's columns to event fields. Names are case-sensitive and unquoted. The defaults are Debezium's.
+///
+/// To read a field from a JSON member or a constant, use [`with_source`](Self::with_source).
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TableMapping {
+    /// The table's name as `schema.table`. For a partitioned table, name the root table. No default.
+    pub name: String,
+    /// The event ID column. Default `id`. A value that is not a UUID is hashed into one, and kept in the header
+    /// `outbox-id`.
+    pub event_id: String,
+    /// The aggregate type column. Default `aggregatetype`.
+    pub aggregate_type: String,
+    /// The aggregate ID column. Default `aggregateid`.
+    pub aggregate_id: String,
+    /// The event type column. Default `type`.
+    pub event_type: String,
+    /// The payload column. Default `payload`. JSON is published as JSON, `bytea` and other text as bytes, and NULL as
+    /// JSON `null`.
+    pub payload: String,
+    /// A timestamp column, read as UTC if it has no time zone. Default `None`: the commit time.
+    pub created_at: Option<String>,
+    /// A column with a JSON object of headers. Default `None`.
+    pub headers: Option<String>,
+    /// A column with the content type to publish. If its value is NULL or empty, the type is inferred from the payload.
+    /// Default `None`.
+    pub content_type: Option<String>,
+    /// Additional headers, from header name to column. NULL values are omitted. Default: none.
+    pub header_columns: BTreeMap<String, String>,
+    /// Marks a NULL payload with the header `outbox-null-payload: true`, for Kafka's `tombstone_header`. Default `false`.
+    pub tombstone_on_null: bool,
+    /// Like `tombstone_on_null`, but also marks blank text, as Debezium's outbox event router does. Default `false`.
+    pub tombstone_on_empty: bool,
+    /// The sources of fields, which override the columns above. Default: none.
+    pub sources: BTreeMap<Field, FieldSource>,
+    /// Additional headers, which override those of the same name in `header_columns`. Default: none.
+    pub header_sources: BTreeMap<String, FieldSource>,
+    /// Uses the row's ID as the aggregate ID, so that events are published in no particular order. Conflicts with
+    /// setting an aggregate ID. Default `false`.
+    pub unordered: bool,
+    /// Selects the rows that become events. Default `None`: all rows.
+    pub filter: Option<RowFilter>,
+    /// How long after copying a row capture deletes it from the table, up to 3,650 days. Default `None`: never.
+    pub retention: Option<Duration>,
+    /// The columns of a unique key, by which rows are deleted after `retention`. Default: the event ID's column.
+    pub retention_key: Vec<String>,
+}
+
+impl Default for TableMapping {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            event_id: "id".to_owned(),
+            aggregate_type: "aggregatetype".to_owned(),
+            aggregate_id: DEFAULT_AGGREGATE_ID.to_owned(),
+            event_type: "type".to_owned(),
+            payload: "payload".to_owned(),
+            created_at: None,
+            headers: None,
+            content_type: None,
+            header_columns: BTreeMap::new(),
+            tombstone_on_null: false,
+            tombstone_on_empty: false,
+            sources: BTreeMap::new(),
+            header_sources: BTreeMap::new(),
+            unordered: false,
+            filter: None,
+            retention: None,
+            retention_key: Vec::new(),
+        }
+    }
+}
+
+impl TableMapping {
+    /// Returns the default mapping for `schema.table`.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), ..Self::default() }
+    }
+
+    /// Sets [`event_id`](Self::event_id).
+    #[must_use]
+    pub fn with_event_id(self, column: impl Into<String>) -> Self {
+        self.with_source(Field::EventId, FieldSource::column(column))
+    }
+
+    /// Sets [`aggregate_type`](Self::aggregate_type).
+    #[must_use]
+    pub fn with_aggregate_type(self, column: impl Into<String>) -> Self {
+        self.with_source(Field::AggregateType, FieldSource::column(column))
+    }
+
+    /// Sets [`aggregate_id`](Self::aggregate_id).
+    #[must_use]
+    pub fn with_aggregate_id(self, column: impl Into<String>) -> Self {
+        self.with_source(Field::AggregateId, FieldSource::column(column))
+    }
+
+    /// Sets [`event_type`](Self::event_type).
+    #[must_use]
+    pub fn with_event_type(self, column: impl Into<String>) -> Self {
+        self.with_source(Field::EventType, FieldSource::column(column))
+    }
+
+    /// Sets [`payload`](Self::payload).
+    #[must_use]
+    pub fn with_payload(self, column: impl Into<String>) -> Self {
+        self.with_source(Field::Payload, FieldSource::column(column))
+    }
+
+    /// Sets [`created_at`](Self::created_at).
+    #[must_use]
+    pub fn with_created_at(self, column: impl Into<String>) -> Self {
+        self.with_source(Field::CreatedAt, FieldSource::column(column))
+    }
+
+    /// Sets [`headers`](Self::headers).
+    #[must_use]
+    pub fn with_headers(self, column: impl Into<String>) -> Self {
+        self.with_source(Field::Headers, FieldSource::column(column))
+    }
+
+    /// Sets [`content_type`](Self::content_type).
+    #[must_use]
+    pub fn with_content_type(self, column: impl Into<String>) -> Self {
+        self.with_source(Field::ContentType, FieldSource::column(column))
+    }
+
+    /// Sets [`tombstone_on_null`](Self::tombstone_on_null).
+    #[must_use]
+    pub fn with_tombstone_on_null(mut self, tombstone_on_null: bool) -> Self {
+        self.tombstone_on_null = tombstone_on_null;
+        self
+    }
+
+    /// Sets [`tombstone_on_empty`](Self::tombstone_on_empty).
+    #[must_use]
+    pub fn with_tombstone_on_empty(mut self, tombstone_on_empty: bool) -> Self {
+        self.tombstone_on_empty = tombstone_on_empty;
+        self
+    }
+
+    /// Adds a header that is read from a column.
+    #[must_use]
+    pub fn with_header_column(mut self, header: impl Into<String>, column: impl Into<String>) -> Self {
+        let header = header.into();
+        self.header_sources.remove(&header);
+        self.header_columns.insert(header, column.into());
+        self
+    }
+
+    /// Sets the source of a field. A whole column is stored in the struct field of that name, if there is one, and any
+    /// other source in [`sources`](Self::sources).
+    #[must_use]
+    pub fn with_source(mut self, field: Field, source: FieldSource) -> Self {
+        self.sources.remove(&field);
+        match (field, source.plain_column().map(str::to_owned)) {
+            (Field::EventId, Some(column)) => self.event_id = column,
+            (Field::AggregateType, Some(column)) => self.aggregate_type = column,
+            (Field::AggregateId, Some(column)) => self.aggregate_id = column,
+            (Field::EventType, Some(column)) => self.event_type = column,
+            (Field::Payload, Some(column)) => self.payload = column,
+            (Field::CreatedAt, Some(column)) => self.created_at = Some(column),
+            (Field::Headers, Some(column)) => self.headers = Some(column),
+            (Field::ContentType, Some(column)) => self.content_type = Some(column),
+            _ => {
+                self.sources.insert(field, source);
+            }
+        }
+        self
+    }
+
+    /// Adds a header. A whole column is stored in [`header_columns`](Self::header_columns), and any other source in
+    /// [`header_sources`](Self::header_sources).
+    #[must_use]
+    pub fn with_header_source(mut self, header: impl Into<String>, source: FieldSource) -> Self {
+        if let Some(column) = source.plain_column() {
+            return self.with_header_column(header, column);
+        }
+        self.header_sources.insert(header.into(), source);
+        self
+    }
+
+    /// Sets [`unordered`](Self::unordered).
+    #[must_use]
+    pub fn with_unordered(mut self, unordered: bool) -> Self {
+        self.unordered = unordered;
+        self
+    }
+
+    /// Sets [`filter`](Self::filter).
+    #[must_use]
+    pub fn with_filter(mut self, filter: RowFilter) -> Self {
+        self.filter = Some(filter);
+        self
+    }
+
+    /// Sets [`retention`](Self::retention).
+    #[must_use]
+    pub fn with_retention(mut self, retention: Duration) -> Self {
+        self.retention = Some(retention);
+        self
+    }
+
+    /// Sets [`retention_key`](Self::retention_key).
+    #[must_use]
+    pub fn with_retention_key(mut self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.retention_key = columns.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Returns the source from which a field is read, or `None` for an optional field that is not mapped.
+    #[must_use]
+    pub fn source(&self, field: Field) -> Option<FieldSource> {
+        let field = self.effective(field);
+        self.sources.get(&field).cloned().or_else(|| self.column(field).map(FieldSource::column))
+    }
+
+    /// Validates the mapping without connecting.
+    ///
+    /// # Errors
+    /// Returns a [`ConfigError`] that names the table and the first invalid key.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        self.check().map_err(|problem| ConfigError::new("table", format!("{:?} {problem}", self.name)))
+    }
+
+    /// Returns the source of each header in `header_columns` and `header_sources`.
+    pub(crate) fn all_headers(&self) -> BTreeMap<String, FieldSource> {
+        let columns = self.header_columns.iter().map(|(header, column)| (header.clone(), FieldSource::column(column)));
+        let mut headers: BTreeMap<_, _> = columns.collect();
+        headers.extend(self.header_sources.clone());
+        headers
+    }
+
+    /// Returns the columns by which clean-up deletes rows. Empty without `retention`.
+    pub(crate) fn key_columns(&self) -> Vec<&str> {
+        if self.retention.is_none() {
+            return Vec::new();
+        }
+        if !self.retention_key.is_empty() {
+            return self.retention_key.iter().map(String::as_str).collect();
+        }
+        let event_id = self.sources.get(&Field::EventId);
+        event_id.map_or(Some(self.event_id.as_str()), FieldSource::plain_column).into_iter().collect()
+    }
+
+    /// Returns each column that the mapping uses once, including those of the filter and the key.
+    pub(crate) fn columns(&self) -> Vec<&str> {
+        let mut columns: Vec<&str> = Vec::new();
+        for field in Field::ALL.map(|field| self.effective(field)) {
+            match self.sources.get(&field) {
+                Some(source) => columns.extend(source.columns()),
+                None => columns.extend(self.column(field)),
+            }
+        }
+        let headers = self.header_columns.iter().filter(|(header, _)| !self.header_sources.contains_key(*header));
+        columns.extend(headers.map(|(_, column)| column.as_str()));
+        columns.extend(self.header_sources.values().flat_map(FieldSource::columns));
+        columns.extend(self.filter.iter().map(|filter| filter.column.as_str()));
+        columns.extend(self.key_columns());
+        let mut seen = BTreeSet::new();
+        columns.retain(|column| seen.insert(*column));
+        columns
+    }
+
+    pub(crate) fn quoted_name(&self) -> String {
+        self.name.splitn(2, '.').map(escape_identifier).collect::<Vec<_>>().join(".")
+    }
+
+    /// Returns the field whose source `field` uses.
+    fn effective(&self, field: Field) -> Field {
+        if self.unordered && field == Field::AggregateId { Field::EventId } else { field }
+    }
+
+    /// Returns the column that applies to a field unless `sources` overrides it.
+    fn column(&self, field: Field) -> Option<&str> {
+        match field {
+            Field::EventId => Some(self.event_id.as_str()),
+            Field::AggregateType => Some(self.aggregate_type.as_str()),
+            Field::AggregateId => Some(self.aggregate_id.as_str()),
+            Field::EventType => Some(self.event_type.as_str()),
+            Field::Payload => Some(self.payload.as_str()),
+            Field::CreatedAt => self.created_at.as_deref(),
+            Field::Headers => self.headers.as_deref(),
+            Field::ContentType => self.content_type.as_deref(),
+            Field::DueAt | Field::TraceContext => None,
+        }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let require = |valid: bool, problem: &str| if valid { Ok(()) } else { Err(problem.to_owned()) };
+        require(
+            self.name.split_once('.').is_some_and(|(schema, table)| is_name(schema) && is_name(table)),
+            "is not a valid `name`; write schema.table, such as \"public.outboxevent\"",
+        )?;
+        require(
+            self.columns().into_iter().all(is_name),
+            "has a column name that is empty, longer than 63 bytes or contains a control character",
+        )?;
+        for (field, source) in &self.sources {
+            source.validate(Some(*field)).map_err(|problem| format!("has an invalid `{}`: {problem}", field.name()))?;
+        }
+        for (header, source) in self.all_headers() {
+            let is_usable = !header.is_empty() && header != DEFECT_HEADER;
+            require(is_usable, "has an empty or reserved header name in `header_columns`")?;
+            source
+                .validate(None)
+                .map_err(|problem| format!("has an invalid {header:?} in `header_columns`: {problem}"))?;
+        }
+        if let Some(filter) = &self.filter {
+            filter.validate().map_err(|problem| format!("has an invalid `filter`: {problem}"))?;
+        }
+        let has_aggregate = self.aggregate_id != DEFAULT_AGGREGATE_ID || self.sources.contains_key(&Field::AggregateId);
+        require(!(self.unordered && has_aggregate), UNORDERED_CONFLICT)?;
+        let Some(retention) = self.retention else { return Ok(()) };
+        require(retention <= MAX_RETENTION, "has an invalid `retention`: must be 0s to 3650d")?;
+        let key = self.key_columns();
+        require(!key.is_empty(), "needs a `retention_key`, because its `event_id` is not a plain column")?;
+        require(key.iter().collect::<BTreeSet<_>>().len() == key.len(), "lists a column twice in `retention_key`")
+    }
+}
+
+/// The keys of a `[[capture.table]]` entry.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table mapping")]
+struct Keys {
+    name: String,
+    event_id: Option<FieldSource>,
+    aggregate_type: Option<FieldSource>,
+    aggregate_id: Option<FieldSource>,
+    event_type: Option<FieldSource>,
+    payload: Option<FieldSource>,
+    created_at: Option<FieldSource>,
+    headers: Option<FieldSource>,
+    content_type: Option<FieldSource>,
+    due_at: Option<FieldSource>,
+    trace_context: Option<FieldSource>,
+    header_columns: BTreeMap<String, FieldSource>,
+    tombstone_on_null: bool,
+    tombstone_on_empty: bool,
+    unordered: bool,
+    filter: Option<RowFilter>,
+    #[serde(deserialize_with = "some_duration")]
+    retention: Option<Duration>,
+    retention_key: Vec<String>,
+}
+
+fn some_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    outbox_core::units::duration(deserializer).map(Some)
+}
+
+impl<'de> Deserialize<'de> for TableMapping {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let keys = Keys::deserialize(deserializer)?;
+        // Check this here too, because validation cannot tell an explicit `aggregateid` from the default.
+        if keys.unordered && keys.aggregate_id.is_some() {
+            return Err(serde::de::Error::custom(format!("{:?} {UNORDERED_CONFLICT}", keys.name)));
+        }
+        let mut table = Self {
+            name: keys.name,
+            tombstone_on_null: keys.tombstone_on_null,
+            tombstone_on_empty: keys.tombstone_on_empty,
+            unordered: keys.unordered,
+            filter: keys.filter,
+            retention: keys.retention,
+            retention_key: keys.retention_key,
+            ..Self::default()
+        };
+        for (field, source) in [
+            (Field::EventId, keys.event_id),
+            (Field::AggregateType, keys.aggregate_type),
+            (Field::AggregateId, keys.aggregate_id),
+            (Field::EventType, keys.event_type),
+            (Field::Payload, keys.payload),
+            (Field::CreatedAt, keys.created_at),
+            (Field::Headers, keys.headers),
+            (Field::ContentType, keys.content_type),
+            (Field::DueAt, keys.due_at),
+            (Field::TraceContext, keys.trace_context),
+        ] {
+            if let Some(source) = source {
+                table = table.with_source(field, source);
+            }
+        }
+        for (header, source) in keys.header_columns {
+            table = table.with_header_source(header, source);
+        }
+        Ok(table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{Field, FieldSource, RowFilter, TableMapping};
+    use crate::wal::field::Epoch;
+
+    fn parse(keys: &str) -> Result<TableMapping, String> {
+        let json = format!(r#"{{"name": "a.b", {keys}}}"#);
+        let table: TableMapping = serde_json::from_str(&json).map_err(|error| error.to_string())?;
+        table.validate().map_err(|error| error.to_string())?;
+        Ok(table)
+    }
+
+    #[test]
+    fn column_names_are_stored_in_the_struct_fields() {
+        let table = parse(r#""payload": "p", "created_at": {"column": "c"}, "header_columns": {"h": "x"}"#).unwrap();
+        assert_eq!([&table.payload, table.created_at.as_ref().unwrap(), &table.header_columns["h"]], ["p", "c", "x"]);
+        assert!(table.sources.is_empty() && table.header_sources.is_empty());
+        let constant = table.clone().with_source(Field::Payload, FieldSource::value("1"));
+        assert_eq!(constant.with_payload("p"), table);
+    }
+
+    #[test]
+    fn every_kind_of_source_is_parsed() {
+        let table = parse(
+            r#""aggregate_type": {"value": "o"}, "unordered": true, "retention": "1h", "retention_key": ["n"],
+               "event_type": {"column": "payload", "path": ["t", 0], "fallback": {"column": "t", "fallback": "u"}},
+               "due_at": {"column": "at", "epoch": "seconds"}, "header_columns": {"h": {"value": "v"}},
+               "filter": {"column": "f", "equals": "x"}"#,
+        );
+        let event_type = FieldSource::member("payload", ["t", "0"]).or(FieldSource::column("t"));
+        let expected = TableMapping::new("a.b")
+            .with_source(Field::AggregateType, FieldSource::value("o"))
+            .with_source(Field::EventType, event_type.or(FieldSource::column("u")))
+            .with_source(Field::DueAt, FieldSource::column("at").with_epoch(Epoch::Seconds))
+            .with_header_source("h", FieldSource::value("v"))
+            .with_unordered(true)
+            .with_filter(RowFilter::new("f", ["x"]))
+            .with_retention(Duration::from_hours(1))
+            .with_retention_key(["n"]);
+        assert_eq!(expected.columns(), ["id", "payload", "t", "u", "at", "f", "n"]);
+        assert_eq!(table, Ok(expected));
+    }
+
+    #[test]
+    fn invalid_mappings_are_explained() {
+        let chain = format!(r#""payload": {}"a"{}"#, r#"{"column": "a", "fallback": "#.repeat(4), "}".repeat(4));
+        for (keys, expected) in [
+            (r#""payload": {"colum": "a"}"#, "unknown field `colum`"),
+            (r#""payload": 1"#, "expected a column name"),
+            (r#""payload": {}"#, "`payload`: set `column` or `value`"),
+            (r#""payload": {"column": "a", "value": "b"}"#, "not both"),
+            (r#""payload": {"value": "a", "path": ["b"]}"#, "need a `column`"),
+            (r#""payload": {"column": "a", "path": [-1]}"#, "array index of 0 or more"),
+            (r#""payload": {"column": "a", "path": [1, 2, 3, 4, 5, 6, 7, 8, 9]}"#, "at most 8 steps"),
+            (r#""payload": {"column": "a", "epoch": "seconds"}"#, "only to created_at and due_at"),
+            (r#""payload": {"column": "a", "fallback": ""}"#, "column name that is empty"),
+            (chain.as_str(), "at most 3 fallbacks"),
+            (r#""due_at": {"column": "a", "epoch": "ms"}"#, "unknown variant `ms`"),
+            (r#""event_id": {"column": "a", "fallback": {"value": "b"}}"#, "the same ID"),
+            (r#""event_type": {"value": ""}"#, "1 to 255 bytes"),
+            (r#""header_columns": {"outbox-defect": {"value": "a"}}"#, "reserved header name"),
+            (r#""unordered": true, "aggregate_id": "aggregateid""#, "both `unordered` and `aggregate_id`"),
+            (r#""filter": {"column": "a", "equals": []}"#, "at least one value"),
+            (r#""filter": {"column": "a", "equals": true}"#, "quote numbers and booleans"),
+            (r#""retention": "3651d""#, "0s to 3650d"),
+            (r#""retention": "0s", "event_id": {"column": "a", "path": ["b"]}"#, "needs a `retention_key`"),
+            (r#""retention": "0s", "retention_key": ["a", "a"]"#, "twice"),
+        ] {
+            let error = parse(keys).unwrap_err();
+            assert!(error.contains(expected), "{keys}: {error}");
+        }
+    }
+}
