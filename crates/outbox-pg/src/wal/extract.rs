@@ -60,11 +60,10 @@ fn parse<'a, T: serde::Deserialize<'a>>(json: &'a str) -> Result<T, Unreadable> 
     serde_json::from_str(json).map_err(|_| Unreadable::NotJson)
 }
 
-/// Indexes an array as `#>>` does, for which a negative index counts from the end.
+/// Only a step of digits indexes an array.
 fn element<'a>(array: &[&'a RawValue], step: &str) -> Option<&'a RawValue> {
-    let index: isize = step.trim_ascii_start().parse().ok()?;
-    let start = if index < 0 { array.len() } else { 0 };
-    array.get(start.checked_add_signed(index)?).copied()
+    let index: usize = step.parse().ok().filter(|_| !step.starts_with('+'))?;
+    array.get(index).copied()
 }
 
 /// Converts digits with an optional fraction into an RFC 3339 timestamp, truncated to microseconds.
@@ -114,11 +113,11 @@ mod tests {
             (json, "0", Ok(Some("true"))),
             (json, "list 0", Ok(Some("1.50"))),
             (json, "list 1", Ok(Some(r#"{"b":  [ ]}"#))),
-            (json, "list -1 b", Ok(Some("[ ]"))),
+            (json, "list 1 b", Ok(Some("[ ]"))),
             (json, "nil", Ok(None)),
             (json, "nil a", Err(Unreadable::NoMember)),
             (json, "list 2", Err(Unreadable::NoMember)),
-            (json, "list -3", Err(Unreadable::NoMember)),
+            (json, "list -1", Err(Unreadable::NoMember)),
             (json, "list b", Err(Unreadable::NoMember)),
             (json, "A", Err(Unreadable::NoMember)),
             ("7", "a", Err(Unreadable::NoMember)),

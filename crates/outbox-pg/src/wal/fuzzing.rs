@@ -47,7 +47,7 @@ fn column(text: &str) {
     let mut batch = Batch::default();
     for (field, source) in [
         (Field::Payload, FieldSource::member("text", ["payload", "a"])),
-        (Field::EventType, FieldSource::member("bytes", ["0"]).or(FieldSource::member("text", ["0", "-1"]))),
+        (Field::EventType, FieldSource::member("bytes", ["0"]).or(FieldSource::member("text", ["0", "1"]))),
         (Field::CreatedAt, FieldSource::column("text").with_epoch(Epoch::Seconds)),
         (Field::DueAt, FieldSource::column("text").with_epoch(Epoch::Microseconds)),
         (Field::TraceContext, FieldSource::column("text")),
