@@ -1,0 +1,173 @@
+//! Generates the SQL that moves a table's new rows from its old relay to the outbox with a trigger.
+//!
+//! The script installs fixed functions that interpret the mapping, in a schema that belongs to the table. The later
+//! steps call those functions, so they act on the mapping that was installed.
+
+mod encode;
+mod marks;
+mod quote;
+
+use sha2::{Digest as _, Sha256};
+
+use self::encode::Encoder;
+use self::quote::{identifier, json_literal, literal, render};
+use super::table::Table;
+use crate::db::schema::SchemaName;
+use crate::wal::TableMapping;
+
+/// PostgreSQL silently truncates longer identifiers.
+const MAX_NAME_BYTES: usize = 63;
+
+const BEGIN: &str = include_str!("sql/begin.sql");
+const CONVERT: &str = include_str!("sql/convert.sql");
+const STORE: &str = include_str!("sql/store.sql");
+const MARKS: &str = include_str!("sql/marks.sql");
+const REINSERT: &str = include_str!("sql/reinsert.sql");
+const DELETES: &str = include_str!("sql/deletes.sql");
+const SLOT: &str = include_str!("sql/slot.sql");
+const COMMIT: &str = include_str!("sql/commit.sql");
+const DRAIN: &str = include_str!("sql/drain.sql");
+const STEP_BEGIN: &str = include_str!("sql/step_begin.sql");
+const REQUEUE: &str = include_str!("sql/requeue.sql");
+const ROLLBACK_SLOT: &str = include_str!("sql/rollback_slot.sql");
+const ROLLBACK: &str = include_str!("sql/rollback.sql");
+const CLEANUP: &str = include_str!("sql/cleanup.sql");
+
+/// How the relay that is being replaced finds rows. This decides how new rows are hidden from it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OldRelay {
+    /// Polls for rows that are not marked as published.
+    Marks {
+        /// The columns and values that new rows get. For a timestamp column, `now` is the time of the inserting
+        /// transaction.
+        published: Vec<(String, String)>,
+        /// The columns and values of rows that the old relay has yet to send. `None` is NULL.
+        pending: Vec<(String, Option<String>)>,
+    },
+    /// Reads whatever rows exist. The trigger deletes each new row again in the same transaction.
+    Deletes,
+    /// Reads the WAL through this replication slot, as Debezium does. The table is replaced by an unlogged one.
+    Slot(String),
+}
+
+/// The SQL for each step of a cut-over. The table's owner runs all of them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Cutover {
+    /// Tests the mapping and installs the trigger, in one transaction.
+    pub script: String,
+    /// Returns one row, whose column `drained` is true once the old relay has published the earlier rows. Unless the
+    /// old relay reads a slot, the column `waiting` counts the remaining rows.
+    pub drain: String,
+    /// Marks and forwards the rows that the old relay left unpublished. Only for [`OldRelay::Marks`].
+    pub requeue: Option<String>,
+    /// Hands the table's pending events back to the old relay and removes the trigger, or fails without changes.
+    pub rollback: String,
+    /// Removes the trigger once no service writes to the table.
+    pub cleanup: String,
+}
+
+impl Cutover {
+    /// Generates the SQL, or explains why the table, the mapping and the old relay do not fit together.
+    pub(crate) fn new(
+        schema: &SchemaName,
+        table: &Table,
+        mapping: &TableMapping,
+        old: &OldRelay,
+    ) -> Result<Self, String> {
+        mapping.validate().map_err(|error| error.to_string())?;
+        // Only capture deletes copied rows, so the trigger does not read the retention key.
+        let mut mapping = mapping.clone();
+        mapping.retention = None;
+        mapping.retention_key.clear();
+        let encoder = Encoder::new(table, &mapping)?;
+        let qualified = |name: &str| format!("{}.{}", identifier(&table.schema), identifier(name));
+        let own_schema = own_schema(table);
+        let before = fitted(table, &table.name, "_before", false);
+        let mut values = vec![
+            ("schema", schema.quoted().to_owned()),
+            ("events_literal", schema.literal("events")),
+            ("scheduled_literal", schema.literal("scheduled")),
+            ("cutover", identifier(&own_schema)),
+            ("cutover_literal", literal(&plain_identifier(&own_schema))),
+            ("table", qualified(&table.name)),
+            ("table_name", identifier(&table.name)),
+            ("table_literal", literal(&[&table.schema, &table.name].map(|name| plain_identifier(name)).join("."))),
+            ("before", qualified(&before)),
+            ("before_name", identifier(&before)),
+            ("mapping", json_literal(&encoder.document())),
+            ("column_texts", encoder.column_texts()),
+        ];
+        let (install, rollback) = match old {
+            OldRelay::Marks { published, pending } => {
+                values.extend(marks::placeholders(table, &mapping, published, pending)?);
+                (vec![MARKS], vec![STEP_BEGIN, ROLLBACK])
+            }
+            OldRelay::Deletes => (vec![REINSERT, DELETES], vec![STEP_BEGIN, ROLLBACK]),
+            OldRelay::Slot(_) if mapping.filter.is_some() => {
+                return Err("a filter cannot be used with --old-slot: no relay would see the skipped rows".to_owned());
+            }
+            OldRelay::Slot(_) if table.is_partitioned => {
+                return Err("a partitioned table cannot be replaced by an unlogged one; use capture".to_owned());
+            }
+            OldRelay::Slot(slot) => {
+                values.push(("slot", literal(slot)));
+                (vec![REINSERT, SLOT], vec![STEP_BEGIN, ROLLBACK_SLOT, ROLLBACK])
+            }
+        };
+        let sql = |templates: &[&str], separator: &str| {
+            templates.iter().map(|template| render(template, &values)).collect::<Vec<_>>().join(separator)
+        };
+        Ok(Self {
+            script: sql(&[vec![BEGIN, CONVERT, STORE], install, vec![COMMIT]].concat(), "\n"),
+            drain: render(DRAIN, &values),
+            requeue: matches!(old, OldRelay::Marks { .. }).then(|| sql(&[STEP_BEGIN, REQUEUE], "")),
+            rollback: sql(&rollback, ""),
+            cleanup: render(CLEANUP, &values),
+        })
+    }
+
+    /// Returns the script, followed by the later steps as comments. Running the result performs only the cut-over.
+    #[must_use]
+    pub fn document(&self) -> String {
+        let steps = [
+            ("Drain (--sql=drain). Start outbox-relay only when `drained` is true.", Some(&self.drain)),
+            (
+                "Requeue (--sql=requeue). Optional: forwards the rows that the old relay gave up on.",
+                self.requeue.as_ref(),
+            ),
+            ("Rollback (--sql=rollback). Stop outbox-relay first.", Some(&self.rollback)),
+            ("Clean-up (--sql=cleanup). Run it only when no service writes to the table.", Some(&self.cleanup)),
+        ];
+        let mut text = self.script.clone();
+        for (title, sql) in steps {
+            let Some(sql) = sql else { continue };
+            text.extend(["\n-- ", title, "\n"]);
+            text.extend(sql.lines().flat_map(|line| ["--   ", line, "\n"]));
+        }
+        text
+    }
+}
+
+/// Quotes an identifier for use inside a string, where PostgreSQL does not accept Unicode escapes.
+fn plain_identifier(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Returns the name of the schema that holds the table's functions.
+fn own_schema(table: &Table) -> String {
+    fitted(table, &format!("cutover_{}", table.name), "", table.schema != "public")
+}
+
+/// Joins `stem` and `suffix`. If the result is too long or could belong to another table, shortens the stem and adds a
+/// hash of the table's name. Later steps find the installed objects by these names, so they must never change.
+fn fitted(table: &Table, stem: &str, suffix: &str, is_ambiguous: bool) -> String {
+    if !is_ambiguous && stem.len() + suffix.len() <= MAX_NAME_BYTES {
+        return format!("{stem}{suffix}");
+    }
+    let digest = Sha256::new().chain_update(&table.schema).chain_update(b"\0").chain_update(&table.name).finalize();
+    let tail = format!("_{:08x}{suffix}", u32::from_be_bytes(std::array::from_fn(|index| digest[index])));
+    let fits = |(at, c): &(usize, char)| at + c.len_utf8() + tail.len() <= MAX_NAME_BYTES;
+    stem.char_indices().take_while(fits).map(|(_, c)| c).chain(tail.chars()).collect()
+}

@@ -1,0 +1,61 @@
+-- Called by: Cutover::new, for OldRelay::Slot. Replaces the table with an unlogged one, which logical decoding skips.
+-- Index: none. Locks: AccessExclusiveLock on the table.
+
+CREATE FUNCTION {cutover}.old_slot() RETURNS text IMMUTABLE RETURN {slot};
+
+-- old_table() follows the renamed table.
+ALTER TABLE {table} RENAME TO {before_name};
+CREATE UNLOGGED TABLE {table} (LIKE {before} INCLUDING ALL EXCLUDING IDENTITY);
+CREATE FUNCTION {cutover}.new_table() RETURNS regclass STABLE RETURN {table_literal}::regclass;
+CREATE FUNCTION {cutover}.column_texts(r {table}) RETURNS text[] STABLE RETURN {column_texts};
+
+-- Copies the privileges, and keeps using the old identity sequences.
+DO $$
+DECLARE
+  statement text;
+BEGIN
+  IF NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = old_slot() AND database = current_database()) THEN
+    RAISE 'logical replication slot "%" does not exist in this database', old_slot();
+  ELSIF EXISTS (SELECT FROM pg_trigger WHERE tgrelid = old_table() AND NOT tgisinternal)
+        OR (SELECT relrowsecurity FROM pg_class WHERE oid = old_table()) THEN
+    RAISE '% has triggers or row security; replace this check with statements that recreate them', new_table();
+  ELSIF EXISTS (SELECT FROM pg_constraint WHERE confrelid = old_table()) THEN
+    RAISE 'a foreign key refers to %, so the table cannot be replaced', new_table();
+  END IF;
+  FOR statement IN
+    WITH acls (columns, acl) AS (
+      SELECT '', coalesce(relacl, acldefault('r', relowner)) FROM pg_class WHERE oid = old_table()
+      UNION ALL
+      SELECT format('(%I)', attname), attacl FROM pg_attribute WHERE attrelid = old_table() AND NOT attisdropped
+    ), grants (privilege, columns, grantee) AS (
+      SELECT privilege_type, columns, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+        FROM acls, aclexplode(acl)
+    ), identities (col, seq) AS (
+      SELECT attname, pg_get_serial_sequence(old_table()::text, attname)
+        FROM pg_attribute WHERE attrelid = old_table() AND attidentity <> '' AND NOT attisdropped
+    )
+    SELECT format('GRANT %s %s ON %s TO %s', privilege, columns, new_table(), grantee) FROM grants
+    UNION ALL
+    SELECT format('ALTER TABLE %s ALTER %I SET DEFAULT nextval(%L)', new_table(), col, seq) FROM identities
+    UNION ALL
+    SELECT format('GRANT USAGE ON SEQUENCE %s TO %s', seq, grantee) FROM identities, grants WHERE privilege = 'INSERT'
+  LOOP
+    EXECUTE statement;
+  END LOOP;
+END $$;
+
+-- The table is locked, so every transaction that wrote to it has committed before this position.
+CREATE TABLE {cutover}.cutover_position AS SELECT pg_current_wal_insert_lsn() AS lsn;
+
+CREATE FUNCTION {cutover}.drain(OUT drained boolean)
+BEGIN ATOMIC
+  SELECT EXISTS (SELECT FROM pg_replication_slots, {cutover}.cutover_position
+                  WHERE slot_name = {cutover}.old_slot() AND confirmed_flush_lsn >= lsn);
+END;
+
+CREATE FUNCTION {cutover}.on_insert() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, {cutover}, pg_temp AS $$
+BEGIN
+  PERFORM forward(cells(NEW));
+  RETURN NULL;
+END $$;

@@ -1,0 +1,103 @@
+-- Called by: Cutover::new. Writes an event, and tests the mapping before writers are blocked.
+-- Index: none. Locks: AccessShareLock on the table.
+
+-- Errors are not caught here: if the event cannot be stored, the service's INSERT must fail.
+-- created_at is named only if it is set, because producers do not have that privilege by default.
+CREATE FUNCTION {cutover}.store(e {cutover}.cutover_pending) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  is_later constant boolean := e.due_at > greatest(e.created_at, clock_timestamp());
+BEGIN
+  IF is_later AND e.created_at IS NULL THEN
+    INSERT INTO cutover_scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                   content_type, headers, due_at)
+    VALUES (e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes,
+            e.content_type, e.headers, e.due_at) ON CONFLICT DO NOTHING;
+  ELSIF is_later THEN
+    INSERT INTO cutover_scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                   content_type, headers, due_at, created_at)
+    VALUES (e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes,
+            e.content_type, e.headers, e.due_at, e.created_at) ON CONFLICT DO NOTHING;
+  ELSIF e.created_at IS NULL THEN
+    INSERT INTO cutover_events (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                content_type, headers)
+    VALUES (e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes,
+            e.content_type, e.headers);
+  ELSE
+    INSERT INTO cutover_events (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                content_type, headers, created_at)
+    VALUES (e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes,
+            e.content_type, e.headers, e.created_at);
+  END IF;
+END $$;
+
+-- Checks the table and the privileges, and forwards up to 100 existing rows as a test. This runs as the role that
+-- will own the trigger's function, and so with the trigger's privileges.
+CREATE FUNCTION {cutover}.dry_run(events regclass, scheduled regclass) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  col jsonb;
+  kind text;
+  targets text;
+  sample record;
+  e cutover_pending;
+  total integer := 0;
+  defects integer := 0;
+  reason text;
+BEGIN
+  IF EXISTS (SELECT FROM pg_trigger
+              WHERE (tgrelid = old_table() OR tgrelid IN (SELECT relid FROM pg_partition_tree(old_table())))
+                AND (tgname IN ('to_outbox', 'outbox_forward') OR tgfoid::regproc::text = 'cutover.on_insert')) THEN
+    RAISE '% already has a trigger that forwards to the outbox; roll that cut-over back first', old_table();
+  ELSIF row_security_active(old_table()) THEN
+    RAISE 'row security hides rows of % from %; run this as a role that bypasses it', old_table(), current_user;
+  ELSIF EXISTS (SELECT FROM pg_inherits JOIN pg_class ON oid = inhrelid
+                 WHERE inhparent = old_table() AND NOT relispartition) THEN
+    RAISE '% has child tables, which would not inherit the trigger', old_table();
+  END IF;
+  FOR col IN SELECT jsonb_array_elements(mapping() -> 'columns') LOOP
+    EXECUTE format('SELECT typname FROM pg_type WHERE oid = pg_typeof(coalesce((NULL::%s).%I, NULL)) AND oid = ANY ($1)',
+                   old_table(), col ->> 'name') INTO kind USING '{bool,bytea,json,jsonb}'::regtype[];
+    IF kind IS DISTINCT FROM col ->> 'kind' THEN
+      RAISE 'the type of column % has changed; generate this script again', col -> 'name';
+    ELSIF EXISTS (SELECT FROM pg_attribute WHERE attrelid = old_table() AND attname = col ->> 'name' AND attgenerated = 'v') THEN
+      RAISE 'column % is a virtual generated column, which a trigger cannot read', col -> 'name';
+    END IF;
+  END LOOP;
+
+  e := ROW(NULL, gen_random_uuid(), 'test', 'test', 'test', 'null', NULL, NULL, NULL, NULL, NULL);
+  BEGIN
+    PERFORM store(e);
+    IF mapping() ? 'due_at' THEN
+      e.due_at := clock_timestamp() + interval '1 day';
+      PERFORM store(e);
+    END IF;
+    SELECT string_agg(target::text, ', ') INTO targets
+      FROM unnest(ARRAY[events, CASE WHEN mapping() ? 'due_at' THEN scheduled END]) AS target
+     WHERE mapping() ? 'created_at' AND NOT has_column_privilege(target, 'created_at', 'INSERT');
+    IF targets IS NOT NULL THEN
+      RAISE insufficient_privilege USING MESSAGE = format(
+        'permission denied for created_at; remove it from the mapping, or run: GRANT INSERT (created_at) ON %s TO %I;',
+        targets, current_user);
+    END IF;
+    -- The inner limit bounds the scan if the filter matches few rows.
+    FOR sample IN EXECUTE format('SELECT cells(r) FROM (SELECT t.*::%1$s AS r FROM %1$s AS t LIMIT 10000) AS head '
+                                 'WHERE is_selected(r) LIMIT 100', old_table()) LOOP
+      e := to_event(sample.cells);
+      PERFORM store(e);
+      total := total + 1;
+      IF defect(e.headers) IS NOT NULL THEN
+        defects := defects + 1;
+        reason := defect(e.headers);
+      END IF;
+    END LOOP;
+    RAISE SQLSTATE 'UNDO0';
+  EXCEPTION WHEN SQLSTATE 'UNDO0' THEN -- discards the test events
+  END;
+  IF defects > 0 AND defects = total THEN
+    RAISE 'none of the % sampled rows fits the mapping: %', total, reason;
+  ELSIF defects > 0 THEN
+    RAISE WARNING '% of % sampled rows do not fit the mapping, and such rows will become dead letters: %',
+                  defects, total, reason;
+  END IF;
+END $$;
+
+SELECT {cutover}.dry_run({events_literal}, {scheduled_literal});
