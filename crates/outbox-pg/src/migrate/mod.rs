@@ -42,6 +42,7 @@ const CREATE_TABLE: &str = include_str!("sql/migrate_table.sql");
 const APPLIED: &str = include_str!("sql/migrate_applied.sql");
 const RECORD: &str = include_str!("sql/migrate_record.sql");
 const DELETE_RECORD: &str = include_str!("sql/migrate_delete_record.sql");
+const DROP_COPIED: &str = include_str!("sql/migrate_drop_copied.sql");
 const DOORBELL_READY: &str = include_str!("../doorbell/sql/doorbell_ready.sql");
 const DOORBELL_ON: &str = include_str!("sql/doorbell_on.sql");
 const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
@@ -221,6 +222,10 @@ async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Re
             apply_settings(&mut tx, schema, remaining_wait(started)).await?;
             let ran = sqlx::raw_sql(step.down).execute(&mut *tx).await;
             ran.map_err(|source| MigrateError::Step { version, source })?;
+            if step.name == "capture" {
+                let dropped = sqlx::raw_sql(AssertSqlSafe(schema.sql(DROP_COPIED))).execute(&mut *tx).await;
+                dropped.map_err(|source| MigrateError::Step { version, source })?;
+            }
             let delete = sqlx::query(AssertSqlSafe(schema.sql(DELETE_RECORD))).persistent(false);
             delete.bind(version).execute(&mut *tx).await?;
             done.push(version);

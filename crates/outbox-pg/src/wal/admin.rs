@@ -10,9 +10,10 @@ use tokio::time::sleep;
 
 use super::backfill::Backfill;
 use super::checks::{self, Purpose, Report};
+use super::cleanup::{self, Scope};
 use super::config::{CaptureConfig, TableMapping};
 use super::endpoints::Endpoints;
-use super::error::{CALL_TIMEOUT, CaptureError, Result};
+use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result};
 use super::gap::Gap;
 use super::position::{Lsn, Position};
 use super::probe;
@@ -99,18 +100,21 @@ impl CaptureAdmin {
         let (relay_role, wal_role) = self.endpoints.users()?;
         let restricts_messages = self.config.message_prefix.is_some() && !self.config.public_messages;
         let messages = self.schema.sql(include_str!("sql/setup_messages.sql"));
+        let relay_role = escape_identifier(&relay_role);
+        let cleanup = cleanup::setup_sql(&self.schema, &self.config, &relay_role);
         let places = [
             ("{messages}", if restricts_messages { &*messages } else { "" }),
             ("{publication}", &*escape_identifier(&self.config.slot)),
             ("{for_tables}", &for_tables),
-            ("{relay_role}", &escape_identifier(&relay_role)),
+            ("{cleanup}", &cleanup),
+            ("{relay_role}", &relay_role),
             ("{wal_login}", &escape_literal(&wal_role)),
         ];
         Ok(filled(self.schema.sql(include_str!("sql/setup.sql")).trim_start(), &places))
     }
 
-    /// Checks the database and replication connections, the server settings, the publication, the table mappings and
-    /// the stored capture state.
+    /// Checks the database and replication connections, the server settings, the publication, the table mappings, the
+    /// stored capture state and source clean-up.
     ///
     /// # Errors
     /// Fails if a connection or a query fails. Other problems are returned as findings.
@@ -118,18 +122,27 @@ impl CaptureAdmin {
         self.config.validate()?;
         let (mut conn, source) = (self.endpoints.database().await?, self.endpoints.source().await?);
         let mut found = self.report(&mut conn, &source, Purpose::Setup).await?.findings;
-        let state = self.observe(&mut conn).await.and_then(|observed| {
+        let observed = self.observe(&mut conn).await;
+        let mut cleanup_problems = Vec::new();
+        if let Ok(observed) = &observed {
+            let is_streaming = observed.slot.is_some_and(|slot| slot.active_pid.is_some());
+            let scope = Scope { any_role: true, saved_failure: is_streaming };
+            cleanup_problems = cleanup::problems(&mut conn, &self.schema, &self.config, scope).await?;
+        }
+        let state = observed.and_then(|observed| {
             observed.require_server(&source.sender)?;
             observed.require_no_gap(Some(&source.sender))?;
             observed.stored.require_config(&self.config)?;
             observed.stall().map_or(Ok(()), |stall| Err(CaptureError::unavailable(stall)))
         });
-        found.extend(state.err().map(|error| Finding { severity: Severity::Error, text: error.to_string() }));
+        let errors = state.err().into_iter().chain(cleanup_problems);
+        found.extend(errors.map(|error| Finding { severity: Severity::Error, text: error.to_string() }));
         Ok(found)
     }
 
     /// Reads the capture status. If capture is configured, this also checks the table mappings and, while no process
-    /// reads the slot, the replication connection. A failed check is reported as [`CaptureStatus::problem`].
+    /// reads the slot, the replication connection. A failed check is reported as [`CaptureStatus::problem`], or
+    /// for source clean-up as [`CaptureStatus::cleanup_problem`].
     ///
     /// # Errors
     /// Fails if the connection or the query fails.
@@ -140,6 +153,13 @@ impl CaptureAdmin {
         let diagnosis =
             if is_on && self.config.validate().is_ok() { self.diagnose(&mut conn, &observed).await } else { Ok(()) };
         let mut status = observed.into_status();
+        // The connection is unusable after a timeout.
+        if is_on && !diagnosis.as_ref().is_err_and(|error| error.kind() == CaptureErrorKind::Unavailable) {
+            let scope = Scope { any_role: false, saved_failure: status.slot_active };
+            let problems = cleanup::problems(&mut conn, &self.schema, &self.config, scope).await?;
+            let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
+            status.cleanup_problem = (!problems.is_empty()).then(|| problems.join(". "));
+        }
         if let Err(error) = diagnosis {
             status.problem = Some(error.to_string());
         }
@@ -181,6 +201,10 @@ impl CaptureAdmin {
         }
         for warning in self.report(&mut conn, &source, Purpose::Setup).await?.require_no_errors()? {
             progress(InitProgress::Warning(warning));
+        }
+        let scope = Scope { any_role: true, saved_failure: false };
+        for problem in cleanup::problems(&mut conn, schema, config, scope).await? {
+            progress(InitProgress::Warning(Finding { severity: Severity::Warning, text: problem.to_string() }));
         }
         let mut backfill = None;
         match start {

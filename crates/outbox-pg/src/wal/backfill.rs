@@ -6,6 +6,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 
 use super::batch::{Batch, Origin};
+use super::cleanup::Recorder;
 use super::config::{CaptureConfig, TableMapping};
 use super::error::Result;
 use super::mapping::RowMapper;
@@ -40,6 +41,7 @@ impl Backfill<'_> {
         let sql = insert_sql(self.schema, include_str!("sql/backfill_permit.sql"));
         let mut origin = Origin { commit_time: source.sender.connected_at, ..Origin::default() };
         let mut batch = Batch::default();
+        let mut recorder = Recorder::new(self.schema, self.config);
         for table in &self.config.tables {
             let description = source.connection.start_query(&self.select(table, "ALL")).await?;
             let mapper = RowMapper::new(table, &response::columns(&description)?, false)?;
@@ -47,12 +49,12 @@ impl Backfill<'_> {
                 origin.position.done += 1;
                 mapper.map(&response::values(&row)?, origin, &mut batch)?;
                 if batch.is_full(self.config) {
-                    insert(transaction, &sql, &mut batch).await?;
+                    insert(transaction, &sql, &mut batch, &mut recorder).await?;
                     progress(origin.position.done.unsigned_abs());
                 }
             }
         }
-        insert(transaction, &sql, &mut batch).await?;
+        insert(transaction, &sql, &mut batch, &mut recorder).await?;
         source.connection.execute("COMMIT").await?;
         Ok(origin.position.done.unsigned_abs())
     }
@@ -60,7 +62,7 @@ impl Backfill<'_> {
     /// Builds the query for one table. Names and the `since` value are escaped, because a replication connection cannot
     /// bind parameters.
     fn select(&self, table: &TableMapping, limit: &str) -> String {
-        let columns = table.columns().map(|name| escape_identifier(name)).collect::<Vec<_>>().join(", ");
+        let columns = table.columns().into_iter().map(escape_identifier).collect::<Vec<_>>().join(", ");
         let order_by = escape_identifier(self.order_by);
         let filter = self.since.map(|since| format!("{order_by} >= {}", escape_literal(since)));
         let places = [
@@ -74,7 +76,12 @@ impl Backfill<'_> {
     }
 }
 
-async fn insert(transaction: &mut PgConnection, sql: &Arc<str>, batch: &mut Batch) -> Result<()> {
+async fn insert(
+    transaction: &mut PgConnection,
+    sql: &Arc<str>,
+    batch: &mut Batch,
+    recorder: &mut Recorder<'_>,
+) -> Result<()> {
     let mut parts = Parts::of(batch);
     while let Some(range) = parts.next() {
         let mut savepoint = transaction.begin().await?;
@@ -86,6 +93,11 @@ async fn insert(transaction: &mut PgConnection, sql: &Arc<str>, batch: &mut Batc
                 savepoint.rollback().await?;
             }
         }
+    }
+    let was_failing = recorder.failure().is_some();
+    recorder.record(transaction, batch, 0..batch.len()).await?;
+    if let Some(error) = recorder.failure().filter(|_| !was_failing) {
+        tracing::warn!(%error, "source clean-up failed; the backfill continues");
     }
     batch.clear();
     Ok(())

@@ -7,9 +7,10 @@ use std::time::Duration;
 use outbox_core::ConfigError;
 use sqlx::PgConnection;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::checks::{self, Purpose};
+use super::cleanup::{self, Scope};
 use super::config::CaptureConfig;
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, within};
@@ -30,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after an error that needs an operator, such as a wrong configuration. It is longer than [`POLL_INTERVAL`],
 /// so that a relay with a working configuration acquires the slot first.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How often a relay checks source clean-up while another relay holds the slot.
+const CLEANUP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The timeout for replacing a lost slot. It is long because creating a slot waits for all open write transactions.
 const REPLACE_SLOT_TIMEOUT: Duration = Duration::from_mins(10);
@@ -95,6 +99,7 @@ impl Capture {
 
     async fn connect_and_capture(&mut self) -> Result<Infallible> {
         let mut conn = self.endpoints.database().await?;
+        let mut next_cleanup_check = Instant::now();
         loop {
             let observed = Observed::load(&mut conn, &self.schema, None).await?;
             if observed.stored.state == CaptureState::Gap {
@@ -105,6 +110,12 @@ impl Capture {
                 if observed.gap(None).is_none() {
                     self.health.observe(&observed, self.config.idle_checkpoint);
                     self.health.running_at(observed.stored.position);
+                }
+                if Instant::now() >= next_cleanup_check {
+                    let scope = Scope { any_role: true, saved_failure: true };
+                    let problems = cleanup::problems(&mut conn, &self.schema, &self.config, scope).await?;
+                    self.health.set_cleanup_problem(problems.first());
+                    next_cleanup_check = Instant::now() + CLEANUP_CHECK_INTERVAL;
                 }
             } else {
                 match Box::pin(self.acquire(&mut conn, &observed)).await {

@@ -21,6 +21,8 @@ pub struct CaptureHealth(Arc<Mutex<Inner>>);
 struct Inner {
     events: u64,
     defects: u64,
+    deleted_rows: u64,
+    cleanup_problem: Option<CaptureError>,
     halted: Option<CaptureError>,
     /// The position at which an error halted the stream. Reconnecting can succeed even though the error will recur, so
     /// the halt is cleared only once capture has moved beyond this position.
@@ -43,6 +45,19 @@ impl CaptureHealth {
     #[must_use]
     pub fn defects(&self) -> u64 {
         self.lock().defects
+    }
+
+    /// Returns the number of source rows that this task has deleted after their retention.
+    #[must_use]
+    pub fn deleted_rows(&self) -> u64 {
+        self.lock().deleted_rows
+    }
+
+    /// Returns the reason why source clean-up is failing. Capture continues meanwhile, so this is not a
+    /// [`problem`](Self::problem).
+    #[must_use]
+    pub fn cleanup_problem(&self) -> Option<CaptureError> {
+        self.lock().cleanup_problem.clone()
     }
 
     /// Returns the reason why capture needs an operator, or `None` while it is streaming, reconnecting or waiting for
@@ -100,6 +115,20 @@ impl CaptureHealth {
         let mut inner = self.lock();
         inner.events += events as u64;
         inner.defects += defects as u64;
+    }
+
+    pub(super) fn count_deleted(&self, rows: u64) {
+        self.lock().deleted_rows += rows;
+    }
+
+    /// Records whether source clean-up is failing, and logs each change.
+    pub(super) fn set_cleanup_problem(&self, problem: Option<&CaptureError>) {
+        let previous = std::mem::replace(&mut self.lock().cleanup_problem, problem.cloned());
+        match problem {
+            _ if previous.as_ref() == problem => {}
+            Some(error) => tracing::warn!(%error, "source clean-up failed; capture continues"),
+            None => tracing::info!("source clean-up resumed"),
+        }
     }
 
     pub(super) fn halt(&self, error: &CaptureError) {

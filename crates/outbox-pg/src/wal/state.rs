@@ -63,6 +63,10 @@ pub struct CaptureStatus {
     pub gap_reason: Option<String>,
     /// Why capture is not copying events although it is set up, including a gap.
     pub problem: Option<String>,
+    /// Why source clean-up is failing. Only [`CaptureAdmin::status`](super::CaptureAdmin::status) sets it, because it
+    /// depends on the table mappings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cleanup_problem: Option<String>,
 }
 
 /// Reads the status. Needs the `SELECT` privilege on `capture_position`, and no replication connection.
@@ -300,6 +304,7 @@ impl Observed {
             safe_bytes: self.slot.and_then(|slot| slot.safe_bytes).map(|bytes| bytes.try_into().unwrap_or(0)),
             gap_reason,
             problem: problem.filter(|_| self.stored.state != CaptureState::Off),
+            cleanup_problem: None,
             slot: self.stored.slot,
             message_prefix: self.stored.prefix,
         }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::batch::Batch;
 use super::bulk;
 use super::checks::{self, Purpose};
+use super::cleanup::Cleanup;
 use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
 use super::health::CaptureHealth;
@@ -20,8 +21,8 @@ use super::source::Sender;
 use super::state::{Observed, begin_sql};
 use crate::db::schema::SchemaName;
 
-/// The minimum and maximum interval between checks of the publication and the server settings. Within these limits, the
-/// interval is `idle_checkpoint`.
+/// The minimum and maximum interval between checks of the publication and the server settings, and between source
+/// clean-ups. Within these limits, the interval is `idle_checkpoint`.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// The maximum delay between checks of whether a source transaction has become visible to other sessions.
@@ -36,6 +37,7 @@ pub(super) struct Writer<'a> {
     config: &'a CaptureConfig,
     sender: &'a Sender,
     health: &'a CaptureHealth,
+    cleanup: Cleanup<'a>,
     copy_sql: Arc<str>,
     stored: Checkpoint,
     next_check: Instant,
@@ -51,14 +53,15 @@ impl<'a> Writer<'a> {
         stored: Checkpoint,
     ) -> Self {
         let copy_sql = insert_sql(schema, include_str!("sql/advance.sql"));
-        Self { conn, schema, config, sender, health, copy_sql, stored, next_check: Instant::now() }
+        let cleanup = Cleanup::new(schema, config, health);
+        Self { conn, schema, config, sender, health, cleanup, copy_sql, stored, next_check: Instant::now() }
     }
 
     pub(super) fn position(&self) -> Position {
         self.stored.position
     }
 
-    /// Stores each batch and hands it back empty, until `batches` is closed.
+    /// Stores each batch and hands it back empty, until `batches` is closed. Runs source clean-up in between.
     ///
     /// After an error or cancellation the outcome is unknown. Drop the connection and restart from the stored position.
     pub(super) async fn run(
@@ -68,7 +71,9 @@ impl<'a> Writer<'a> {
     ) -> Result<()> {
         loop {
             self.check_if_due().await?;
-            let Ok(next) = timeout_at(self.next_check, batches.recv()).await else { continue };
+            self.clean_up_if_due().await?;
+            let wake = self.cleanup.due().map_or(self.next_check, |due| due.min(self.next_check));
+            let Ok(next) = timeout_at(wake, batches.recv()).await else { continue };
             let Some((mut batch, end)) = next else { return Ok(()) };
             self.write(&mut batch, end).await?;
             batch.clear();
@@ -84,6 +89,20 @@ impl<'a> Writer<'a> {
         if Instant::now() < self.next_check {
             return Ok(());
         }
+        let observed = self.observe().await?;
+        self.health.observe(&observed, self.config.idle_checkpoint);
+        let report = checks::run(self.conn, self.schema, self.config, &self.sender.application_name, Purpose::Stream);
+        report.await?.require_no_errors()?;
+        self.next_check = Instant::now() + self.check_interval();
+        Ok(())
+    }
+
+    fn check_interval(&self) -> Duration {
+        self.config.idle_checkpoint.clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1)
+    }
+
+    /// Reads the stored state. Fails if another process has changed it or if events may be missing.
+    async fn observe(&mut self) -> Result<Observed> {
         let observed = Observed::load(self.conn, self.schema, None).await?;
         observed.require_server(self.sender)?;
         observed.stored.require_config(self.config)?;
@@ -91,11 +110,17 @@ impl<'a> Writer<'a> {
             return Err(superseded());
         }
         observed.require_no_gap(Some(self.sender))?;
-        self.health.observe(&observed, self.config.idle_checkpoint);
-        let report = checks::run(self.conn, self.schema, self.config, &self.sender.application_name, Purpose::Stream);
-        report.await?.require_no_errors()?;
-        self.next_check = Instant::now() + self.config.idle_checkpoint.clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1);
-        Ok(())
+        Ok(observed)
+    }
+
+    async fn clean_up_if_due(&mut self) -> Result<()> {
+        if self.cleanup.due().is_none_or(|due| Instant::now() < due) {
+            return Ok(());
+        }
+        // A gap may have opened since the last check.
+        self.observe().await?;
+        let interval = self.check_interval();
+        self.cleanup.run(self.conn, self.sender, interval).await
     }
 
     async fn write(&mut self, batch: &mut Batch, end: Position) -> Result<()> {
@@ -140,7 +165,9 @@ impl<'a> Writer<'a> {
     async fn copy(&mut self, batch: &Batch, range: Range<usize>, to: Position) -> Result<Lsn> {
         let from = self.stored.position;
         // Use `COPY` only for a large batch with little binary data, which would double in size in its text format.
-        let is_bulk = range.len() >= bulk::MIN_EVENTS && batch.binary_bytes() <= batch.bytes() / 8;
+        // It cannot divide the events between `events` and `scheduled`.
+        let is_bulk =
+            range.len() >= bulk::MIN_EVENTS && batch.binary_bytes() <= batch.bytes() / 8 && !batch.has_due_times();
         let inserted = if is_bulk { 0..0 } else { range.clone() };
         let query = batch
             .bind(inserted, sqlx::query(AssertSqlSafe(Arc::clone(&self.copy_sql))).persistent(false))
@@ -156,11 +183,12 @@ impl<'a> Writer<'a> {
         }
         if is_bulk {
             let mut data = String::with_capacity(batch.bytes() + range.len() * bulk::ROW_OVERHEAD_BYTES);
-            range.for_each(|index| bulk::encode(&batch.get(index), &mut data));
+            range.clone().for_each(|index| bulk::encode(&batch.get(index), &mut data));
             let mut copy = self.conn.copy_in_raw(&self.schema.sql(include_str!("sql/copy.sql"))).await?;
             copy.send(data.as_bytes()).await?;
             copy.finish().await?;
         }
+        self.cleanup.record(self.conn, batch, range).await?;
         text(self.conn, include_str!("sql/commit.sql").to_owned()).await?.parse()
     }
 

@@ -4,6 +4,7 @@
 
 mod authentication;
 mod checks;
+mod cleanup;
 mod failover;
 mod faults;
 mod fixture;

@@ -52,6 +52,9 @@ fn text(report: &Report, takes_turns: bool) -> String {
     if let Some(capture) = &report.capture {
         let running = || format!("running, {} bytes behind", capture.lag_bytes.unwrap_or_default());
         line("capture", capture.problem.as_ref().map_or_else(running, |problem| format!("not working: {problem}")));
+        if let Some(problem) = &capture.cleanup_problem {
+            line("clean-up", problem.clone());
+        }
     }
     if let Some(error) = &report.capture_error {
         line("capture", format!("unknown: {error}"));

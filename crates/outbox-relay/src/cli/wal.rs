@@ -174,6 +174,7 @@ fn status_text(status: &CaptureStatus) -> String {
         ("state", Some(status.state.as_str().to_owned())),
         ("gap", status.gap_reason.clone()),
         ("problem", status.problem.clone().filter(|_| status.gap_reason.is_none())),
+        ("clean-up", status.cleanup_problem.clone()),
         ("slot", status.slot.as_ref().map(|slot| format!("{slot} ({activity})"))),
         ("message prefix", status.message_prefix.clone()),
         ("position", status.position.map(|lsn| lsn.to_string())),

@@ -114,6 +114,10 @@ families! {
         "Malformed rows and messages that this relay captured as unpublishable events.";
     CAPTURE_HALTED = "outbox_capture_halted", Gauge, ["route"],
         "1 while capture is halted, disconnected or stalled; /readyz gives the reason. Omitted if capture is not configured.";
+    CLEANUP_DELETED = "outbox_capture_cleanup_deleted_rows_total", Counter, ["route"],
+        "Source rows that this relay deleted after their table's retention.";
+    CLEANUP_FAILING = "outbox_capture_cleanup_failing", Gauge, ["route"],
+        "1 while source clean-up is failing; wal status and the log give the reason. Omitted if capture is not configured.";
     CAPTURE_LAG = "outbox_capture_lag_bytes", Gauge, ["route"],
         "WAL written beyond the stored capture position, including unrelated writes.";
     WAL_RETAINED = "outbox_wal_retained_bytes", Gauge, ["route"],

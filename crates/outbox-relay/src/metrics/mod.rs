@@ -64,12 +64,22 @@ pub struct CaptureFigures {
     pub defects: u64,
     /// Whether capture is halted, disconnected or stalled.
     pub halted: bool,
+    /// The number of source rows deleted after their retention.
+    pub deleted_rows: u64,
+    /// Whether source clean-up is failing.
+    pub cleanup_failing: bool,
 }
 
 #[cfg(feature = "wal")]
 impl From<&outbox_pg::wal::CaptureHealth> for CaptureFigures {
     fn from(health: &outbox_pg::wal::CaptureHealth) -> Self {
-        Self { events: health.events(), defects: health.defects(), halted: health.problem().is_some() }
+        Self {
+            events: health.events(),
+            defects: health.defects(),
+            halted: health.problem().is_some(),
+            deleted_rows: health.deleted_rows(),
+            cleanup_failing: health.cleanup_problem().is_some(),
+        }
     }
 }
 
@@ -279,6 +289,8 @@ fn capture(text: &mut Text, task: Option<CaptureFigures>, slot: Option<SlotFigur
         (&families::CAPTURED, task.map(|task| task.events)),
         (&families::CAPTURE_DEFECTS, task.map(|task| task.defects)),
         (&families::CAPTURE_HALTED, task.map(|task| task.halted.into())),
+        (&families::CLEANUP_DELETED, task.map(|task| task.deleted_rows)),
+        (&families::CLEANUP_FAILING, task.map(|task| task.cleanup_failing.into())),
         (&families::CAPTURE_LAG, slot.and_then(|slot| slot.lag_bytes)),
         (&families::WAL_RETAINED, slot.and_then(|slot| slot.retained_bytes)),
         (&families::WAL_SAFE, slot.and_then(|slot| slot.safe_bytes)),

@@ -97,7 +97,8 @@ BEGIN
         FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
        WHERE n.nspname = current_schema()
          AND (c.relname IN ('events', 'retries', 'dead_letters', 'history', 'scheduled', 'buckets', 'relays',
-                            'config_in_force', 'audit', 'all_events', '_sqlx_migrations', 'capture_position')
+                            'config_in_force', 'audit', 'all_events', '_sqlx_migrations', 'capture_position',
+                            'capture_copied')
               OR c.oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = 'history'::regclass))
       UNION ALL
       SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner
@@ -117,5 +118,19 @@ EXCEPTION WHEN insufficient_privilege OR lock_not_available OR deadlock_detected
   RAISE WARNING '% can not migrate yet: %; run this again, as an administrator', migrator, SQLERRM;
 END
 $owner$;
+
+-- The records of source clean-up exist only if `outbox-relay wal sql` has created them.
+DO $copied$
+DECLARE
+  prefix text := pg_catalog.current_setting('outbox.roles');
+BEGIN
+  IF pg_catalog.to_regclass('capture_copied') IS NOT NULL THEN
+    EXECUTE pg_catalog.format('GRANT SELECT, INSERT, UPDATE (failure), DELETE ON capture_copied TO %I', prefix || '_relay');
+    EXECUTE pg_catalog.format('GRANT SELECT ON capture_copied TO %I, %I', prefix || '_reader', prefix || '_operator');
+  END IF;
+EXCEPTION WHEN insufficient_privilege THEN
+  RAISE WARNING 'cannot grant privileges on capture_copied: %; run this again, as an administrator', SQLERRM;
+END
+$copied$;
 RESET search_path;
 RESET outbox.roles;

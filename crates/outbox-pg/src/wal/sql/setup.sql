@@ -21,7 +21,7 @@ BEGIN
   END IF;
 END
 $setup$;
-{messages}
+{messages}{cleanup}
 -- The publication is created last, so that the script can be repeated after an error. If it already exists, keep it:
 -- dropping it loses events.
 CREATE PUBLICATION {publication}{for_tables}

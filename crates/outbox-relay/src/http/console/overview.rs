@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::{Extension, Json};
 use maud::{Markup, html};
-use outbox_pg::wal::{CaptureState, CaptureStatus};
+use outbox_pg::wal::{CaptureError, CaptureState, CaptureStatus};
 
 use super::chart::chart;
 use super::layout::{Page, Reply};
@@ -36,6 +36,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
     let Json(((status, routes), capture)) = call.run(load).await.map_err(|error| Page::from(error).live())?;
     let health_here = host.relay.as_ref().map(|(_, health)| health);
     let problem = capture_problem(capture.as_ref().ok(), health_here);
+    let cleanup = health_here.and_then(|health| health.capture.as_ref()?.cleanup_problem());
     let served_by = host.relay.as_ref().map(|(name, _)| format!(" · served by relay {name}")).unwrap_or_default();
     let samples = host.samples.as_ref().map(Samples::recent).unwrap_or_default();
     let series = |value: fn(&Sample) -> Option<f64>| samples.iter().map(value).collect::<Vec<_>>();
@@ -50,7 +51,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
     let oldest = status.oldest_pending_age_seconds.unwrap_or_default();
     let body = html! {
         (heading("Overview", text(&format!("Schema {}{served_by}", status.schema)), ""))
-        (health(&status, &routes, problem.as_ref(), admin.takes_turns()))
+        (health(&status, &routes, problem.as_ref(), cleanup.is_some(), admin.takes_turns()))
         .card.counts {
             a href="events?state=pending" {
                 small { "Backlog" }
@@ -68,7 +69,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
         } }
         (card("Routes", "", routes::list(&routes, &user)))
         @match &capture {
-            Ok(capture) if capture.state != CaptureState::Off || problem.is_some() => (capture_card(capture, problem.as_ref())),
+            Ok(capture) if capture.state != CaptureState::Off || problem.is_some() => (capture_card(capture, problem.as_ref(), cleanup.as_ref())),
             // A database role created before capture existed cannot read the capture state. Show the error only if this
             // relay has capture configured.
             Err(error) if health_here.is_some_and(|health| health.capture.is_some()) => (notice(Tone::Warn, format!("Capture: {error}"))),
@@ -93,12 +94,19 @@ const fn problem_counts(status: &Status) -> [(&str, &str, &Count, Tone, &str); 4
 }
 
 /// One line with a link for each problem, the most severe first.
-fn health(status: &Status, routes: &RouteList, capture: Option<&CaptureProblem>, takes_turns: bool) -> Markup {
+fn health(
+    status: &Status,
+    routes: &RouteList,
+    capture: Option<&CaptureProblem>,
+    cleanup_fails: bool,
+    takes_turns: bool,
+) -> Markup {
     let mut problems = Vec::new();
     if routes.items.is_empty() && !takes_turns {
         problems.push((Tone::Bad, "No relay has run yet".to_owned(), "routes"));
     }
     problems.extend(capture.map(|problem| (Tone::Bad, format!("Capture {}", problem.state), "#capture")));
+    problems.extend(cleanup_fails.then(|| (Tone::Warn, "Source clean-up is failing".to_owned(), "#capture")));
     for route in &routes.items {
         let problem = route
             .problem
@@ -146,12 +154,16 @@ fn capture_problem(capture: Option<&CaptureStatus>, relay: Option<&PgRelayHealth
     Some(CaptureProblem { state, cause: cause.or_else(|| capture?.problem.clone())? })
 }
 
-fn capture_card(capture: &CaptureStatus, problem: Option<&CaptureProblem>) -> Markup {
+fn capture_card(capture: &CaptureStatus, problem: Option<&CaptureProblem>, cleanup: Option<&CaptureError>) -> Markup {
     let size = |bytes: Option<u64>| html! { (bytes.map_or_else(|| "–".to_owned(), format::bytes)) };
     let (tone, state) = problem.map_or((Tone::Good, "running"), |problem| (Tone::Bad, problem.state));
     let row = [
         html! { strong #capture { (text(capture.slot.as_deref().unwrap_or_default())) } },
-        html! { (badge(tone, state)) @if let Some(problem) = problem { small { (text(&problem.cause)) } } },
+        html! {
+            (badge(tone, state))
+            @if let Some(problem) = problem { small { (text(&problem.cause)) } }
+            @if let Some(error) = cleanup { small { (text(&error.to_string())) } }
+        },
         size(capture.lag_bytes),
         size(capture.retained_bytes),
     ];

@@ -1,0 +1,235 @@
+//! Source clean-up: deletes rows from the source tables once they have been copied for longer than their retention.
+//!
+//! The transaction that copies rows also records their keys, and only recorded keys are deleted. Times and positions
+//! would prove nothing, because a row can commit late or fall into a gap. The proof assumes that a table never reuses a
+//! key.
+//!
+//! One transaction deletes a record and its rows, so a crash leaves both or neither. The records of a table
+//! without a retention are left alone, and apply again if it gets one.
+
+mod recorder;
+mod target;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_identifier;
+use sqlx::{Connection as _, PgConnection};
+use tokio::time::Instant;
+
+pub(super) use self::recorder::Recorder;
+use self::target::{Deleted, Target, begin, name_parts, server_message};
+use super::batch::Batch;
+use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
+use super::health::CaptureHealth;
+use super::source::Sender;
+use super::{CaptureConfig, TableMapping};
+use crate::db::schema::{SchemaName, filled};
+
+/// The maximum delay before a failed clean-up is retried.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The clean-up work of the relay that holds the slot.
+pub(super) struct Cleanup<'a> {
+    schema: &'a SchemaName,
+    config: &'a CaptureConfig,
+    health: &'a CaptureHealth,
+    recorder: Recorder<'a>,
+    schedules: Vec<Schedule<'a>>,
+}
+
+/// When one table is cleaned up next. Each has its own schedule, so that a failing table does not hold back the others.
+struct Schedule<'a> {
+    table: &'a TableMapping,
+    due: Instant,
+    backoff: Duration,
+    failure: Option<CaptureError>,
+}
+
+impl<'a> Cleanup<'a> {
+    pub(super) fn new(schema: &'a SchemaName, config: &'a CaptureConfig, health: &'a CaptureHealth) -> Self {
+        let schedule = |table| Schedule { table, due: Instant::now(), backoff: Duration::ZERO, failure: None };
+        let schedules = tables(config).into_iter().map(schedule).collect();
+        Self { schema, config, health, recorder: Recorder::new(schema, config), schedules }
+    }
+
+    /// Returns when to call [`run`](Self::run), or `None` if no table has a retention.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.schedules.iter().map(|schedule| schedule.due).min()
+    }
+
+    /// See [`Recorder::record`].
+    pub(super) async fn record(
+        &mut self,
+        transaction: &mut PgConnection,
+        batch: &Batch,
+        range: Range<usize>,
+    ) -> Result<()> {
+        if !self.schedules.is_empty() {
+            self.recorder.record(transaction, batch, range).await?;
+            self.report();
+        }
+        Ok(())
+    }
+
+    /// Runs one clean-up transaction for the table that is due first. If that leaves no rows to delete, the table is
+    /// due again after `interval`.
+    ///
+    /// Fails only if the connection does. After an error or cancellation, drop the connection.
+    pub(super) async fn run(&mut self, conn: &mut PgConnection, sender: &Sender, interval: Duration) -> Result<()> {
+        let Some(schedule) = self.schedules.iter_mut().min_by_key(|schedule| schedule.due) else { return Ok(()) };
+        let started = Instant::now();
+        let outcome = within(CALL_TIMEOUT, clean(conn, self.schema, schedule.table, sender, self.config.lease)).await?;
+        let pause = match outcome {
+            Ok(deleted) => {
+                self.health.count_deleted(deleted.rows);
+                schedule.backoff = Duration::ZERO;
+                // Recording usually fails for the same cause, but is not attempted again until the next event.
+                if schedule.failure.take().is_some() {
+                    self.recorder.forget_failure();
+                }
+                // Pausing for as long as the transaction took leaves at least half of the time for copying.
+                if deleted.is_full { started.elapsed() } else { interval }
+            }
+            Err(reason) => {
+                schedule.failure = Some(failure(schedule.table, &reason));
+                schedule.backoff = (2 * schedule.backoff).max(interval).min(MAX_BACKOFF);
+                schedule.backoff
+            }
+        };
+        schedule.due = Instant::now() + pause;
+        self.report();
+        Ok(())
+    }
+
+    fn report(&self) {
+        let failure = self.schedules.iter().find_map(|schedule| schedule.failure.as_ref());
+        self.health.set_cleanup_problem(failure.or_else(|| self.recorder.failure()));
+    }
+}
+
+/// Runs one clean-up transaction. The inner error is the reason why it was refused.
+async fn clean(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    table: &TableMapping,
+    sender: &Sender,
+    lease: Duration,
+) -> Result<Result<Deleted, String>> {
+    let mut inspected = None;
+    let attempt: sqlx::Result<Result<Deleted, String>> = async {
+        let mut transaction = begin(conn, lease).await?;
+        let outcome = match Target::inspect(&mut transaction, schema, table).await? {
+            None => Err("the table does not exist".to_owned()),
+            Some(Target { problem: Some(reason), .. } | Target { denial: Some(reason), .. }) => Err(reason),
+            Some(target) => Ok(inspected.insert(target).delete_due(&mut transaction, sender).await?),
+        };
+        transaction.commit().await?;
+        Ok(outcome)
+    }
+    .await;
+    let reason = match attempt {
+        Ok(outcome) => return Ok(outcome),
+        Err(error) => recover(conn, error).await?,
+    };
+    if let Some(target) = inspected {
+        let saved: sqlx::Result<()> = async {
+            let mut transaction = begin(conn, lease).await?;
+            target.save_failure(&mut transaction, &reason).await?;
+            transaction.commit().await
+        }
+        .await;
+        if let Err(error) = saved {
+            recover(conn, error).await?;
+        }
+    }
+    Ok(Err(reason))
+}
+
+/// Completes the rollback of a transaction that was dropped after `error`, and returns the server's message.
+async fn recover(conn: &mut PgConnection, error: sqlx::Error) -> Result<String> {
+    let message = server_message(error)?;
+    conn.ping().await?;
+    Ok(message)
+}
+
+/// Which problems [`problems`] looks for, besides those of the tables and their keys.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Scope {
+    /// Whether to report the missing privileges of a role that is evidently not a relay's.
+    pub(super) any_role: bool,
+    /// Whether to report the latest failure of the slot's holder. It is out of date if no relay holds the slot.
+    pub(super) saved_failure: bool,
+}
+
+/// Returns the reason for each table whose clean-up does not work. Deletes nothing, and fails only if the connection
+/// does.
+pub(super) async fn problems(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    config: &CaptureConfig,
+    scope: Scope,
+) -> Result<Vec<CaptureError>> {
+    let mut found = Vec::new();
+    for table in tables(config) {
+        let reason = within(CALL_TIMEOUT, async {
+            match diagnose(conn, schema, table, config.lease, scope).await {
+                Ok(reason) => Ok(reason),
+                Err(error) => recover(conn, error).await.map(Some),
+            }
+        });
+        if let Some(reason) = reason.await? {
+            found.push(failure(table, &reason));
+        }
+    }
+    Ok(found)
+}
+
+async fn diagnose(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    table: &TableMapping,
+    lease: Duration,
+    scope: Scope,
+) -> sqlx::Result<Option<String>> {
+    let mut transaction = begin(conn, lease).await?;
+    let reason = match Target::inspect(&mut transaction, schema, table).await? {
+        Some(Target { problem: Some(reason), .. }) => Some(reason),
+        Some(Target { denial: Some(reason), is_relay, .. }) if is_relay || scope.any_role => Some(reason),
+        Some(target) if scope.saved_failure => target.saved_failure(&mut transaction).await?,
+        _ => None,
+    };
+    transaction.commit().await?;
+    Ok(reason)
+}
+
+/// Returns the part of the setup script that clean-up needs, which is empty if no table has a retention. `relay_role`
+/// is a quoted identifier.
+pub(super) fn setup_sql(schema: &SchemaName, config: &CaptureConfig, relay_role: &str) -> String {
+    let tables = tables(config);
+    if tables.is_empty() {
+        return String::new();
+    }
+    let mut script = filled(&schema.sql(include_str!("../sql/cleanup_setup.sql")), &[("{relay_role}", relay_role)]);
+    for table in tables {
+        let key = table.key_columns().into_iter().map(escape_identifier).collect::<Vec<_>>().join(", ");
+        let (table_schema, name) = (escape_identifier(name_parts(table).0), table.quoted_name());
+        let places = [
+            ("{table_schema}", table_schema.as_str()),
+            ("{table}", name.as_str()),
+            ("{key}", key.as_str()),
+            ("{relay_role}", relay_role),
+        ];
+        script += &filled(&schema.sql(include_str!("../sql/cleanup_grant.sql")), &places);
+    }
+    script
+}
+
+/// Returns the tables that have a retention.
+fn tables(config: &CaptureConfig) -> Vec<&TableMapping> {
+    config.tables.iter().filter(|table| table.retention.is_some()).collect()
+}
+
+fn failure(table: &TableMapping, reason: &str) -> CaptureError {
+    CaptureError::refused(format!("source clean-up of {} is failing: {reason}", table.name))
+}

@@ -1,0 +1,102 @@
+//! Records the keys of copied rows in `capture_copied`, in the transaction that copies them.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+use tokio::time::Instant;
+
+use super::target::{MAX_KEYS, name_parts, server_message};
+use crate::db::schema::SchemaName;
+use crate::wal::batch::Batch;
+use crate::wal::error::{CaptureError, Result};
+use crate::wal::{CaptureConfig, TableMapping};
+
+/// How long recording is skipped after a failure, so that a locked table does not delay every batch.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(in crate::wal) struct Recorder<'a> {
+    schema: &'a SchemaName,
+    config: &'a CaptureConfig,
+    /// The error of the latest attempt, and the time of the next one.
+    failure: Option<(CaptureError, Instant)>,
+}
+
+/// The keys of up to [`MAX_KEYS`] rows of one table.
+struct Record<'a> {
+    table: &'a TableMapping,
+    count: i32,
+    /// A JSON array of objects.
+    keys: String,
+}
+
+impl<'a> Recorder<'a> {
+    pub(in crate::wal) const fn new(schema: &'a SchemaName, config: &'a CaptureConfig) -> Self {
+        Self { schema, config, failure: None }
+    }
+
+    pub(in crate::wal) fn failure(&self) -> Option<&CaptureError> {
+        self.failure.as_ref().map(|(error, _)| error)
+    }
+
+    pub(super) fn forget_failure(&mut self) {
+        self.failure = None;
+    }
+
+    /// Records the rows in `range`, which `transaction` has copied. If the server refuses, the transaction stays usable
+    /// and those rows are never deleted. Fails only if the connection does.
+    pub(in crate::wal) async fn record(
+        &mut self,
+        transaction: &mut PgConnection,
+        batch: &Batch,
+        range: Range<usize>,
+    ) -> Result<()> {
+        if self.failure.as_ref().is_some_and(|(_, retry_at)| Instant::now() < *retry_at) {
+            return Ok(());
+        }
+        let records = self.records(batch, &range);
+        if records.is_empty() {
+            return Ok(());
+        }
+        transaction.execute(include_str!("../sql/cleanup_record_begin.sql")).await?;
+        self.failure = None;
+        if let Err(error) = self.insert(transaction, &records).await {
+            let message = server_message(error)?;
+            transaction.execute("ROLLBACK TO SAVEPOINT record").await?;
+            let message = format!("source clean-up cannot record copied rows, so they will be kept: {message}");
+            self.failure = Some((CaptureError::refused(message), Instant::now() + RETRY_INTERVAL));
+        }
+        transaction.execute(include_str!("../sql/cleanup_record_end.sql")).await?;
+        Ok(())
+    }
+
+    fn records(&self, batch: &Batch, range: &Range<usize>) -> Vec<Record<'a>> {
+        let mut records = Vec::new();
+        for table in self.config.tables.iter().filter(|table| table.retention.is_some()) {
+            let keys: Vec<&str> =
+                batch.keys(range.clone()).filter(|(name, _)| *name == table.name).map(|(_, key)| key).collect();
+            records.extend(keys.chunks(MAX_KEYS.into()).map(|keys| Record {
+                table,
+                count: keys.len().try_into().unwrap_or(i32::MAX),
+                keys: format!("[{}]", keys.join(",")),
+            }));
+        }
+        records
+    }
+
+    async fn insert(&self, transaction: &mut PgConnection, records: &[Record<'_>]) -> sqlx::Result<()> {
+        for record in records {
+            let (table_schema, table) = name_parts(record.table);
+            sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("../sql/cleanup_record.sql"))))
+                .persistent(false)
+                .bind(table_schema)
+                .bind(table)
+                .bind(record.count)
+                .bind(record.table.key_columns())
+                .bind(&record.keys)
+                .execute(&mut *transaction)
+                .await?;
+        }
+        Ok(())
+    }
+}

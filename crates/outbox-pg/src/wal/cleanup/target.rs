@@ -1,0 +1,140 @@
+//! The clean-up statements for one source table.
+
+use std::time::Duration;
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use sqlx::postgres::types::Oid;
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres, Row as _, Transaction};
+
+use crate::db::schema::{SchemaName, filled};
+use crate::wal::TableMapping;
+use crate::wal::error::Result;
+use crate::wal::source::Sender;
+
+/// The maximum number of keys in a record. A clean-up transaction takes records until it has this many keys.
+pub(super) const MAX_KEYS: u16 = 1000;
+
+/// A source table with a retention, as the catalog describes it.
+pub(super) struct Target<'a> {
+    schema: &'a SchemaName,
+    table: &'a TableMapping,
+    oid: Oid,
+    is_partitioned: bool,
+    /// The SQL type of each key column.
+    types: Vec<String>,
+    /// Why no role can clean up the table.
+    pub(super) problem: Option<String>,
+    /// Why the current role cannot.
+    pub(super) denial: Option<String>,
+    /// Whether the current role has a relay's privileges, as opposed to an operator's or a reader's.
+    pub(super) is_relay: bool,
+    reads_records: bool,
+}
+
+/// The result of one clean-up transaction.
+pub(super) struct Deleted {
+    pub(super) rows: u64,
+    /// Whether the transaction reached [`MAX_KEYS`], so that more rows may be due.
+    pub(super) is_full: bool,
+}
+
+impl<'a> Target<'a> {
+    /// Returns `None` if the table does not exist.
+    pub(super) async fn inspect(
+        transaction: &mut PgConnection,
+        schema: &'a SchemaName,
+        table: &'a TableMapping,
+    ) -> sqlx::Result<Option<Self>> {
+        let (table_schema, name) = name_parts(table);
+        let query = sqlx::query(include_str!("../sql/cleanup_inspect.sql"))
+            .persistent(false)
+            .bind(schema.as_str())
+            .bind(table_schema)
+            .bind(name)
+            .bind(table.key_columns());
+        let Some(row) = query.fetch_optional(transaction).await? else { return Ok(None) };
+        Ok(Some(Self {
+            schema,
+            table,
+            oid: row.try_get("oid")?,
+            is_partitioned: row.try_get("is_partitioned")?,
+            types: row.try_get("types")?,
+            problem: row.try_get("problem")?,
+            denial: row.try_get("denial")?,
+            is_relay: row.try_get("is_relay")?,
+            reads_records: row.try_get("reads_records")?,
+        }))
+    }
+
+    /// Deletes the oldest records that are due and their source rows, provided that `sender` holds the slot.
+    pub(super) async fn delete_due(&self, transaction: &mut PgConnection, sender: &Sender) -> sqlx::Result<Deleted> {
+        let take = sqlx::query_as(AssertSqlSafe(self.schema.sql(include_str!("../sql/cleanup_take.sql"))))
+            .persistent(false)
+            .bind(self.oid)
+            .bind(self.retention_seconds())
+            .bind(i64::from(MAX_KEYS))
+            .bind(self.table.key_columns())
+            .bind(sender.pid)
+            .bind(sender.server_started);
+        let (taken, keys): (i64, Option<String>) = take.fetch_one(&mut *transaction).await?;
+        let mut rows = 0;
+        if let Some(keys) = keys {
+            let delete = sqlx::query(AssertSqlSafe(self.delete_sql())).persistent(false).bind(keys);
+            rows = delete.execute(transaction).await?.rows_affected();
+        }
+        Ok(Deleted { rows, is_full: taken >= i64::from(MAX_KEYS) })
+    }
+
+    fn delete_sql(&self) -> String {
+        let equals = |(column, sql_type): (&str, &String)| {
+            format!("t.{} = (k.key ->> {})::{sql_type}", escape_identifier(column), escape_literal(column))
+        };
+        let matches: Vec<String> = self.table.key_columns().into_iter().zip(&self.types).map(equals).collect();
+        // A unique index covers a table's partitions, but not tables that inherit from it.
+        let only = if self.is_partitioned { "" } else { "ONLY " };
+        let (table, matches) = (format!("{only}{}", self.table.quoted_name()), matches.join(" AND "));
+        let places = [("{table}", table.as_str()), ("{matches}", matches.as_str())];
+        filled(&self.schema.sql(include_str!("../sql/cleanup_delete.sql")), &places)
+    }
+
+    /// Stores the reason why [`delete_due`](Self::delete_due) failed, until it succeeds.
+    pub(super) async fn save_failure(&self, transaction: &mut PgConnection, reason: &str) -> sqlx::Result<()> {
+        let query = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("../sql/cleanup_failure_save.sql"))));
+        query.persistent(false).bind(self.oid).bind(reason).execute(transaction).await.map(drop)
+    }
+
+    /// Returns the stored reason, if there is one and the current role may read it.
+    pub(super) async fn saved_failure(&self, transaction: &mut PgConnection) -> sqlx::Result<Option<String>> {
+        if !self.reads_records {
+            return Ok(None);
+        }
+        let query = sqlx::query_scalar(AssertSqlSafe(self.schema.sql(include_str!("../sql/cleanup_failure.sql"))));
+        let failure: Option<Option<String>> =
+            query.persistent(false).bind(self.oid).bind(self.retention_seconds()).fetch_optional(transaction).await?;
+        Ok(failure.flatten())
+    }
+
+    fn retention_seconds(&self) -> Option<f64> {
+        self.table.retention.as_ref().map(Duration::as_secs_f64)
+    }
+}
+
+/// Begins a transaction with short timeouts. The server ends the session if the transaction is idle for `lease`.
+pub(super) async fn begin(conn: &mut PgConnection, lease: Duration) -> sqlx::Result<Transaction<'_, Postgres>> {
+    let sql = include_str!("../sql/cleanup_begin.sql").replace("{idle_ms}", &lease.as_millis().to_string());
+    conn.begin_with(AssertSqlSafe(sql)).await
+}
+
+/// Returns the unquoted names of the table's schema and of the table.
+pub(super) fn name_parts(table: &TableMapping) -> (&str, &str) {
+    table.name.split_once('.').unwrap_or_default()
+}
+
+/// Returns the message of an error that the server reported. Fails for other errors, which leave the connection in an
+/// unknown state.
+pub(super) fn server_message(error: sqlx::Error) -> Result<String> {
+    match error {
+        sqlx::Error::Database(error) => Ok(error.message().to_owned()),
+        other => Err(other.into()),
+    }
+}
