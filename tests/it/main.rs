@@ -7,6 +7,7 @@ pub(crate) use crate::security::fuzz_targets::fuzzer::fuzz_target;
 
 mod fixtures;
 
+mod adopt;
 mod brokers;
 mod chaos;
 mod clusters;

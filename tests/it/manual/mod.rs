@@ -2,8 +2,6 @@
 
 mod backup;
 mod idempotent_consumer;
-mod migrating;
-mod migrating_types;
 mod modular_monolith;
 mod producers;
 mod saga;

@@ -1,11 +1,10 @@
-//! Runs the cut-over and rollback scripts in `docs/migrating.md` while services keep writing.
+//! Runs the cut-over and rollback scripts of `adopt --sql` while services keep writing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use outbox_core::EventId;
-use outbox_testkit::services::postgres::Options;
 use serde_json::Value;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::sync::Mutex;
@@ -13,19 +12,21 @@ use tokio::task::JoinSet;
 use tokio::time::interval;
 use uuid::Uuid;
 
-use crate::fixtures::database::{Database, run};
+use super::fixture::Fixture;
+use crate::fixtures::database::run;
 use crate::fixtures::deadline::{pass, seconds, until, within};
 use crate::fixtures::load;
-use crate::fixtures::pages::{below, page};
-use crate::fixtures::relay::RelayConfig;
 
 /// The number of writers. Each commits one event every 40 ms, for a total of 200 per second.
 const WRITERS: usize = 8;
 
 /// The SQL of a legacy outbox and its relay. `$1` is the event ID and `$2` the aggregate ID.
 struct Legacy {
-    /// The heading of the section that contains the migration scripts.
-    heading: &'static str,
+    name: &'static str,
+    /// The flags of `adopt` that describe the relay.
+    flags: &'static [&'static str],
+    /// The result of the drain query once the relay has published all that it will.
+    drained: &'static str,
     table: &'static str,
     insert: &'static str,
     /// Some services delete each row immediately after inserting it, because their relay reads the WAL.
@@ -38,7 +39,9 @@ struct Legacy {
 }
 
 const DEBEZIUM: Legacy = Legacy {
-    heading: "## From Debezium",
+    name: "outboxevent",
+    flags: &["--old-slot", "debezium"],
+    drained: "t",
     // A replication slot must be created in a transaction that has not written anything.
     table: "BEGIN;
             CREATE TABLE outboxevent (id uuid PRIMARY KEY, aggregatetype varchar(255) NOT NULL,
@@ -54,7 +57,10 @@ const DEBEZIUM: Legacy = Legacy {
 };
 
 const PROCESSED_AT: Legacy = Legacy {
-    heading: "## From `outbox_events` with `processed_at`",
+    name: "outbox_events",
+    flags: &[],
+    // The three rows that exhausted their attempts count as waiting until they are requeued.
+    drained: "f|3",
     table: "CREATE TABLE outbox_events (
               id UUID PRIMARY KEY DEFAULT gen_random_uuid(), aggregate_type VARCHAR(100) NOT NULL,
               aggregate_id VARCHAR(100) NOT NULL, event_type VARCHAR(100) NOT NULL, payload JSONB NOT NULL,
@@ -79,7 +85,9 @@ const PROCESSED_AT: Legacy = Legacy {
 };
 
 const STATUS: Legacy = Legacy {
-    heading: "## From `outbox` with `status`",
+    name: "outbox",
+    flags: &["--published", "status=sent"],
+    drained: "t|0",
     table: "CREATE TABLE outbox (
               id BIGSERIAL PRIMARY KEY, aggregate_type TEXT NOT NULL, aggregate_id TEXT NOT NULL, event_type TEXT NOT NULL,
               payload JSONB NOT NULL, status TEXT NOT NULL DEFAULT 'pending',
@@ -134,7 +142,7 @@ async fn publish(conn: &mut PgConnection, legacy: &Legacy, seen: &Mutex<Vec<Even
     let mut seen = seen.lock().await;
     let mut tx = conn.begin().await?;
     let events: Vec<Uuid> = if legacy.delete.is_some() {
-        inserted(&sqlx::query_scalar(legacy.publish).fetch_all(&mut *tx).await?, "outboxevent")
+        inserted(&sqlx::query_scalar(legacy.publish).fetch_all(&mut *tx).await?, legacy.name)
     } else {
         let events: Vec<String> = sqlx::query_scalar(legacy.publish).fetch_all(&mut *tx).await?;
         events.iter().map(|event| event.parse().unwrap()).collect()
@@ -210,19 +218,17 @@ fn written(output: &str) -> Vec<EventId> {
     output.lines().map(|line| EventId::from_uuid(event(line).unwrap())).collect()
 }
 
-/// Cuts over from `legacy` to this outbox and rolls back under load, using the manual's scripts. Pass an empty string
-/// for a script that this kind of legacy outbox does not need.
-async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, drained, requeue, back]: [&str; 5]) {
-    let options = Options::default().with_setting("wal_level", "logical");
-    let Some(db) = Database::own_with(options).await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+/// Cuts over from `legacy` to this outbox and rolls back under load, using the proposed mapping.
+async fn cut_over_and_roll_back(legacy: &'static Legacy) {
+    let Some(fixture) = Fixture::own().await else { return };
+    let db = &fixture.db;
     within(seconds(100), async {
         let mut conn = db.connect().await;
-        load::prepare(&db).await;
+        load::prepare(db).await;
         run(&mut conn, legacy.table).await;
-        let guide = page("migrating.md");
-        let [functions] = below(&guide, "## Cut-over functions", "sql");
-        run(&mut conn, functions).await;
+        let script = |part: &str| fixture.adopt(legacy.name, "", &[&[part][..], legacy.flags].concat());
+        let [cut_over, drain, back] = ["--sql=cutover", "--sql=drain", "--sql=rollback"].map(script);
+        let requeue = legacy.delete.is_none().then(|| script("--sql=requeue"));
         run(
             &mut conn,
             "CREATE ROLE service LOGIN;
@@ -253,23 +259,24 @@ async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, d
         write(&mut tx, legacy, "slow").await.unwrap();
         until(seconds(20), "a cut-over attempt blocks no service for a second", async || {
             let before = service.late.load(Relaxed);
-            assert!(!try_script(&mut conn, cut_over).await, "the cut-over did not wait for an open transaction");
+            assert!(!try_script(&mut conn, &cut_over).await, "the cut-over did not wait for an open transaction");
             service.late.load(Relaxed) == before
         })
         .await;
         let late = service.late.load(Relaxed);
         tx.commit().await.unwrap();
-        until(seconds(20), "the cut-over succeeds", async || try_script(&mut conn, cut_over).await).await;
-        let drained =
-            if lsn_query.is_empty() { drained.to_owned() } else { drained.replace("0/15B5898", &db.psql(lsn_query)) };
-        assert_eq!(db.psql(&drained), "f", "the stalled old relay still has a backlog");
+        until(seconds(20), "the cut-over succeeds", async || try_script(&mut conn, &cut_over).await).await;
+        assert_ne!(db.psql(&drain), legacy.drained, "the stalled old relay still has a backlog");
         drop(behind);
-        until(seconds(20), "the old relay has drained its backlog", async || db.psql(&drained) == "t").await;
+        until(seconds(20), "the old relay has drained its backlog", async || db.psql(&drain) == legacy.drained).await;
         let before = seen.lock().await.len();
-        run(&mut conn, requeue).await;
+        if let Some(requeue) = &requeue {
+            until(seconds(20), "the requeue succeeds", async || try_script(&mut conn, requeue).await).await;
+            assert_eq!(db.psql(&drain), "t|0");
+        }
         until(seconds(20), "events accumulate in the new outbox", async || db.count("events").await > 100).await;
 
-        let relay = config.with("route.0.stdout", "{}").start_with(&[]).await;
+        let relay = fixture.relay.clone().with("route.0.stdout", "{}").start_with(&[]).await;
         until(seconds(20), "the new relay publishes", async || relay.output().lines().count() > 400).await;
         assert_eq!(seen.lock().await.len(), before, "the old relay published events after the cut-over");
         relay.signal("TERM");
@@ -277,13 +284,13 @@ async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, d
         assert_eq!(relay.exit_code().await, Some(0));
         let ours = written(&relay.output());
         until(seconds(20), "events accumulate again", async || db.count("events").await > 50).await;
-        until(seconds(20), "the rollback succeeds", async || try_script(&mut conn, back).await).await;
+        until(seconds(20), "the rollback succeeds", async || try_script(&mut conn, &back).await).await;
         until(seconds(20), "the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
 
         service.stop.store(true, Relaxed);
         load::finish(services).await;
         assert_eq!(service.late.load(Relaxed), late, "a service was blocked for a second");
-        let history = load::history(&db).await;
+        let history = load::history(db).await;
         let arrived = async || {
             let seen = seen.lock().await;
             [&seen[..before], &ours, &seen[before..]].concat()
@@ -300,21 +307,15 @@ async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, d
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_from_a_debezium_outbox_table_and_its_rollback_work_under_load() {
-    let page = page("migrating.md");
-    let [cut_over, lsn_query, drained, back] = below(&page, DEBEZIUM.heading, "sql");
-    cut_over_and_roll_back(&DEBEZIUM, [cut_over, lsn_query, drained, "", back]).await;
+    cut_over_and_roll_back(&DEBEZIUM).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_from_a_table_with_a_processed_at_column_and_its_rollback_work_under_load() {
-    let page = page("migrating.md");
-    let [cut_over, drained, requeue, back] = below(&page, PROCESSED_AT.heading, "sql");
-    cut_over_and_roll_back(&PROCESSED_AT, [cut_over, "", drained, requeue, back]).await;
+    cut_over_and_roll_back(&PROCESSED_AT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_from_a_table_with_a_status_column_and_its_rollback_work_under_load() {
-    let page = page("migrating.md");
-    let [cut_over, drained, requeue, back] = below(&page, STATUS.heading, "sql");
-    cut_over_and_roll_back(&STATUS, [cut_over, "", drained, requeue, back]).await;
+    cut_over_and_roll_back(&STATUS).await;
 }
