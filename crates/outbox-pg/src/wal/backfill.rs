@@ -38,7 +38,7 @@ impl Backfill<'_> {
         transaction: &mut PgConnection,
         mut progress: impl FnMut(u64),
     ) -> Result<u64> {
-        let sql = insert_sql(self.schema, include_str!("sql/backfill_permit.sql"));
+        let sql = insert_sql(self.schema, self.config, include_str!("sql/backfill_permit.sql"));
         let mut origin = Origin { commit_time: source.sender.connected_at, ..Origin::default() };
         let mut batch = Batch::default();
         let mut recorder = Recorder::new(self.schema, self.config);

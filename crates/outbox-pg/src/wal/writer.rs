@@ -15,11 +15,12 @@ use super::checks::{self, Purpose};
 use super::cleanup::Cleanup;
 use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
+use super::field::Field;
 use super::health::CaptureHealth;
 use super::position::{Checkpoint, Lsn, Position};
 use super::source::Sender;
 use super::state::{Observed, begin_sql};
-use crate::db::schema::SchemaName;
+use crate::db::schema::{SchemaName, filled};
 
 /// The minimum and maximum interval between checks of the publication and the server settings, and between source
 /// clean-ups. Within these limits, the interval is `idle_checkpoint`.
@@ -52,7 +53,7 @@ impl<'a> Writer<'a> {
         health: &'a CaptureHealth,
         stored: Checkpoint,
     ) -> Self {
-        let copy_sql = insert_sql(schema, include_str!("sql/advance.sql"));
+        let copy_sql = insert_sql(schema, config, include_str!("sql/advance.sql"));
         let cleanup = Cleanup::new(schema, config, health);
         Self { conn, schema, config, sender, health, cleanup, copy_sql, stored, next_check: Instant::now() }
     }
@@ -198,8 +199,11 @@ impl<'a> Writer<'a> {
 }
 
 /// Builds the insert statement from `insert.sql` and `permit`, a `WITH` clause that decides whether the insert happens.
-pub(super) fn insert_sql(schema: &SchemaName, permit: &str) -> Arc<str> {
-    [schema.sql(permit), schema.sql(include_str!("sql/insert.sql"))].concat().into()
+pub(super) fn insert_sql(schema: &SchemaName, config: &CaptureConfig, permit: &str) -> Arc<str> {
+    let schedules = config.tables.iter().any(|table| table.source(Field::DueAt).is_some());
+    let delayed = schema.sql(if schedules { include_str!("sql/insert_scheduled.sql") } else { "" });
+    let insert = filled(&schema.sql(include_str!("sql/insert.sql")), &[("{delayed}", &delayed)]);
+    [&schema.sql(permit), insert.as_str()].concat().into()
 }
 
 /// Splits a batch into ranges to insert in order. Normally the whole batch is one range; after the server rejects a

@@ -1,8 +1,7 @@
 -- Called by: Writer::copy and Backfill::copy, after advance.sql or backfill_permit.sql, which define the query named
 -- permit. If that query returns a row, inserts the events in array order and returns one row. Otherwise does nothing.
 -- An event is scheduled only if it is due after both its creation and its commit. Any other event keeps its order.
--- The arrays are read a second time only if they contain a due time.
--- Index: scheduled_event_id. Locks: RowExclusiveLock on events and scheduled.
+-- Index: none. Locks: RowExclusiveLock on events.
 captured AS NOT MATERIALIZED (
   SELECT n.event_id, n.aggregate_type, n.aggregate_id, n.event_type, n.payload, n.payload_bytes, n.content_type,
          n.headers, coalesce(n.created_at::timestamptz, c.committed_at) AS created_at, n.due_at::timestamptz AS due_at,
@@ -21,15 +20,5 @@ captured AS NOT MATERIALIZED (
     FROM captured
    WHERE EXISTS (SELECT FROM permit) AND NOT is_later
    ORDER BY place
-), delayed AS (
-  INSERT INTO {schema}.scheduled
-         (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at,
-          due_at)
-  SELECT event_id, aggregate_type, aggregate_id, event_type, payload::json, payload_bytes, content_type, headers::json,
-         created_at, due_at
-    FROM captured
-   WHERE EXISTS (SELECT FROM permit) AND cardinality(array_remove($11::text[], NULL)) > 0 AND is_later
-   ORDER BY place
-      ON CONFLICT DO NOTHING
-)
+){delayed}
 SELECT true FROM permit
