@@ -87,7 +87,7 @@ const PROCESSED_AT: Legacy = Legacy {
 const STATUS: Legacy = Legacy {
     name: "outbox",
     flags: &["--published", "status=sent"],
-    drained: "t|0",
+    drained: "f|3",
     table: "CREATE TABLE outbox (
               id BIGSERIAL PRIMARY KEY, aggregate_type TEXT NOT NULL, aggregate_id TEXT NOT NULL, event_type TEXT NOT NULL,
               payload JSONB NOT NULL, status TEXT NOT NULL DEFAULT 'pending',

@@ -38,6 +38,11 @@ async fn old_recipes_keep_forwarding_when_another_table_is_adopted() {
         fixture.apply(&fixture.adopt("invoices", "", &["--sql"]));
         assert_eq!(forwarding(&fixture), "outboxevent outbox_events outbox invoices");
         fixture.apply(&fixture.adopt("invoices", "", &[undo]));
+        if undo == "--sql=cleanup" {
+            let error = fixture.db.try_psql("INSERT INTO invoices DEFAULT VALUES").unwrap_err().to_string();
+            assert!(error.contains("replaced_by_outbox_events"), "a forgotten writer must fail: {error}");
+            fixture.apply("ALTER TABLE invoices DROP CONSTRAINT replaced_by_outbox_events");
+        }
         assert_eq!(forwarding(&fixture), "outboxevent outbox_events outbox", "{undo}");
     }
 }

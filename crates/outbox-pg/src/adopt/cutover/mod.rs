@@ -31,6 +31,7 @@ const STEP_BEGIN: &str = include_str!("sql/step_begin.sql");
 const REQUEUE: &str = include_str!("sql/requeue.sql");
 const ROLLBACK_SLOT: &str = include_str!("sql/rollback_slot.sql");
 const ROLLBACK: &str = include_str!("sql/rollback.sql");
+const RETIRE: &str = include_str!("sql/retire.sql");
 const CLEANUP: &str = include_str!("sql/cleanup.sql");
 
 /// How the relay that is being replaced finds rows. This decides how new rows are hidden from it.
@@ -64,7 +65,7 @@ pub struct Cutover {
     pub requeue: Option<String>,
     /// Hands the table's pending events back to the old relay and removes the trigger, or fails without changes.
     pub rollback: String,
-    /// Removes the trigger once no service writes to the table.
+    /// Removes the trigger once no service writes to the table. Unless the mapping has a filter, later inserts fail.
     pub cleanup: String,
 }
 
@@ -85,7 +86,10 @@ impl Cutover {
         let qualified = |name: &str| format!("{}.{}", identifier(&table.schema), identifier(name));
         let own_schema = own_schema(table);
         let before = fitted(table, &table.name, "_before", false);
+        // Without the trigger, no relay reads new rows, except those that a filter leaves to the old relay.
+        let retire = if mapping.filter.is_some() { "" } else { RETIRE };
         let mut values = vec![
+            ("retire", render(retire, &[("table", qualified(&table.name))])),
             ("schema", schema.quoted().to_owned()),
             ("events_literal", schema.literal("events")),
             ("scheduled_literal", schema.literal("scheduled")),

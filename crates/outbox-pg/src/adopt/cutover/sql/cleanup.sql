@@ -6,4 +6,4 @@ SET LOCAL lock_timeout = '500ms';
 SET LOCAL client_min_messages = warning;
 LOCK TABLE {table};
 DROP SCHEMA {cutover} CASCADE;
-COMMIT;
+{retire}COMMIT;

@@ -52,9 +52,11 @@ BEGIN
   RETURN NULL;
 END $$;
 
+-- Counts every row that is not published, because any other status may mean that the old relay is still sending it.
 CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint)
 BEGIN ATOMIC
-  SELECT count(*) = 0, count(*) FROM {table} AS t WHERE {cutover}.is_pending(t.*) AND {cutover}.is_selected(t.*);
+  SELECT count(*) = 0, count(*) FROM {table} AS t
+   WHERE ({cutover}.is_pending(t.*) OR {cutover}.is_published(t.*) IS NOT TRUE) AND {cutover}.is_selected(t.*);
 END;
 
 CREATE FUNCTION {cutover}.requeue(ordering text DEFAULT {ordering}) RETURNS bigint LANGUAGE plpgsql AS $$
