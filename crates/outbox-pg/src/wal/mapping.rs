@@ -215,8 +215,8 @@ impl<'a> Values<'a> {
         for (field, reader) in Field::ALL.into_iter().zip(readers) {
             match reader.read(row) {
                 Ok(value) => values.fields[field as usize] = value,
-                // A missing member is NULL, except for the payload, which would then be published as `null`.
-                Err(Unreadable::NoMember) if field != Field::Payload => {}
+                // A missing member is NULL only for an optional field. A payload would be published as `null`.
+                Err(Unreadable::NoMember) if !field.is_required() => {}
                 Err(problem) => values.unreadable = values.unreadable.or(Some((field, problem))),
             }
         }

@@ -69,8 +69,8 @@ CREATE FUNCTION {cutover}.checked(field text, input {cutover}.resolved) RETURNS 
 BEGIN
   IF input.problem = 'unreadable' THEN
     RAISE data_exception USING MESSAGE = field || ': the column is not JSON';
-  ELSIF input.problem = 'missing' AND field = 'payload' THEN
-    RAISE data_exception USING MESSAGE = 'payload: the JSON member is missing';
+  ELSIF input.problem = 'missing' AND field IN ('event_id', 'aggregate_type', 'aggregate_id', 'event_type', 'payload') THEN
+    RAISE data_exception USING MESSAGE = field || ': the JSON member is missing';
   END IF;
   RETURN input.value;
 END $$;
