@@ -101,8 +101,9 @@ mod tests {
     fn defect_names_the_field() {
         let member = FieldSource::member("body", ["k"]);
         for (table, body, reason) in [
-            (table().with_source(Field::EventId, member.clone()), "{}", "event_id is NULL"),
-            (table().with_source(Field::EventType, member.clone()), "{}", "event_type must be"),
+            (table().with_source(Field::EventId, member.clone()), r#"{"k":null}"#, "event_id is NULL"),
+            (table().with_source(Field::EventType, member.clone()), r#"{"k":""}"#, "event_type must be"),
+            (table().with_source(Field::EventType, member.clone()), "{}", "event_type has a path that"),
             (table().with_source(Field::Payload, member.clone()), "{}", "payload has a path that"),
             (table().with_source(Field::ContentType, member.clone()), "text", "content_type has a path, but"),
             (table().with_header_source("h", member.clone()), "text", "header_columns.h has a path, but"),
