@@ -19,6 +19,7 @@ use crate::RouteConfig;
 use crate::telemetry::Counters;
 
 /// The header that names the outbox of an event, on a relay that serves many.
+#[cfg_attr(not(feature = "postgres"), expect(unreachable_pub, reason = "exported with the PostgreSQL outboxes"))]
 pub const NAME_HEADER: &str = "outbox-name";
 
 const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
