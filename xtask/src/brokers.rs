@@ -4,6 +4,7 @@ use outbox_services::install;
 use outbox_services::kafka::{self, Kafka};
 use outbox_services::nats::{self, Nats};
 use outbox_services::rabbitmq::{self, RabbitMq};
+use outbox_services::redis::{self, Redis};
 use outbox_services::sqs::{self, Emulator, Sqs};
 
 use crate::environment::variable;
@@ -171,6 +172,29 @@ pub(crate) static BROKERS: &[Broker] = &[
         }),
     },
     Broker {
+        name: "redis",
+        package: "outbox-redis",
+        client: "redis",
+        demo_in_short_ci: false,
+        chaos: Chaos::Unsupported,
+        server: Some(Server {
+            service: Service {
+                key: "redis",
+                display_name: "Redis",
+                test_key: "redis",
+                url_variable: redis::URL_VARIABLE,
+                management_url_variable: None,
+                stop_signal: "TERM",
+            },
+            start: start_redis,
+            install_for_tests: install_redis,
+            needs: "micromamba or valkey-server",
+            is_emulator: false,
+            cluster_run: None,
+            versions: redis_versions,
+        }),
+    },
+    Broker {
         name: "webhook",
         package: "outbox-webhook",
         // `tidy` forbids this crate in builds without webhooks. It cannot forbid the HTTP library instead, because the
@@ -278,6 +302,23 @@ fn install_kafka() -> Outcome {
 fn kafka_versions() -> outbox_services::Result<Vec<ServerVersion>> {
     let version = unless_external(kafka::VERSION, &[kafka::URL_VARIABLE, kafka::HOME_VARIABLE]);
     Ok(vec![ServerVersion { product: "Apache Kafka", version, used_for: "`kafka` columns, cluster run" }])
+}
+
+fn start_redis() -> Outcome<Started> {
+    install_redis()?;
+    println!("Redis: starting Valkey");
+    let server = Redis::start_shared().map_err(error_text)?;
+    let environment = vec![(redis::URL_VARIABLE, server.url())];
+    Ok(Started::new(environment, move || server.detach().map(Entry::from)))
+}
+
+fn install_redis() -> Outcome {
+    redis::download(&progress).map(drop).map_err(error_text)
+}
+
+fn redis_versions() -> outbox_services::Result<Vec<ServerVersion>> {
+    let version = unless_external(&redis::Binary::find()?.version, &[redis::URL_VARIABLE]);
+    Ok(vec![ServerVersion { product: "Valkey", version, used_for: "`redis` columns" }])
 }
 
 /// Returns the installed version, or a placeholder if one of the variables in `overrides` selects another server.
