@@ -1,0 +1,93 @@
+//! Subscriber configuration and its validation.
+
+use std::fmt;
+use std::time::Duration;
+
+use outbox_core::ConfigError;
+use outbox_core::wire::Format;
+
+use crate::config::RedisConfig;
+use crate::connection::Endpoint;
+
+/// Redis subscriber settings.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RedisSubscriberConfig {
+    /// The URL, TLS files and `timeout`, which limits each wait for the server. The publishing settings, including
+    /// `stream` and `format`, are ignored.
+    pub connection: RedisConfig,
+    /// The key of the stream.
+    pub stream: String,
+    /// The name of the consumer group. A missing group is created, and starts at the beginning of the stream.
+    pub group: String,
+    /// The message format, except [`Format::Debezium`]. Default [`Format::Plain`].
+    pub format: Format,
+}
+
+impl RedisSubscriberConfig {
+    /// Creates a default configuration for a server, stream and consumer group.
+    pub fn new(url: impl Into<String>, stream: impl Into<String>, group: impl Into<String>) -> Self {
+        Self {
+            connection: RedisConfig { url: url.into(), ..RedisConfig::default() },
+            stream: stream.into(),
+            group: group.into(),
+            format: Format::default(),
+        }
+    }
+
+    /// Replaces the connection settings, including the URL, with those of a publisher configuration.
+    #[must_use]
+    pub fn with_connection(mut self, connection: RedisConfig) -> Self {
+        self.connection = connection;
+        self
+    }
+
+    /// Sets the message format.
+    #[must_use]
+    pub fn with_format(mut self, format: Format) -> Self {
+        self.format = format;
+        self
+    }
+
+    /// Validates the settings and returns the first error.
+    pub(super) fn check(&self) -> Result<Endpoint, ConfigError> {
+        let require = |ok: bool, field: &'static str, problem: &str| {
+            if ok { Ok(()) } else { Err(ConfigError::new(field, problem)) }
+        };
+        let RedisConfig { url, timeout, ca_file, cert_file, key_file, .. } = &self.connection;
+        require(!self.stream.is_empty(), "stream", "must not be empty")?;
+        require(!self.group.is_empty(), "group", "must not be empty")?;
+        let timeouts = Duration::from_millis(100)..=Duration::from_secs(3600);
+        require(timeouts.contains(timeout), "timeout", "must be 100ms to 1h")?;
+        require(!matches!(self.format, Format::Debezium), "format", "must not be debezium, which cannot be decoded")?;
+        Endpoint::parse(url, ca_file.as_deref(), cert_file.as_deref(), key_file.as_deref())
+    }
+}
+
+/// Omits the connection settings.
+impl fmt::Debug for RedisSubscriberConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisSubscriberConfig")
+            .field("stream", &self.stream)
+            .field("group", &self.group)
+            .field("format", &self.format)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_the_invalid_field() {
+        let field = |config: RedisSubscriberConfig| config.check().unwrap_err().field;
+        let valid = RedisSubscriberConfig::new("redis://:s3cret@localhost", "orders", "billing");
+        assert!(valid.check().is_ok());
+        assert!(!format!("{valid:?}").contains("s3cret"));
+        assert_eq!(field(RedisSubscriberConfig::new("localhost", "orders", "billing")), "url");
+        assert_eq!(field(RedisSubscriberConfig::new("redis://localhost", "", "billing")), "stream");
+        assert_eq!(field(RedisSubscriberConfig::new("redis://localhost", "orders", "")), "group");
+        assert_eq!(field(valid.with_format(Format::Debezium)), "format");
+    }
+}

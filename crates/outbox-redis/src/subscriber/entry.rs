@@ -1,0 +1,60 @@
+//! Parses the entries in a response to `XREADGROUP`, and converts them to deliveries.
+
+use bytes::Bytes;
+use outbox_core::wire::{Format, Unreadable};
+use outbox_core::{Delivery, Headers};
+use redis::{FromRedisValue, Value};
+
+use crate::decode::decode;
+use crate::encode::PAYLOAD_FIELD;
+
+/// A stream entry that has been delivered to the group.
+pub(super) struct Entry {
+    pub(super) id: String,
+    /// Alternating names and values, or `None` if the entry was deleted while it was pending.
+    fields: Option<Vec<Vec<u8>>>,
+}
+
+impl Entry {
+    /// Parses nil or `[[stream, [[id, fields], ...]]]`. Returns `None` for any other response.
+    pub(super) fn parse_all(response: Value) -> Option<Vec<Self>> {
+        if matches!(response, Value::Nil) {
+            return Some(Vec::new());
+        }
+        let [stream] = items::<1>(response)?;
+        let [_, Value::Array(entries)] = items::<2>(stream)? else { return None };
+        entries.into_iter().map(Self::parse).collect()
+    }
+
+    fn parse(entry: Value) -> Option<Self> {
+        let [id, fields] = items::<2>(entry)?;
+        Some(Self { id: String::from_redis_value(id).ok()?, fields: FromRedisValue::from_redis_value(fields).ok()? })
+    }
+
+    /// Decodes the entry. A deleted entry is undecodable, so that the loss is recorded.
+    pub(super) fn delivery(&self, format: &Format) -> Delivery {
+        let Some(fields) = &self.fields else {
+            let error = Unreadable::new(format!("the entry {}", self.id), "was trimmed or deleted while pending");
+            let headers = Headers::from([("entry-id".to_owned(), self.id.clone())]);
+            return Delivery::new(Err(error), || (headers, Bytes::new()));
+        };
+        let pairs = || fields.chunks_exact(2).map(|pair| (pair[0].as_slice(), pair[1].as_slice()));
+        Delivery::new(decode(pairs(), format), || {
+            let (mut headers, mut body) = (Headers::new(), Bytes::new());
+            for (name, value) in pairs() {
+                if name == PAYLOAD_FIELD.as_bytes() {
+                    body = Bytes::copy_from_slice(value);
+                } else if let (Ok(name), Ok(value)) = (str::from_utf8(name), str::from_utf8(value)) {
+                    headers.insert(name.to_owned(), value.to_owned());
+                }
+            }
+            (headers, body)
+        })
+    }
+}
+
+/// Returns the items of an array of length `N`.
+fn items<const N: usize>(value: Value) -> Option<[Value; N]> {
+    let Value::Array(items) = value else { return None };
+    items.try_into().ok()
+}

@@ -1,0 +1,109 @@
+//! The subscriber's consumer group commands, each with a timeout.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use outbox_core::{ErrorKind, SubscribeError, units};
+use redis::{Cmd, FromRedisValue, RedisError, RedisResult, Value};
+
+use super::config::RedisSubscriberConfig;
+use super::entry::Entry;
+use crate::connection::Connection;
+use crate::error::command_error;
+
+/// The consumer name of all subscribers, which gives them one list of pending entries.
+const CONSUMER: &str = "outbox";
+/// How long the server waits for a new entry.
+const BLOCK: Duration = Duration::from_secs(1);
+
+/// The summary from `XPENDING`: the number of entries, the lowest and highest IDs, and each consumer's name and count.
+type Summary = (Value, Option<String>, Value, Option<Vec<Vec<String>>>);
+
+/// Sends commands for one consumer group on one connection.
+pub(super) struct Group<'a> {
+    pub(super) connection: &'a Connection,
+    pub(super) config: &'a RedisSubscriberConfig,
+}
+
+impl Group<'_> {
+    /// Returns the ID of the oldest pending entry, after creating the group if necessary. Fails if another kind of
+    /// client has pending entries, because [`Self::read_pending`] would skip them.
+    pub(super) async fn oldest_pending(&self) -> Result<Option<String>, SubscribeError> {
+        let command = redis::cmd("XPENDING").arg(&self.config.stream).arg(&self.config.group).take();
+        let (_, oldest, _, consumers) = match self.send::<Summary>(&command, Duration::ZERO).await? {
+            Err(error) if error.code() == Some("NOGROUP") => {
+                self.create().await?;
+                self.send::<Summary>(&command, Duration::ZERO).await?
+            }
+            response => response,
+        }
+        .map_err(|error| self.failed(&error))?;
+        let other = consumers.iter().flatten().filter_map(|consumer| consumer.first()).find(|name| *name != CONSUMER);
+        if let Some(other) = other {
+            return Err(self.error(format!(
+                "consumer `{other}` has pending entries; stop it and XCLAIM them for `{CONSUMER}`, or use another group"
+            )));
+        }
+        Ok(oldest)
+    }
+
+    /// Reads the oldest pending entries, whichever subscriber received them first.
+    pub(super) async fn read_pending(&self, max: usize) -> Result<Vec<Entry>, SubscribeError> {
+        self.read("0", max).await
+    }
+
+    /// Waits up to [`BLOCK`] for entries that no subscriber has received, which makes them pending.
+    pub(super) async fn read_new(&self, max: usize) -> Result<Vec<Entry>, SubscribeError> {
+        self.read(">", max).await
+    }
+
+    /// Removes entries from the pending list. The server ignores those that are no longer on it.
+    pub(super) async fn acknowledge(&self, ids: &[String]) -> Result<(), SubscribeError> {
+        let command = redis::cmd("XACK").arg(&self.config.stream).arg(&self.config.group).arg(ids).take();
+        self.send::<()>(&command, Duration::ZERO).await?.map_err(|error| self.failed(&error))
+    }
+
+    /// The server ignores `BLOCK` unless `position` is `>`.
+    async fn read(&self, position: &str, max: usize) -> Result<Vec<Entry>, SubscribeError> {
+        let mut command = redis::cmd("XREADGROUP");
+        command.arg("GROUP").arg(&self.config.group).arg(CONSUMER);
+        command.arg("COUNT").arg(i64::try_from(max).unwrap_or(i64::MAX));
+        command.arg("BLOCK").arg(BLOCK.as_secs() * 1000).arg("STREAMS").arg(&self.config.stream).arg(position);
+        let response = self.send::<Value>(&command, BLOCK).await?.map_err(|error| self.failed(&error))?;
+        Entry::parse_all(response).ok_or_else(|| self.error("the response to XREADGROUP is invalid"))
+    }
+
+    /// Creates the group but not the stream, so that a misspelled key is reported.
+    async fn create(&self) -> Result<(), SubscribeError> {
+        let command = redis::cmd("XGROUP").arg("CREATE").arg(&self.config.stream).arg(&self.config.group).arg(0).take();
+        match self.send::<()>(&command, Duration::ZERO).await? {
+            Err(error) if error.detail().is_some_and(|detail| detail.contains("requires the key to exist")) => {
+                Err(self.error("the stream does not exist; check its name, or wait for the first event to create it"))
+            }
+            // `BUSYGROUP` means that another subscriber has just created the group.
+            Err(error) if error.code() != Some("BUSYGROUP") => Err(self.failed(&error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sends a command for which the server may block up to `blocking`. The outer error is a timeout.
+    async fn send<T: FromRedisValue>(
+        &self,
+        command: &Cmd,
+        blocking: Duration,
+    ) -> Result<RedisResult<T>, SubscribeError> {
+        let limit = self.config.connection.timeout;
+        tokio::time::timeout(blocking + limit, self.connection.query(command))
+            .await
+            .map_err(|_| self.error(format!("no response within {}", units::format_duration(limit))))
+    }
+
+    fn failed(&self, error: &RedisError) -> SubscribeError {
+        self.error(command_error(error, None, ErrorKind::Unavailable).report())
+    }
+
+    fn error(&self, problem: impl Display) -> SubscribeError {
+        let RedisSubscriberConfig { stream, group, .. } = self.config;
+        SubscribeError::new(format!("redis stream `{stream}`, group `{group}`: {problem}"))
+    }
+}
