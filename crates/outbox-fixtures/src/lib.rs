@@ -12,6 +12,8 @@ pub mod nats;
 pub mod publishing;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
+#[cfg(feature = "redis")]
+pub mod redis;
 #[cfg(feature = "sqs")]
 pub mod sqs;
 #[cfg(feature = "subscription")]

@@ -15,11 +15,12 @@ use crate::fixtures::relay::RelayConfig;
 const SEED: u64 = 40;
 
 /// Gives a random third of the accounts their next version, and enqueues an event for each.
-const CHANGE: &str = "WITH changed AS (UPDATE accounts SET version = version + 1 WHERE random() < 0.3 RETURNING *)
+pub(super) const CHANGE: &str =
+    "WITH changed AS (UPDATE accounts SET version = version + 1 WHERE random() < 0.3 RETURNING *)
     SELECT outbox.enqueue('account', account::text, 'changed', to_json(changed)) FROM changed";
 
 /// Counts ledger rows whose version is not their position among their account's rows.
-const MISPLACED: &str =
+pub(super) const MISPLACED: &str =
     "SELECT count(*) FROM (SELECT version, row_number() OVER (PARTITION BY account ORDER BY place) AS n
                                                 FROM ledger) AS placed WHERE version <> n";
 
@@ -37,6 +38,7 @@ async fn ledger_is_exact(broker: &str) {
         "nats" => config
             .with("route.0.nats.url", &url)
             .with("route.0.nats.topic", &outbox_fixtures::nats::topic_template(&name)),
+        "redis" => config.with("route.0.redis.url", &url).with("route.0.redis.stream", &name),
         _ => config.with("route.0.kafka.brokers", authority(&url)).with("route.0.kafka.topic", &name),
     }
     .with_short_lease();
@@ -92,6 +94,11 @@ async fn ledger_is_exact_on_rabbitmq() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_nats() {
     Box::pin(ledger_is_exact("nats")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_redis() {
+    Box::pin(ledger_is_exact("redis")).await;
 }
 
 /// Kafka clients use the proxy only to bootstrap, so here only the processes fail.

@@ -34,11 +34,12 @@ conformance!(rabbitmq, connected("rabbitmq").await);
 conformance!(rabbitmq_quorum, connected("rabbitmq-quorum").await);
 conformance!(nats, connected("nats").await);
 conformance!(kafka, connected("kafka").await);
+conformance!(redis, connected("redis").await);
 conformance!(sqs, connected("sqs").await);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_destination_is_an_error_that_names_it() {
-    for broker in ["rabbitmq", "nats", "kafka", "sqs"] {
+    for broker in ["rabbitmq", "nats", "kafka", "redis", "sqs"] {
         let Some(existing) = Subscription::create(broker).await else { continue };
         let mut subscriber = Subscription { name: format!("absent{}", existing.name), ..existing }.subscriber();
         until(seconds(60), broker, async || {

@@ -3,4 +3,6 @@
 mod chaos;
 mod conformance;
 mod handlers;
+mod moving;
 mod python;
+mod redis;

@@ -3,6 +3,7 @@
 mod kafka;
 mod nats;
 mod rabbitmq;
+mod redis;
 mod sqs;
 
 use std::sync::Arc;
@@ -17,6 +18,7 @@ macro_rules! on_broker {
             "kafka" => kafka::$($call)*,
             "nats" => nats::$($call)*,
             "rabbitmq" => rabbitmq::$($call)*,
+            "redis" => redis::$($call)*,
             "sqs" => sqs::$($call)*,
             other => panic!("{other} has no subscriber"),
         }
@@ -26,7 +28,7 @@ macro_rules! on_broker {
 /// The address of a subscription.
 #[derive(Debug, Clone)]
 pub struct Subscription {
-    /// `kafka`, `nats`, `rabbitmq` or `sqs`.
+    /// `kafka`, `nats`, `rabbitmq`, `redis` or `sqs`.
     pub broker: String,
     /// The server's URL.
     pub url: String,

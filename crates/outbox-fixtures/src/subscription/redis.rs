@@ -1,0 +1,27 @@
+//! A Redis stream with the consumer group `test`.
+
+use std::sync::Arc;
+
+use outbox_core::{Publisher, Subscriber};
+use outbox_redis::{RedisConfig, RedisPublisher, RedisSubscriber, RedisSubscriberConfig};
+
+use crate::redis::{command, create_stream, unique_name};
+
+/// Creates the stream. The first subscriber creates the group, which starts at the first entry.
+pub(super) async fn create() -> Option<(String, String)> {
+    let (url, name) = (crate::redis::url()?, unique_name());
+    create_stream(&url, &name).await;
+    Some((url, name))
+}
+
+pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {
+    Arc::new(RedisPublisher::connect(RedisConfig::new(url, name)).unwrap())
+}
+
+pub(super) fn subscriber(url: &str, name: &str) -> Box<dyn Subscriber> {
+    Box::new(RedisSubscriber::connect(RedisSubscriberConfig::new(url, name, "test")).unwrap())
+}
+
+pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
+    command::<()>(url, &["XADD", name, "*", "payload", body]).await;
+}
