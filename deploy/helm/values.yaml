@@ -38,7 +38,7 @@ terminationGracePeriodSeconds: 35
 pod: {}
 
 serviceAccount:
-  # For SQS on EKS, set the IAM role: eks.amazonaws.com/role-arn
+  # For SQS or SNS on EKS, set the IAM role: eks.amazonaws.com/role-arn
   annotations: {}
 
 # Requires the Prometheus Operator.

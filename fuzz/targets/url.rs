@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 const PASSWORD: &str = "hunter2hunter2";
 
 /// Each URL setting that may contain a secret: its variable, the URL prefix, and whether the secret precedes an `@`.
-const URLS: [(&str, &str, bool); 9] = [
+const URLS: [(&str, &str, bool); 10] = [
     ("OUTBOX__DATABASE__URL", "postgres://relay:", true),
     ("OUTBOX__DATABASE__LISTEN_URL", "postgres://relay:", true),
     ("OUTBOX__ROUTE__0__RABBITMQ__URL", "amqp://relay:", true),
@@ -17,6 +17,7 @@ const URLS: [(&str, &str, bool); 9] = [
     ("OUTBOX__ROUTE__0__WEBHOOK__URL", "https://hooks.example/", false),
     ("OUTBOX__TRACES__ENDPOINT", "https://relay:", true),
     ("OUTBOX__ROUTE__0__SQS__QUEUE_URL", "https://relay:", true),
+    ("OUTBOX__ROUTE__0__REDIS__URL", "redis://relay:", true),
 ];
 
 // The input is a digit that selects the URL, the text before the password, a newline and the text after the password.
@@ -38,6 +39,7 @@ fuzz_target!(|text: &str| {
         "OUTBOX__ROUTE__0__RABBITMQ__URL" => variables.push(("OUTBOX__ROUTE__0__RABBITMQ__EXCHANGE", "orders")),
         "OUTBOX__ROUTE__0__WEBHOOK__URL" => variables.push(("OUTBOX__ROUTE__0__WEBHOOK__SIGNING", "none")),
         "OUTBOX__ROUTE__0__SQS__QUEUE_URL" => variables.push(("OUTBOX__ROUTE__0__SQS__REGION", "eu-west-1")),
+        "OUTBOX__ROUTE__0__REDIS__URL" => variables.push(("OUTBOX__ROUTE__0__REDIS__STREAM", "orders")),
         "OUTBOX__ROUTE__0__NATS__URL" => {}
         _ => variables.push(("OUTBOX__ROUTE__0__STDOUT", "{}")),
     }

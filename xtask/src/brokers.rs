@@ -22,8 +22,16 @@ pub(crate) struct Broker {
     /// Whether `ci` runs the demo on this broker even without `--full`.
     pub(crate) demo_in_short_ci: bool,
     pub(crate) chaos: Chaos,
-    /// `None` if the tests and the demo run the destination in-process.
+    /// `None` if the tests and the demo run the destination in-process or on another broker's server.
     pub(crate) server: Option<Server>,
+}
+
+impl Broker {
+    /// The server that the broker's tests and demo use. The SQS emulators also emulate SNS.
+    pub(crate) fn used_server(&self) -> Option<&'static Server> {
+        let owner = if self.name == "sns" { "sqs" } else { self.name };
+        BROKERS.iter().find(|broker| broker.name == owner)?.server.as_ref()
+    }
 }
 
 /// Whether the chaos test runs on a broker.
@@ -143,6 +151,14 @@ pub(crate) static BROKERS: &[Broker] = &[
             cluster_run: None,
             versions: sqs_versions,
         }),
+    },
+    Broker {
+        name: "sns",
+        package: "outbox-sns",
+        client: "aws-sdk-sns",
+        demo_in_short_ci: false,
+        chaos: Chaos::Unsupported,
+        server: None,
     },
     Broker {
         name: "kafka",

@@ -22,7 +22,7 @@ const SUITE_PACKAGE: &str = "outbox-testkit";
 const TITLE: &str = "# Conformance
 
 Every publisher runs the checks in `outbox_testkit::publisher_suite` against the [servers](#servers) listed below.
-**SQS is tested on emulators, not on AWS.**
+**SNS and SQS are tested on emulators, not on AWS.**
 
 `cargo xtask test` fails if its results differ from this page. Regenerate the page with `UPDATE_DOCS=1 cargo xtask test`.
 
@@ -123,7 +123,7 @@ fn server_table() -> outbox_services::Result<String> {
 }
 
 fn is_emulated(package: &str) -> bool {
-    let uses_emulator = |broker: &Broker| broker.server.as_ref().is_some_and(|server| server.is_emulator);
+    let uses_emulator = |broker: &Broker| broker.used_server().is_some_and(|server| server.is_emulator);
     BROKERS.iter().any(|broker| broker.package == package && uses_emulator(broker))
 }
 

@@ -1,7 +1,7 @@
 //! `cargo xtask demo`: starts the required services and runs the demo from the examples package.
 
 use crate::Outcome;
-use crate::brokers::{self, BROKERS, Server};
+use crate::brokers::{self, BROKERS, Broker, Server};
 use crate::cargo::{bin_dir, cargo, execute};
 use crate::database::find_postgres;
 use crate::servers::{Purpose, Servers};
@@ -53,7 +53,7 @@ fn features(arguments: &[String]) -> String {
 /// Returns the servers of the brokers selected with `--broker`.
 fn servers(arguments: &[String]) -> Vec<&'static Server> {
     let named = BROKERS.iter().filter(|broker| is_named(arguments, broker.name));
-    named.filter_map(|broker| broker.server.as_ref()).collect()
+    named.filter_map(Broker::used_server).collect()
 }
 
 fn is_named(arguments: &[String], broker: &str) -> bool {
@@ -75,7 +75,9 @@ mod tests {
         assert_eq!(started("--broker rabbitmq --events 5"), ["rabbitmq"]);
         assert_eq!(started("--broker=nats"), ["nats"]);
         assert_eq!(started("--broker=sqs"), ["sqs"]);
+        assert_eq!(started("--broker=sns"), ["sqs"]);
         assert_eq!(started("--broker kafka"), ["kafka"]);
+        assert_eq!(started("--broker redis"), ["redis"]);
         assert_eq!(started("--broker webhook"), [""; 0]);
         assert_eq!(started("--broker stdout"), [""; 0]);
         assert_eq!(started(""), [""; 0]);

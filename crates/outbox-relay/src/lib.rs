@@ -46,6 +46,8 @@
 //! | `nats` | The NATS JetStream publisher, as [`nats`] | no |
 //! | `kafka` | The Apache Kafka publisher, as [`kafka`] | no |
 //! | `sqs` | The Amazon SQS publisher, as [`sqs`] | no |
+//! | `sns` | The Amazon SNS publisher, as [`sns`] | no |
+//! | `redis` | The Redis Streams publisher, as [`redis`] | no |
 //! | `webhook` | The HTTP webhook publisher, as [`webhook`] | no |
 //! | `traces` | Span export to an OpenTelemetry collector ([`traces`]) | no |
 //! | `admin` | Probes, metrics, the HTTP API and the web console as an axum router ([`http`]); implies `wal` | no |
@@ -61,6 +63,7 @@
 //! | Configure filters, ordering, retries and memory limits | [`RouteConfig`] |
 //! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
 //! | Serve a schema or database per tenant | [`outboxes`] |
+//! | Send every event to several brokers | [`FanOut`] |
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
 //! | Mount the console and the API in your application | [`http::AdminRouter`] |
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`metrics`] |
@@ -73,6 +76,7 @@
 
 mod config;
 mod engine;
+mod fan_out;
 mod handler;
 pub mod metrics;
 mod observer;
@@ -112,6 +116,7 @@ mod token;
 
 pub use config::{OnDead, Ordering, RouteConfig};
 pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};
+pub use fan_out::FanOut;
 pub use handler::{HandlerError, HandlerPublisher};
 pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
@@ -129,6 +134,10 @@ pub use outbox_nats as nats;
 pub use outbox_pg as postgres;
 #[cfg(feature = "rabbitmq")]
 pub use outbox_rabbitmq as rabbitmq;
+#[cfg(feature = "redis")]
+pub use outbox_redis as redis;
+#[cfg(feature = "sns")]
+pub use outbox_sns as sns;
 #[cfg(feature = "sqs")]
 pub use outbox_sqs as sqs;
 #[cfg(feature = "webhook")]

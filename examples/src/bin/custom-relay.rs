@@ -8,7 +8,9 @@ use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_pg::PgConfig;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
+use outbox_redis::{RedisConfig, RedisPublisher};
 use outbox_relay::{PgRelay, RouteConfig, StdoutPublisher};
+use outbox_sns::{SnsConfig, SnsPublisher};
 use outbox_sqs::{SqsConfig, SqsPublisher};
 use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,10 +23,15 @@ fn publisher(arguments: &[&str]) -> Result<Arc<dyn Publisher>, Box<dyn Error>> {
         ["kafka", brokers, topic] => {
             Ok(Arc::new(KafkaPublisher::connect(KafkaConfig::new(brokers).with_topic(topic))?))
         }
+        ["redis", url, stream] => Ok(Arc::new(RedisPublisher::connect(RedisConfig::new(url, stream))?)),
         ["webhook", url, secret] => Ok(Arc::new(WebhookPublisher::connect(WebhookConfig::new(url, secret))?)),
         ["sqs", queue_url, region, endpoint, key, secret] => {
             let config = SqsConfig::new(queue_url).with_region(region).with_endpoint_url(endpoint);
             Ok(Arc::new(SqsPublisher::connect(config.with_access_key(key, secret))?))
+        }
+        ["sns", topic_arn, region, endpoint, key, secret] => {
+            let config = SnsConfig::new(topic_arn).with_region(region).with_endpoint_url(endpoint);
+            Ok(Arc::new(SnsPublisher::connect(config.with_access_key(key, secret))?))
         }
         _ => Err("usage: custom-relay DATABASE_URL (stdout | rabbitmq URL EXCHANGE | nats URL TOPIC | …)".into()),
     }

@@ -3,6 +3,7 @@
 mod kafka;
 mod nats;
 mod rabbitmq;
+mod redis;
 mod sqs;
 
 use std::error::Error;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 
 use outbox_core::{Publisher, Subscriber};
 
-const UNKNOWN: &str = "the broker must be kafka, nats, rabbitmq or sqs";
+const UNKNOWN: &str = "the broker must be kafka, nats, rabbitmq, redis or sqs";
 
 /// Returns a publisher to an existing topic, stream, exchange or queue.
 ///
@@ -21,6 +22,7 @@ pub async fn publisher(broker: &str, url: &str, name: &str) -> Result<Arc<dyn Pu
         "kafka" => kafka::publisher(url, name),
         "nats" => nats::publisher(url, name),
         "rabbitmq" => rabbitmq::publisher(url, name),
+        "redis" => redis::publisher(url, name),
         "sqs" => sqs::publisher(url, name).await,
         _ => Err(UNKNOWN.into()),
     }
@@ -35,6 +37,7 @@ pub async fn subscriber(broker: &str, url: &str, name: &str) -> Result<Box<dyn S
         "kafka" => kafka::subscriber(url, name),
         "nats" => nats::subscriber(url, name),
         "rabbitmq" => rabbitmq::subscriber(url, name),
+        "redis" => redis::subscriber(url, name),
         "sqs" => sqs::subscriber(url, name).await,
         _ => Err(UNKNOWN.into()),
     }

@@ -7,6 +7,10 @@ mod lines;
 mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
+#[cfg(feature = "redis")]
+mod redis;
+#[cfg(feature = "sns")]
+mod sns;
 #[cfg(feature = "sqs")]
 mod sqs;
 #[cfg(feature = "webhook")]
@@ -27,6 +31,10 @@ pub use self::lines::read_lines;
 pub use self::nats::Nats;
 #[cfg(feature = "rabbitmq")]
 pub use self::rabbitmq::RabbitMq;
+#[cfg(feature = "redis")]
+pub use self::redis::Redis;
+#[cfg(feature = "sns")]
+pub use self::sns::Sns;
 #[cfg(feature = "sqs")]
 pub use self::sqs::Sqs;
 #[cfg(feature = "webhook")]
@@ -103,7 +111,14 @@ impl Arrivals {
 
     /// Records a delivery, given its unparsed event ID.
     #[cfg_attr(
-        not(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "sqs", feature = "webhook")),
+        not(any(
+            feature = "kafka",
+            feature = "nats",
+            feature = "rabbitmq",
+            feature = "redis",
+            feature = "sqs",
+            feature = "webhook"
+        )),
         expect(dead_code, reason = "the JSON Lines consumer parses IDs itself")
     )]
     fn add_by_id(&self, id: Option<&str>) {

@@ -9,9 +9,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Arrivals, Destination, Failure, Reading};
 
-const REGION: &str = "us-east-1";
-const ACCESS_KEY_ID: &str = "demo";
-const SECRET_ACCESS_KEY: &str = "demo";
+pub(super) const REGION: &str = "us-east-1";
+pub(super) const ACCESS_KEY_ID: &str = "demo";
+pub(super) const SECRET_ACCESS_KEY: &str = "demo";
 
 /// The number of concurrent receivers.
 ///
@@ -51,6 +51,15 @@ impl Sqs {
         let created = create.attributes(QueueAttributeName::FifoQueue, "true").send().await?;
         let queue_url = created.queue_url.ok_or("the new queue has no URL")?;
         Ok(Self { client, endpoint: endpoint.to_owned(), queue_url, end: CancellationToken::new() })
+    }
+
+    /// Looks up the queue's ARN, which a subscription needs.
+    #[cfg(feature = "sns")]
+    pub(super) async fn arn(&self) -> Result<String, Failure> {
+        let request = self.client.get_queue_attributes().queue_url(&self.queue_url);
+        let found = Box::pin(request.attribute_names(QueueAttributeName::QueueArn).send()).await?;
+        let arn = found.attributes.and_then(|mut attributes| attributes.remove(&QueueAttributeName::QueueArn));
+        Ok(arn.ok_or("the queue has no ARN")?)
     }
 }
 

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::destination::{
-    Destination, KafkaTopic, NatsStream, RabbitMqQueue, SqsKind, SqsQueue, WebhookEndpoint, key,
+    Destination, KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint, key,
 };
 use crate::fixtures::relay::RelayConfig;
 
@@ -77,6 +77,25 @@ async fn only_events_invalid_for_sqs_are_dead_lettered() {
         let Some(queue) = SqsQueue::shared(kind) else { return };
         assert_only_bad_events_are_dead_lettered(queue, &[], &kinds).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_events_invalid_for_sns_are_dead_lettered() {
+    let Some(topic) = SnsTopic::shared(SqsKind::Fifo) else { return };
+    let kinds: [Bad; 2] = [(oversize, &["70000", "65536"]), (|event| event.payload = bytes(0), &["empty"])];
+    assert_only_bad_events_are_dead_lettered(topic, &[], &kinds).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_events_invalid_for_redis_are_dead_lettered() {
+    let Some(stream) = RedisStream::shared() else { return };
+    let kinds: [Bad; 3] = [
+        (oversize, &["70000 body bytes", "65536"]),
+        (|event| set(event, PART.0, &"s".repeat(1_100)), &["the topic has", "1024"]),
+        (without_part, &["needs header `part`"]),
+    ];
+    let template = format!("{{header:part}}{}", stream.name_when_missing().strip_prefix(PART.1).unwrap());
+    assert_only_bad_events_are_dead_lettered(stream, &[("stream", &template)], &kinds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::destination::{
-    Destination, KafkaTopic, NatsStream, RabbitMqQueue, SqsKind, SqsQueue, WebhookEndpoint,
+    Destination, KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint,
 };
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
@@ -47,6 +47,42 @@ async fn missing_sqs_queue_pauses_delivery_until_created() {
         if let Some(queue) = SqsQueue::shared(kind) {
             assert_pauses_until_created(queue.with_predicted_url().await).await;
         }
+    }
+}
+
+/// SNS discards events between the creation of a topic and its first subscription, so the relay is stopped meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_sns_topic_pauses_delivery_without_using_attempts() {
+    let Some(mut topic) = SnsTopic::shared(SqsKind::Fifo) else { return };
+    let Some(db) = Database::shared("missing_sns").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        load::prepare(&db).await;
+        load::fill(&db, 100, 20).await;
+        let config = topic.configure(config);
+        let relay = config.start().await;
+        until(seconds(30), "the relay reports the missing topic", || async {
+            relay.reason().await.contains(topic.name_when_missing())
+        })
+        .await;
+        assert_eq!(relay.stop().await, Some(0));
+        assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (100, 0, 0));
+
+        topic.provision().await;
+        let relay = config.start().await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let verdict = load::history(&db).await.judge(topic.arrived().await);
+        assert_eq!((verdict.lost, verdict.invented, verdict.order_violations), (0, 0, 0), "{verdict}");
+    })
+    .await;
+}
+
+/// Redis creates a missing stream, unless its key holds another type.
+#[tokio::test(flavor = "multi_thread")]
+async fn redis_key_of_another_type_pauses_delivery_until_deleted() {
+    if let Some(stream) = RedisStream::shared() {
+        assert_pauses_until_created(stream.with_occupied_key().await).await;
     }
 }
 

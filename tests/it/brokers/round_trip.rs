@@ -8,7 +8,7 @@ use outbox_pg::Outbox;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::destination::{
-    Destination, KafkaTopic, NatsStream, RabbitMqQueue, SqsKind, SqsQueue, WebhookEndpoint,
+    Destination, KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint,
 };
 use crate::fixtures::relay::RelayConfig;
 
@@ -73,6 +73,16 @@ async fn events_round_trip_through_kafka() {
 #[tokio::test(flavor = "multi_thread")]
 async fn events_round_trip_through_sqs() {
     assert_round_trip("consuming_sqs", async || SqsQueue::shared(SqsKind::Standard)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_round_trip_through_sns() {
+    assert_round_trip("consuming_sns", async || SnsTopic::shared(SqsKind::Standard)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_round_trip_through_redis() {
+    assert_round_trip("consuming_redis", async || RedisStream::shared()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

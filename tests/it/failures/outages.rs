@@ -5,7 +5,7 @@ use outbox_testkit::services::nats::Version;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, seconds, until, within};
 use crate::fixtures::destination::{
-    KafkaTopic, NatsStream, RabbitMqQueue, Restartable, SqsKind, SqsQueue, WebhookEndpoint,
+    KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, Restartable, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint,
 };
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::relay::{RelayConfig, relays};
@@ -61,6 +61,24 @@ async fn no_event_is_lost_when_the_server_of_an_sqs_fifo_queue_restarts_repeated
 async fn no_event_is_lost_when_the_server_of_an_sqs_standard_queue_restarts_repeatedly() {
     if let Some(queue) = SqsQueue::own(SqsKind::Standard) {
         survives_repeated_kills(queue).await;
+    }
+}
+
+/// The emulator is stopped gracefully, because it loses its data when killed.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn no_event_is_lost_when_the_server_of_an_sns_fifo_topic_restarts_repeatedly() {
+    if let Some(topic) = SnsTopic::own(SqsKind::Fifo) {
+        survives_repeated_kills(topic).await;
+    }
+}
+
+/// The server syncs its append-only file before each reply.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn no_event_is_lost_when_redis_is_repeatedly_killed() {
+    if let Some(stream) = RedisStream::own() {
+        survives_repeated_kills(stream).await;
     }
 }
 

@@ -50,4 +50,4 @@ macro_rules! on_brokers {
     )*};
 }
 
-on_brokers!(on_rabbitmq: "rabbitmq", on_nats: "nats", on_kafka: "kafka", on_sqs: "sqs");
+on_brokers!(on_rabbitmq: "rabbitmq", on_nats: "nats", on_kafka: "kafka", on_sqs: "sqs", on_redis: "redis");

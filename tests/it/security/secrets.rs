@@ -79,6 +79,9 @@ const PATHS: [&str; 8] = [
     "/api/v1/dead-letters/unknown",
 ];
 
+/// The aggregate type of each route, which is also its name.
+const AGGREGATE_TYPES: [&str; 7] = ["order", "cart", "sale", "visit", "job", "alert", "score"];
+
 /// Configures one route per broker, each with every secret it supports. Only the webhook accepts events.
 fn planted(config: RelayConfig, endpoint: &WebhookEndpoint, amqp: &str, dir: &Path) -> RelayConfig {
     let file = |name: &str, secret: &str| {
@@ -89,7 +92,7 @@ fn planted(config: RelayConfig, endpoint: &WebhookEndpoint, amqp: &str, dir: &Pa
     let (_, at_broker) = amqp.rsplit_once('@').unwrap();
     let refused = format!("amqp://guest:planted-secret-of-rabbitmq@{at_broker}");
     let mut config = config.with("admin.token_file", &file("token", &TOKEN["Authorization: Bearer ".len()..]));
-    for (route, aggregate_type) in ["order", "cart", "sale", "visit", "job"].into_iter().enumerate() {
+    for (route, aggregate_type) in AGGREGATE_TYPES.into_iter().enumerate() {
         config = config.with(&format!("route.{route}.name"), aggregate_type);
         config = config.with(&format!("route.{route}.match.aggregate_type"), aggregate_type);
     }
@@ -115,6 +118,12 @@ fn planted(config: RelayConfig, endpoint: &WebhookEndpoint, amqp: &str, dir: &Pa
         ("route.4.sqs.access_key_id", "relay"),
         ("route.4.sqs.secret_access_key", "planted-secret-of-sqs"),
         ("route.4.sqs.session_token", "planted-secret-session"),
+        ("route.5.sns.topic_arn", "arn:aws:sns:eu-west-1:000000000000:alerts"),
+        ("route.5.sns.endpoint_url", "http://127.0.0.1:1"),
+        ("route.5.sns.access_key_id", "relay"),
+        ("route.5.sns.secret_access_key", "planted-secret-of-sns"),
+        ("route.5.sns.session_token", "planted-secret-session"),
+        ("route.6.redis.url", "redis://relay:planted-secret-of-redis@127.0.0.1:1"),
     ] {
         config = config.with(key, value);
     }
@@ -159,7 +168,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
             let config = planted(config.clone(), &endpoint, &amqp, files.path()).with("log.format", format);
             let relay = config.start().await;
             let text = "to_json('planted-payload'::text)";
-            write(&db, &[("order", text), ("cart", text), ("sale", text), ("visit", text), ("job", text)]).await;
+            write(&db, &AGGREGATE_TYPES.map(|aggregate_type| (aggregate_type, text))).await;
             until(seconds(20), "the webhook's topic is paused", async || {
                 captured.call(&config, &["status"]).contains("1 paused")
             })
@@ -178,9 +187,9 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
                 (db.count("retries").await, db.count("dead_letters").await) == (2, 1)
             })
             .await;
-            until(seconds(30), "the relay reports all four unavailable brokers", async || {
+            until(seconds(30), "the relay reports all six unavailable brokers", async || {
                 let paused = reasons(&relay).await.into_iter().filter(|why| why.starts_with("destination: "));
-                paused.filter(|why| !why.contains("not checked yet")).count() == 4
+                paused.filter(|why| !why.contains("not checked yet")).count() == 6
             })
             .await;
             let printed = captured.call(&config, &["retries", "list"]);
@@ -221,7 +230,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
 type BrokerKeys = (&'static [(&'static str, &'static str)], &'static [&'static str]);
 
 /// The settings and secret keys of each destination. The secret keys include deliberate misspellings.
-const KEYS: [BrokerKeys; 6] = [
+const KEYS: [BrokerKeys; 8] = [
     (
         &[("route.0.stdout", "{}")],
         &["database.url", "database.listen_url", "database.urll", "admin.database_url", "admin.token", "admin.tokens"],
@@ -242,6 +251,11 @@ const KEYS: [BrokerKeys; 6] = [
         &[("route.0.sqs.queue_url", "https://sqs.eu-west-1.amazonaws.com/123456789012/jobs")],
         &["route.0.sqs.secret_access_key", "route.0.sqs.session_token", "route.0.sqs.sesion_token"],
     ),
+    (
+        &[("route.0.sns.topic_arn", "arn:aws:sns:eu-west-1:123456789012:alerts")],
+        &["route.0.sns.secret_access_key", "route.0.sns.session_token", "route.0.sns.sesion_token"],
+    ),
+    (&[("route.0.redis.url", "redis://h")], &["route.0.redis.url", "route.0.redis.password"]),
     (
         &[("route.0.webhook.url", "https://h"), ("route.0.webhook.secret", SIGNING)],
         &["route.0.webhook.url", "route.0.webhook.secret", "route.0.webhook.authorization", "route.0.webhook.secrets"],

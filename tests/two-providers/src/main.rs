@@ -13,6 +13,8 @@ use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_pg::PgConfig;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
+use outbox_redis::{RedisConfig, RedisPublisher};
+use outbox_sns::{SnsConfig, SnsPublisher};
 use outbox_sqs::{SqsConfig, SqsPublisher};
 use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::golden;
@@ -116,6 +118,19 @@ async fn sqs() -> String {
     publish_error(SqsPublisher::connect(config.with_access_key("id", "secret")).expect("valid config")).await
 }
 
+async fn sns() -> String {
+    let port = serve(Greeting::None).await;
+    let config = SnsConfig::new("arn:aws:sns:eu-west-1:123456789012:orders").with_access_key("id", "secret");
+    let config = config.with_endpoint_url(format!("https://localhost:{port}"));
+    publish_error(SnsPublisher::connect(config).expect("valid config")).await
+}
+
+async fn redis() -> String {
+    let port = serve(Greeting::None).await;
+    let config = RedisConfig::new(format!("rediss://localhost:{port}"), "orders");
+    publish_error(RedisPublisher::connect(config).expect("valid config")).await
+}
+
 async fn kafka() -> String {
     let port = serve(Greeting::None).await;
     publish_error(
@@ -143,10 +158,10 @@ async fn main() {
         print(panic);
     }));
     assert!(has_no_default, "rustls selected a default provider, so this test would prove nothing");
-    let all = async { tokio::join!(postgres(), rabbitmq(), nats(), sqs(), kafka(), webhook()) };
-    let (postgres, rabbitmq, nats, sqs, kafka, webhook) =
+    let all = async { tokio::join!(postgres(), rabbitmq(), nats(), sqs(), sns(), redis(), kafka(), webhook()) };
+    let (postgres, rabbitmq, nats, sqs, sns, redis, kafka, webhook) =
         tokio::time::timeout(TIMEOUT, all).await.expect("a client did not fail before the timeout");
-    let errors = [postgres, rabbitmq, nats, sqs, kafka, webhook];
+    let errors = [postgres, rabbitmq, nats, sqs, sns, redis, kafka, webhook];
     for text in &errors {
         println!("{text}");
     }

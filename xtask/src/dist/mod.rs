@@ -14,8 +14,16 @@ use crate::brokers::{self, BROKERS};
 use crate::cargo::{cargo, execute, output, root};
 
 /// The published crates other than the brokers' publishers.
-const BASE_PACKAGES: [&str; 7] =
-    ["outbox-consumer", "outbox-core", "outbox-derive", "outbox-pg", "outbox-producer", "outbox-relay", "outbox-tls"];
+const BASE_PACKAGES: [&str; 8] = [
+    "outbox-aws",
+    "outbox-consumer",
+    "outbox-core",
+    "outbox-derive",
+    "outbox-pg",
+    "outbox-producer",
+    "outbox-relay",
+    "outbox-tls",
+];
 
 /// A separate target directory. Cargo would otherwise build the `dist` profile in `target/dist`, next to the archives.
 const BUILD_DIR: &str = "target/dist-build";

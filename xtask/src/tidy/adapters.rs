@@ -9,7 +9,8 @@ use super::Finding;
 const FILES: [&str; 6] = ["lib.rs", "config.rs", "publisher.rs", "encode.rs", "error.rs", "docs.md"];
 
 /// The crates that are not publishers. Every other crate is checked.
-const NON_PUBLISHERS: [&str; 10] = [
+const NON_PUBLISHERS: [&str; 11] = [
+    "outbox-aws",
     "outbox-consumer",
     "outbox-core",
     "outbox-derive",

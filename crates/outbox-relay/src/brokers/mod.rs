@@ -2,10 +2,13 @@
 //!
 //! To add a broker, write its file, list it in [`ALL`] and add a feature of the same name to `Cargo.toml`.
 
+mod aws;
 mod kafka;
 mod nats;
 mod rabbitmq;
+mod redis;
 mod reloading;
+mod sns;
 mod sqs;
 mod stdout;
 mod webhook;
@@ -19,8 +22,16 @@ use crate::settings::RouteSettings;
 use crate::settings::table::{Broker, State};
 
 /// Every broker, in the order of the reference page.
-pub(crate) const ALL: &[Broker] =
-    &[stdout::BROKER, rabbitmq::BROKER, nats::BROKER, sqs::BROKER, kafka::BROKER, webhook::BROKER];
+pub(crate) const ALL: &[Broker] = &[
+    stdout::BROKER,
+    rabbitmq::BROKER,
+    nats::BROKER,
+    sqs::BROKER,
+    sns::BROKER,
+    kafka::BROKER,
+    redis::BROKER,
+    webhook::BROKER,
+];
 
 /// Builds one publisher per route, in order. Must be called within a Tokio runtime.
 ///

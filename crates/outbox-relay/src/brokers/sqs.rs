@@ -1,6 +1,6 @@
 //! Configuration keys and publisher setup for Amazon SQS.
 
-use super::{Broker, State};
+use super::{Broker, State, aws};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const SQS: Place = Place::Table("route.sqs");
@@ -14,7 +14,7 @@ pub(super) const BROKER: Broker = Broker {
     literal_keys: &[],
     is_line_stream: false,
     init_template: || TEMPLATE.to_owned(),
-    log_targets: &["outbox_sqs"],
+    log_targets: &["outbox_sqs", "outbox_aws"],
     muted_log_targets: &[],
     messaging_system: "aws_sqs",
     state: STATE,
@@ -26,7 +26,7 @@ queue_url = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"
 "#;
 
 #[cfg(feature = "sqs")]
-const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State = State::Enabled { check: aws::check, connect: publisher::connect, examine: None };
 #[cfg(not(feature = "sqs"))]
 const STATE: State = State::Disabled;
 
@@ -52,34 +52,10 @@ const KEYS: &[Key] = &[
         Default::Absent("derived from `queue_url`"),
         "Endpoint override, `https://` or `http://`, for a VPC endpoint or an SQS-compatible server.",
     ),
-    key(
-        SQS,
-        "access_key_id",
-        Kind::Text,
-        Default::Absent("the AWS default credential chain"),
-        "AWS access key ID. Requires `secret_access_key`.",
-    ),
-    key(
-        SQS,
-        "secret_access_key",
-        Kind::Secret,
-        Default::Absent("none"),
-        "AWS secret access key. Requires `access_key_id`.",
-    ),
-    key(
-        SQS,
-        "session_token",
-        Kind::Secret,
-        Default::Absent("none"),
-        "Session token for temporary credentials. Requires `access_key_id`.",
-    ),
-    key(
-        SQS,
-        "ca_file",
-        Kind::Path,
-        Default::Absent("system CA certificates"),
-        "PEM file of CA certificates to trust in addition to the system's. Requires an HTTPS endpoint.",
-    ),
+    aws::access_key_id(SQS),
+    aws::secret_access_key(SQS),
+    aws::session_token(SQS),
+    aws::ca_file(SQS),
     key(
         SQS,
         "request_timeout",
@@ -87,20 +63,8 @@ const KEYS: &[Key] = &[
         Default::Is("10s"),
         "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`. A low value causes duplicates when SQS is slow.",
     ),
-    key(
-        SQS,
-        "connect_timeout",
-        Kind::Duration,
-        Default::Is("3s"),
-        "Timeout for connecting, including the TLS handshake: 100ms to `request_timeout`.",
-    ),
-    key(
-        SQS,
-        "max_in_flight",
-        Kind::Number,
-        Default::Is("16"),
-        "Maximum concurrent requests: 1 to 256. Each contains up to 10 events.",
-    ),
+    aws::connect_timeout(SQS),
+    aws::max_in_flight(SQS),
     key(
         SQS,
         "max_message_bytes",
@@ -126,21 +90,7 @@ mod publisher {
 
     use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::Failure;
-    use crate::settings::{Problem, RouteSettings, Table, format_duration};
-
-    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
-    /// learning which events were acknowledged.
-    pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
-        let timeout = table.duration("request_timeout").saturating_mul(2);
-        if timeout < route.config.publish_timeout {
-            return Vec::new();
-        }
-        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
-        vec![(
-            "request_timeout",
-            format!("2 × request_timeout ({total}) must be less than publish_timeout ({limit}), to allow for queueing"),
-        )]
-    }
+    use crate::settings::{Problem, RouteSettings, Table};
 
     pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
         let mut config: SqsConfig = table.config()?;

@@ -35,7 +35,7 @@ pub(crate) struct RepublishArgs {
     /// Maximum events per second
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     rate: Option<u32>,
-    /// Assign new event ids to bypass deduplication by NATS (2 minutes), SQS FIFO (5 minutes) and consumers
+    /// Assign new event ids to bypass deduplication by NATS and Redis (2 minutes), SQS and SNS FIFO (5 minutes) and consumers
     #[arg(long)]
     new_id: bool,
 }
@@ -64,7 +64,7 @@ pub(super) async fn apply(admin: AdminService, action: Action, change: Change, o
     let (progress, summary) = (job.progress(), summary(&job, action, dry_run));
     if action == Action::Replay && progress.affected > 0 && !new_id && output == Output::Text {
         eprintln!(
-            "note: inboxes, and NATS or SQS FIFO within their deduplication window, drop a known event id; use --new-id to avoid that"
+            "note: inboxes, and NATS, Redis or FIFO queues and topics within their deduplication window, drop a known event id; use --new-id to avoid that"
         );
     }
     if progress.vanished > 0 {

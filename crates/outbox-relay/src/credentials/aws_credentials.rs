@@ -1,4 +1,4 @@
-//! The AWS default credential chain, for SQS, Amazon MSK and RDS.
+//! The AWS default credential chain, for SQS, SNS, Amazon MSK and RDS.
 
 use std::fmt;
 

@@ -1,16 +1,18 @@
 //! Credentials that are obtained at run time: short-lived database passwords and the AWS credential chain.
 
-#[cfg(any(feature = "kafka", feature = "sqs"))]
+#[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
 pub(crate) mod aws_credentials;
 mod command;
-#[cfg(any(feature = "kafka", feature = "sqs"))]
+#[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
 mod rds;
 
 pub(crate) use self::command::password_command;
-#[cfg(any(feature = "kafka", feature = "sqs"))]
+#[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
 pub(crate) use self::rds::rds_iam;
 
-#[cfg(not(any(feature = "kafka", feature = "sqs")))]
+#[cfg(not(any(feature = "kafka", feature = "sns", feature = "sqs")))]
 pub(crate) fn rds_iam(_region: &str) -> Result<outbox_pg::PasswordSource, &'static str> {
-    Err("RDS IAM signing is not compiled in; enable feature `sqs` or `kafka`, or use `database.password_command`")
+    Err(
+        "RDS IAM signing is not compiled in; enable feature `sqs`, `sns` or `kafka`, or use `database.password_command`",
+    )
 }

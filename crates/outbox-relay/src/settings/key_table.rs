@@ -60,7 +60,7 @@ pub(crate) const KEYS: &[Key] = &[
         "rds_iam_region",
         Kind::Text,
         Default::Absent("none"),
-        "AWS Region of the database, such as `eu-west-1`. Enables RDS IAM authentication for every connection string that contains no password. Requires feature `sqs` or `kafka`.",
+        "AWS Region of the database, such as `eu-west-1`. Enables RDS IAM authentication for every connection string that contains no password. Requires feature `sqs`, `sns` or `kafka`.",
     ),
     key(
         OUTBOXES,

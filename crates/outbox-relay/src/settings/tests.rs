@@ -388,6 +388,10 @@ defaults_match_the_publisher! {
         outbox_nats::NatsConfig::new("nats://x", outbox_nats::DEFAULT_TOPIC);
     sqs_defaults_match_the_publisher: "sqs", "queue_url = 'https://x/1/q'\nregion = 'r'",
         outbox_sqs::SqsConfig::new("https://x/1/q").with_region("r");
+    sns_defaults_match_the_publisher: "sns", "topic_arn = 'arn:aws:sns:eu-west-1:123456789012:t'",
+        outbox_sns::SnsConfig::new("arn:aws:sns:eu-west-1:123456789012:t");
+    redis_defaults_match_the_publisher: "redis", "url = 'redis://x'",
+        outbox_redis::RedisConfig::new("redis://x", outbox_redis::DEFAULT_STREAM);
     kafka_defaults_match_the_publisher: "kafka", "brokers = 'x:9092'", outbox_kafka::KafkaConfig::new("x:9092");
     webhook_defaults_match_the_publisher: "webhook", "url = 'https://x/'\nsecret = 'whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw'",
         outbox_webhook::WebhookConfig::new("https://x/", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");

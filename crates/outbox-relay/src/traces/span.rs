@@ -42,6 +42,8 @@ impl Sent {
         let destination = match self.by.system {
             // Report the queue's name instead of its URL.
             "aws_sqs" => self.topic.rsplit('/').next().unwrap_or_default().to_owned(),
+            // Report the topic's name instead of its ARN.
+            "aws.sns" => self.topic.rsplit(':').next().unwrap_or_default().to_owned(),
             _ => self.topic,
         };
         let error = self.error.map(|kind| attribute("error.type", kind.as_str()));
@@ -145,6 +147,12 @@ mod tests {
             "messaging.system=aws_sqs […] messaging.destination.name=orders \
              messaging.message.id=00000000-0000-0000-0000-000000000000 outbox.route=orders outbox.event_type=placed \
              error.type=rejected",
+        );
+        check(
+            sent("aws.sns", "arn:aws:sns:eu-west-1:123456789012:orders.fifo", None),
+            StatusCode::Unset,
+            "messaging.system=aws.sns […] messaging.destination.name=orders.fifo \
+             messaging.message.id=00000000-0000-0000-0000-000000000000 outbox.route=orders outbox.event_type=placed",
         );
     }
 }

@@ -17,6 +17,8 @@ fn every_template_passes_the_offline_check() {
         ("nats", cfg!(feature = "nats")),
         ("kafka", cfg!(feature = "kafka")),
         ("sqs", cfg!(feature = "sqs")),
+        ("sns", cfg!(feature = "sns")),
+        ("redis", cfg!(feature = "redis")),
         ("webhook", cfg!(feature = "webhook")),
     ];
     for (broker, _) in brokers.into_iter().filter(|(_, enabled)| *enabled) {

@@ -91,7 +91,7 @@ impl Emulator {
                     .env("PYTHONPATH", root)
                     .env("GATEWAY_PORT", port.to_string())
                     .env("BIND_HOST", "127.0.0.1")
-                    .env("SERVICES", "sqs")
+                    .env("SERVICES", "sqs,sns")
                     .env("IOT_MTLS_ENABLED", "0")
                     .env("SFTP_ENABLED", "0")
                     .env("PERSIST_STATE", "1")

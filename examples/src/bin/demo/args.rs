@@ -6,7 +6,7 @@ use crate::broker::BrokerKind;
 
 /// Run writers, a relay process and a consumer, then verify that exactly the committed events were delivered, in order.
 ///
-/// Uses the servers in OUTBOX_TEST_<PG|AMQP|NATS|SQS|KAFKA>_URL if set, and otherwise starts them.
+/// Uses the servers in OUTBOX_TEST_<PG|AMQP|NATS|SQS|KAFKA|REDIS>_URL if set, and otherwise starts them.
 /// Exits with status 0 only if all checks pass.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "demo", max_term_width = 120)]

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use outbox_examples::consumer;
-#[cfg(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka"))]
+#[cfg(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "redis"))]
 use outbox_testkit::services as servers;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -15,8 +15,12 @@ pub(crate) enum BrokerKind {
     Nats,
     /// A FIFO queue on an SQS emulator
     Sqs,
+    /// A FIFO topic with a subscribed queue on an SNS emulator
+    Sns,
     /// A Kafka topic
     Kafka,
+    /// A Redis stream
+    Redis,
     /// Signed HTTP requests to an endpoint of the demo
     Webhook,
 }
@@ -29,14 +33,23 @@ impl BrokerKind {
             Self::Rabbitmq => "rabbitmq",
             Self::Nats => "nats",
             Self::Sqs => "sqs",
+            Self::Sns => "sns",
             Self::Kafka => "kafka",
+            Self::Redis => "redis",
             Self::Webhook => "webhook",
         }
     }
 
     /// Creates a uniquely named destination. Standard output needs none.
     #[cfg_attr(
-        not(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook")),
+        not(any(
+            feature = "rabbitmq",
+            feature = "nats",
+            feature = "sqs",
+            feature = "kafka",
+            feature = "redis",
+            feature = "webhook"
+        )),
         expect(clippy::unused_async, reason = "without a broker there is nothing to wait for")
     )]
     pub(crate) async fn create(self, name: &str) -> Result<Option<Box<dyn consumer::Destination>>, consumer::Failure> {
@@ -53,15 +66,21 @@ impl BrokerKind {
             }
             #[cfg(feature = "sqs")]
             Self::Sqs => Ok(Some(Box::new(consumer::Sqs::create(&url_of(servers::sqs::shared)?, name).await?))),
+            #[cfg(feature = "sns")]
+            Self::Sns => Ok(Some(Box::new(consumer::Sns::create(&url_of(servers::sqs::shared)?, name).await?))),
             #[cfg(feature = "kafka")]
             Self::Kafka => Ok(Some(Box::new(consumer::Kafka::create(&url_of(servers::kafka::shared)?, name).await?))),
+            #[cfg(feature = "redis")]
+            Self::Redis => Ok(Some(Box::new(consumer::Redis::create(&url_of(servers::redis::shared)?, name).await?))),
             #[cfg(feature = "webhook")]
             Self::Webhook => Ok(Some(Box::new(consumer::Webhook::create().await?))),
             #[cfg(not(all(
                 feature = "rabbitmq",
                 feature = "nats",
                 feature = "sqs",
+                feature = "sns",
                 feature = "kafka",
+                feature = "redis",
                 feature = "webhook"
             )))]
             absent => {
@@ -74,7 +93,7 @@ impl BrokerKind {
 }
 
 /// Returns a server's URL, blocking to start the server if necessary.
-#[cfg(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka"))]
+#[cfg(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "redis"))]
 fn url_of(shared: impl FnOnce() -> servers::Result<String>) -> servers::Result<String> {
     tokio::task::block_in_place(shared)
 }
