@@ -1,0 +1,205 @@
+//! Parses server URLs and opens authenticated connections.
+//!
+//! This module opens the socket itself, because the client library's TLS uses the default rustls provider, which panics
+//! if the application compiles in two.
+
+use std::fmt;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::wire::percent_decode;
+use outbox_core::{ConfigError, ErrorKind, PublishError, units};
+use outbox_tls::Files;
+use outbox_tls::rustls::crypto::CryptoProvider;
+use outbox_tls::rustls::pki_types::ServerName;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisResult};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::error::login_error;
+
+const DEFAULT_PORT: u16 = 6379;
+
+/// A validated server address with its credentials and TLS files.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    host: String,
+    port: u16,
+    database: u32,
+    /// The user name and password.
+    login: Option<(Vec<u8>, Vec<u8>)>,
+    tls: Option<Files>,
+}
+
+impl Endpoint {
+    /// Validates the connection settings without I/O. Errors never quote the URL.
+    pub(crate) fn parse(
+        url: &str,
+        ca_file: Option<&Path>,
+        cert_file: Option<&Path>,
+        key_file: Option<&Path>,
+    ) -> Result<Self, ConfigError> {
+        let invalid = |problem: &str| ConfigError::new("url", problem);
+        let malformed = || invalid("must be redis://[user:password@]host[:port][/database], or rediss:// for TLS");
+        let url = redis::parse_redis_url(url).ok_or_else(malformed)?;
+        let is_tls = match url.scheme() {
+            "redis" | "valkey" => false,
+            "rediss" | "valkeys" => true,
+            _ => return Err(malformed()),
+        };
+        let host = url.host_str().filter(|host| !host.is_empty()).ok_or_else(malformed)?;
+        if url.query().is_some() || url.fragment().is_some() {
+            return Err(invalid("must not have a query or fragment; percent-encode `?` and `#` in the password"));
+        }
+        let database = match url.path().trim_matches('/') {
+            "" => 0,
+            number => number.parse().map_err(|_| malformed())?,
+        };
+        let login = match (url.username(), url.password()) {
+            ("", None) => None,
+            (user, password) => {
+                let user = if user.is_empty() { "default" } else { user };
+                Some((percent_decode(user.as_bytes()), percent_decode(password.unwrap_or_default().as_bytes())))
+            }
+        };
+        if cert_file.is_some() != key_file.is_some() {
+            return Err(ConfigError::new("cert_file", "must be set together with key_file"));
+        }
+        if !is_tls && (ca_file.is_some() || cert_file.is_some()) {
+            return Err(invalid("must be rediss:// when ca_file or cert_file is set"));
+        }
+        let tls = is_tls.then(|| Files {
+            ca: ca_file.map(Path::to_path_buf),
+            identity: cert_file.map(Path::to_path_buf).zip(key_file.map(Path::to_path_buf)),
+        });
+        let host = host.trim_matches(['[', ']']).to_owned();
+        Ok(Self { host, port: url.port().unwrap_or(DEFAULT_PORT), database, login, tls })
+    }
+
+    /// Connects, logs in and selects the database. Reloads the TLS files.
+    ///
+    /// Fails as `Misconfigured` if the server refuses the login or the database, and otherwise as `Unavailable`.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Connection, PublishError> {
+        tokio::time::timeout(timeout, Box::pin(self.open())).await.unwrap_or_else(|_| {
+            let detail = format!("cannot connect to Redis: no response within {}", units::format_duration(timeout));
+            Err(PublishError::new(ErrorKind::Unavailable, detail))
+        })
+    }
+
+    async fn open(&self) -> Result<Connection, PublishError> {
+        let unavailable =
+            |error: io::Error| PublishError::new(ErrorKind::Unavailable, "cannot connect to Redis").with_source(error);
+        let socket = self.socket().await.map_err(unavailable)?;
+        let started = match &self.tls {
+            Some(files) => Connection::start(self.handshake(files.clone(), socket).await.map_err(unavailable)?).await,
+            None => Connection::start(socket).await,
+        };
+        let connection = started.map_err(|error| login_error(&error))?;
+        let mut commands = Vec::new();
+        if let Some((user, password)) = &self.login {
+            commands.push(redis::cmd("AUTH").arg(user.as_slice()).arg(password.as_slice()).take());
+        }
+        if self.database != 0 {
+            commands.push(redis::cmd("SELECT").arg(self.database).take());
+        }
+        if commands.is_empty() {
+            // A proxy can accept a connection that the server never sees, so wait for one response.
+            commands.push(redis::cmd("PING"));
+        }
+        for command in &commands {
+            connection.query::<()>(command).await.map_err(|error| login_error(&error))?;
+        }
+        Ok(connection)
+    }
+
+    async fn socket(&self) -> io::Result<TcpStream> {
+        let socket = TcpStream::connect((self.host.as_str(), self.port)).await?;
+        socket.set_nodelay(true)?;
+        // Discard unsent data on close. Otherwise the kernel could deliver an abandoned command minutes later.
+        socket.set_zero_linger()?;
+        Ok(socket)
+    }
+
+    async fn handshake(&self, files: Files, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
+        let provider = CryptoProvider::get_default().cloned().unwrap_or_else(outbox_tls::ring);
+        let config = tokio::task::spawn_blocking(move || files.load(provider)).await??;
+        TlsConnector::from(Arc::new(config)).connect(name, socket).await
+    }
+}
+
+/// Omits the credentials.
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint").field("host", &self.host).field("port", &self.port).finish_non_exhaustive()
+    }
+}
+
+/// One RESP2 connection, which never reconnects. Dropping it closes the socket.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    client: MultiplexedConnection,
+    driver: AbortOnDropHandle<()>,
+}
+
+impl Connection {
+    async fn start(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> RedisResult<Self> {
+        let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+        let (client, driver) = MultiplexedConnection::new_with_config(&settings, stream, config).await?;
+        Ok(Self { client, driver: AbortOnDropHandle::new(tokio::spawn(driver)) })
+    }
+
+    /// Sends a command and waits for its response, without a timeout. Concurrent calls are pipelined.
+    pub(crate) async fn query<T: FromRedisValue>(&self, command: &Cmd) -> RedisResult<T> {
+        command.query_async(&mut self.client.clone()).await
+    }
+
+    /// Whether the connection is known to be closed.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.driver.is_finished()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(url: &str) -> Result<Endpoint, ConfigError> {
+        Endpoint::parse(url, None, None, None)
+    }
+
+    #[test]
+    fn parses_address_login_and_database() {
+        let endpoint = parse("rediss://relay:p%40ss@[::1]:7000/3").unwrap();
+        assert_eq!((endpoint.host.as_str(), endpoint.port, endpoint.database), ("::1", 7000, 3));
+        assert_eq!(endpoint.login, Some((b"relay".to_vec(), b"p@ss".to_vec())));
+        assert!(endpoint.tls.is_some());
+
+        let endpoint = parse("redis://:pass@localhost").unwrap();
+        assert_eq!((endpoint.port, endpoint.database), (DEFAULT_PORT, 0));
+        assert_eq!(endpoint.login, Some((b"default".to_vec(), b"pass".to_vec())));
+    }
+
+    #[test]
+    fn rejects_invalid_urls_without_quoting_them() {
+        for url in ["s3cret", "http://u:s3cret@a", "unix:///s3cret", "redis://a/s3cret", "rediss://a/#s3cret"] {
+            let error = parse(url).unwrap_err();
+            assert_eq!(error.field, "url");
+            assert!(!error.problem.contains("s3cret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn tls_files_require_a_tls_url() {
+        let file = Some(Path::new("a.pem"));
+        assert_eq!(Endpoint::parse("redis://a", file, None, None).unwrap_err().field, "url");
+        assert_eq!(Endpoint::parse("rediss://a", None, file, None).unwrap_err().field, "cert_file");
+    }
+}

@@ -1,0 +1,23 @@
+#![doc = include_str!("docs.md")]
+
+mod batch;
+mod config;
+mod connection;
+mod decode;
+mod encode;
+mod error;
+mod pool;
+mod publisher;
+mod script;
+#[cfg(feature = "subscriber")]
+mod subscriber;
+
+pub use config::{
+    DEFAULT_DEDUP_WINDOW, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_STREAM, DEFAULT_TIMEOUT, DEFAULT_URL, RedisConfig,
+};
+pub use decode::decode;
+pub use outbox_core::{ConfigError, Errors};
+pub use publisher::RedisPublisher;
+pub use redis;
+#[cfg(feature = "subscriber")]
+pub use subscriber::{RedisSubscriber, RedisSubscriberConfig};

@@ -1,0 +1,59 @@
+//! Keeps idle connections for reuse.
+//!
+//! Each call has a connection to itself, because `WAIT` blocks a connection and covers only its writes. A call that
+//! times out or is cancelled drops its connection, so no later call can receive its response.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use outbox_core::PublishError;
+
+use crate::connection::{Connection, Endpoint};
+
+/// The number of concurrent calls that a relay makes.
+const MAX_IDLE: usize = 16;
+
+pub(crate) struct Pool {
+    endpoint: Endpoint,
+    idle: Mutex<Vec<Connection>>,
+}
+
+impl Pool {
+    pub(crate) fn new(endpoint: Endpoint) -> Self {
+        Self { endpoint, idle: Mutex::default() }
+    }
+
+    /// Returns an idle connection, or opens one.
+    pub(crate) async fn take(&self, timeout: Duration) -> Result<Connection, PublishError> {
+        match self.take_idle() {
+            Some(connection) => Ok(connection),
+            None => self.endpoint.connect(timeout).await,
+        }
+    }
+
+    /// Takes back a connection after a call. If the destination failed, closes all idle connections instead: they may
+    /// be broken too, or lead to a former primary.
+    pub(crate) fn release(&self, connection: Connection, result: &Result<(), PublishError>) {
+        let mut idle = self.idle();
+        if result.as_ref().is_err_and(|error| error.topic().is_none()) {
+            idle.clear();
+        } else if idle.len() < MAX_IDLE {
+            idle.push(connection);
+        }
+    }
+
+    /// Closes all idle connections.
+    pub(crate) fn clear(&self) {
+        self.idle().clear();
+    }
+
+    fn take_idle(&self) -> Option<Connection> {
+        let mut idle = self.idle();
+        idle.retain(|connection| !connection.is_closed());
+        idle.pop()
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,126 @@
+//! The public publisher, which runs each call on a pooled connection and bounds its duration.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use async_trait::async_trait;
+use outbox_core::{
+    Capabilities, ConfigError, Envelope, ErrorKind, Errors, PublishError, PublishReport, Publisher, TopicTemplate,
+    units,
+};
+use tokio::sync::RwLock;
+use tokio::time::timeout;
+
+use crate::batch::{Batch, stream_of};
+use crate::config::RedisConfig;
+use crate::error::closed;
+use crate::pool::Pool;
+use crate::script;
+
+/// Publishes to Redis Streams. See the [crate's documentation](crate) for its guarantees.
+pub struct RedisPublisher {
+    config: RedisConfig,
+    template: TopicTemplate,
+    pool: Pool,
+    /// Every call holds a read lock, so `close` waits for those in flight.
+    is_closed: RwLock<bool>,
+}
+
+impl RedisPublisher {
+    /// Validates the configuration without I/O. The first publish or check connects, so a relay can start while the
+    /// server is down.
+    ///
+    /// # Errors
+    /// Returns all validation errors, each naming its field.
+    pub fn connect(config: RedisConfig) -> Result<Self, Errors<ConfigError>> {
+        let (endpoint, template) = config.validate()?;
+        Ok(Self { config, template, pool: Pool::new(endpoint), is_closed: RwLock::new(false) })
+    }
+
+    async fn publish_batch(&self, events: &[Envelope], in_order: bool) -> PublishReport {
+        let mut report = PublishReport::unfilled(events.len());
+        let batch = Batch::plan(events, in_order, &self.template, &self.config, &mut report);
+        if batch.is_empty() {
+            return report;
+        }
+        if let Err(error) = self.send(&batch, &mut report).await {
+            batch.fail(&error, &mut report);
+        }
+        report
+    }
+
+    async fn send(&self, batch: &Batch<'_>, report: &mut PublishReport) -> Result<(), PublishError> {
+        let is_closed = self.is_closed.read().await;
+        if *is_closed {
+            return Err(closed());
+        }
+        let connection = self.pool.take(self.config.timeout).await?;
+        let result = timeout(self.config.timeout, batch.send(&connection, &self.config, report)).await;
+        let result = result.unwrap_or_else(|_| Err(self.timed_out(ErrorKind::Unconfirmed)));
+        self.pool.release(connection, &result);
+        result
+    }
+
+    fn timed_out(&self, kind: ErrorKind) -> PublishError {
+        PublishError::new(kind, format!("Redis did not respond within {}", units::format_duration(self.config.timeout)))
+    }
+}
+
+#[async_trait]
+impl Publisher for RedisPublisher {
+    fn describe(&self) -> String {
+        format!("Redis stream `{}`", self.config.stream)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
+        if !self.config.dedup_window.is_zero() {
+            capabilities = capabilities.deduplicating();
+        }
+        // Waiting for the disk or for replicas is a fixed cost of each call.
+        if !self.config.wait_aof && self.config.wait_replicas == 0 {
+            capabilities = capabilities.pipelining_batches();
+        }
+        capabilities
+    }
+
+    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
+        stream_of(&self.template, event).unwrap_or(Cow::Borrowed(self.template.as_str()))
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        self.publish_batch(events, false).await
+    }
+
+    fn can_batch_in_order(&self, _event: &Envelope) -> bool {
+        true
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.publish_batch(events, true).await
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        let is_closed = self.is_closed.read().await;
+        if *is_closed {
+            return Err(closed());
+        }
+        let stream = self.template.is_static().then_some(self.template.as_str());
+        let connection = self.pool.take(self.config.timeout).await?;
+        let result = timeout(self.config.timeout, script::check(&connection, &self.config, stream)).await;
+        let result = result.unwrap_or_else(|_| Err(self.timed_out(ErrorKind::Unavailable)));
+        self.pool.release(connection, &result);
+        result
+    }
+
+    async fn close(&self) {
+        *self.is_closed.write().await = true;
+        self.pool.clear();
+    }
+}
+
+impl fmt::Debug for RedisPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisPublisher").field("config", &self.config).finish_non_exhaustive()
+    }
+}

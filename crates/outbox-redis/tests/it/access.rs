@@ -1,0 +1,74 @@
+//! ACL logins, permissions and TLS.
+
+use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::redis::{own_server, own_server_with};
+use outbox_redis::RedisConfig;
+use outbox_testkit::certificates::{Authority, Validity};
+use outbox_testkit::services::redis::{Options, Tls};
+
+use crate::fixture::{assert_error, assert_refused, connect, duplicates, events, ids, publish, run, stored_ids};
+
+/// The permissions that `docs/brokers/redis.md` lists.
+const RULES: &str = "~events:* ~{events:* +eval +evalsha +xadd +xlen +sadd +smismember +pttl +pexpire +rename +unlink \
+                     +wait +waitaof +select";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let admin = format!("{}/2", server.url());
+    run(&admin, &format!("ACL SETUSER relay on >p@ss {RULES}")).await;
+    let url = admin.replace("://", "://relay:p%40ss@");
+    let publisher = connect(RedisConfig::new(&url, "events:orders").with_wait_aof(true).with_max_len(10));
+    let sent = events(2);
+    publisher.check().await.unwrap();
+    assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
+    // Make the next call rotate the deduplication sets.
+    run(&admin, "PEXPIRE {events:orders}:ids 200000").await;
+    assert_eq!(duplicates(&publisher, &sent).await, [true, false]);
+
+    let denied = connect(RedisConfig::new(&url, "other"));
+    assert_refused(&denied, ErrorKind::Misconfigured, Some("other"), "NOPERM").await;
+
+    run(&admin, "ACL SETUSER relay -sadd").await;
+    let outcome = publish(&publisher, &events(1)).await.remove(0);
+    assert_error(&outcome.unwrap_err(), ErrorKind::Misconfigured, Some("events:orders"), "sadd");
+    run(&admin, "ACL SETUSER relay -eval -evalsha").await;
+    assert_refused(&publisher, ErrorKind::Misconfigured, None, "NOPERM").await;
+    assert_eq!(stored_ids(&admin, "events:orders").await, ids(&sent));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_or_wrong_password_is_misconfigured() {
+    let Some(server) = own_server_with(&["--requirepass", "right"]) else { return };
+    for (login, code) in [("://", "NOAUTH"), ("://:wrong@", "WRONGPASS")] {
+        let publisher = connect(RedisConfig::new(server.url().replace("://", login), "orders"));
+        assert_refused(&publisher, ErrorKind::Misconfigured, None, code).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_verifies_both_sides() {
+    let authority = Authority::new();
+    let identity = authority.issue("localhost", Validity::Valid);
+    let tls = Tls { cert_pem: identity.cert_pem, key_pem: identity.key_pem, client_ca_pem: Some(authority.pem()) };
+    let Some(server) = own_server(Options { tls: Some(tls), ..Options::default() }) else { return };
+    let file = |name: &str, text: &str| {
+        let path = server.dir().join(name);
+        std::fs::write(&path, text).unwrap();
+        path
+    };
+    let untrusting = RedisConfig::new(server.url(), "orders");
+    assert_refused(&connect(untrusting.clone()), ErrorKind::Unavailable, None, "UnknownIssuer").await;
+
+    let anonymous = untrusting.with_ca_file(file("ca.pem", &authority.pem()));
+    assert_refused(&connect(anonymous.clone()), ErrorKind::Unavailable, None, "connect").await;
+
+    let client = authority.issue("relay", Validity::Valid);
+    let config =
+        anonymous.with_client_certificate(file("client.pem", &client.cert_pem), file("client.key", &client.key_pem));
+    assert_eq!(duplicates(&connect(config.clone()), &events(1)).await, [false]);
+
+    let mut other_host = config;
+    other_host.url = other_host.url.replace("localhost", "127.0.0.1");
+    assert_refused(&connect(other_host), ErrorKind::Unavailable, None, "not valid for name").await;
+}

@@ -1,0 +1,55 @@
+//! Waiting for the append-only file and for replicas, including for resent events.
+
+use std::time::Duration;
+
+use outbox_core::{Envelope, ErrorKind};
+use outbox_fixtures::redis::{command, own_server_with};
+use outbox_redis::RedisConfig;
+
+use crate::fixture::{assert_error, assert_refused, connect, duplicates, events, ids, publish, run, stored_ids};
+
+/// The timeout of calls that must fail. The server waits for half of it.
+const SHORT: Duration = Duration::from_secs(1);
+/// The timeout of calls that must succeed.
+const LONG: Duration = Duration::from_secs(120);
+
+/// Stores events without waiting, then asserts that resending them on another connection is not acknowledged.
+async fn assert_resend_is_unconfirmed(config: &RedisConfig, sent: &[Envelope]) {
+    assert_eq!(duplicates(&connect(RedisConfig::new(&config.url, "orders")), sent).await, [false]);
+    let outcome = publish(&connect(config.clone().with_timeout(SHORT)), sent).await.remove(0);
+    assert_error(&outcome.unwrap_err(), ErrorKind::Unconfirmed, None, "within");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wait_aof_acknowledges_only_synced_events() {
+    let Some(server) = own_server_with(&["--appendfsync", "no"]) else { return };
+    let (url, sent) = (server.url(), events(1));
+    let config = RedisConfig::new(&url, "orders").with_wait_aof(true).with_timeout(LONG);
+    assert_resend_is_unconfirmed(&config, &sent).await;
+    run(&url, "CONFIG SET appendfsync always").await;
+    assert_eq!(duplicates(&connect(config), &sent).await, [true]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wait_aof_requires_an_append_only_file() {
+    let Some(server) = own_server_with(&["--appendonly", "no"]) else { return };
+    let publisher = connect(RedisConfig::new(server.url(), "orders").with_wait_aof(true));
+    assert_refused(&publisher, ErrorKind::Misconfigured, None, "appendonly").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wait_replicas_acknowledges_only_replicated_events() {
+    let Some(primary) = own_server_with(&[]) else { return };
+    let Some(replica) = own_server_with(&["--replicaof", "127.0.0.1", &primary.port().to_string()]) else { return };
+    let (url, sent) = (primary.url(), events(2));
+    assert_eq!(command::<u32>(&url, &["WAIT", "1", "50000"]).await, 1);
+    let config = RedisConfig::new(&url, "orders").with_wait_replicas(1).with_timeout(LONG);
+    let publisher = connect(config.clone());
+    assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
+
+    replica.pause().unwrap();
+    assert_resend_is_unconfirmed(&config, &sent[1..]).await;
+    replica.resume().unwrap();
+    assert_eq!(duplicates(&publisher, &sent[1..]).await, [true]);
+    assert_eq!(stored_ids(&replica.url(), "orders").await, ids(&sent));
+}

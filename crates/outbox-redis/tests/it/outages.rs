@@ -1,0 +1,45 @@
+//! Servers that are reachable but refuse writes.
+
+use std::net::TcpListener;
+
+use outbox_core::ErrorKind;
+use outbox_fixtures::redis::own_server_with;
+use outbox_redis::RedisConfig;
+
+use crate::fixture::{assert_refused, connect, duplicates, events, ids, run, stored_ids};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_writes_are_outages_and_store_nothing() {
+    let Some(primary) = own_server_with(&[]) else { return };
+    let follow = format!("REPLICAOF 127.0.0.1 {}", primary.port());
+    // The primary refuses the replica, which therefore never loads data.
+    run(&primary.url(), "CONFIG SET requirepass unknown").await;
+    let Some(server) = own_server_with(&[]) else { return };
+    let url = server.url();
+    let publisher = connect(RedisConfig::new(&url, "orders"));
+    let mut stored = Vec::new();
+    for (begin, code, end) in [
+        ("CONFIG SET maxmemory 1", "OOM", "CONFIG SET maxmemory 0"),
+        ("CONFIG SET min-replicas-to-write 1", "NOREPLICAS", "CONFIG SET min-replicas-to-write 0"),
+        (follow.as_str(), "READONLY", "REPLICAOF NO ONE"),
+    ] {
+        run(&url, begin).await;
+        assert_refused(&publisher, ErrorKind::Unavailable, None, code).await;
+        run(&url, end).await;
+        let sent = events(1);
+        assert_eq!(duplicates(&publisher, &sent).await, [false]);
+        stored.extend(sent);
+    }
+    assert_eq!(stored_ids(&url, "orders").await, ids(&stored));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_mode_is_refused() {
+    // The default cluster port, the client port plus 10,000, may be out of range.
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
+    let Some(server) = own_server_with(&["--cluster-enabled", "yes", "--cluster-port", &port]) else { return };
+    for stream in ["orders", "{aggregate_type}"] {
+        let publisher = connect(RedisConfig::new(server.url(), stream));
+        assert_refused(&publisher, ErrorKind::Misconfigured, None, "Redis Cluster is not supported").await;
+    }
+}

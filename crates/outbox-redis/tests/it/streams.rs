@@ -1,0 +1,117 @@
+//! Deduplication, trimming, limits and partial failures.
+
+use std::time::Duration;
+
+use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::redis::{command, own_server_with, read_stream};
+use outbox_redis::{DEFAULT_DEDUP_WINDOW, RedisConfig};
+
+use crate::fixture::{assert_error, connect, duplicates, event, events, ids, publish, run, stored_ids};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn duplicates_are_dropped_across_publishers_and_within_a_batch() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let (url, sent) = (server.url(), events(3));
+    let config = RedisConfig::new(&url, "orders");
+    assert_eq!(duplicates(&connect(config.clone()), &sent[..1]).await, [false]);
+    run(&url, "SCRIPT FLUSH").await;
+    let resent = [0, 1, 1, 2].map(|index: usize| sent[index].clone());
+    assert_eq!(duplicates(&connect(config), &resent).await, [true, false, true, false]);
+    assert_eq!(stored_ids(&url, "orders").await, ids(&sent));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn event_id_is_remembered_for_one_rotation_but_not_two() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let (url, sent) = (server.url(), events(2));
+    let publisher = connect(RedisConfig::new(&url, "orders"));
+    // A set's age is derived from its expiry.
+    let pass_one_window = format!("PEXPIRE {{orders}}:ids {}", 2 * DEFAULT_DEDUP_WINDOW.as_millis());
+    assert_eq!(duplicates(&publisher, &sent).await, [false, false]);
+    run(&url, &pass_one_window).await;
+    assert_eq!(duplicates(&publisher, &sent[..1]).await, [true]);
+    run(&url, &pass_one_window).await;
+    assert_eq!(duplicates(&publisher, &sent[1..]).await, [false]);
+    for key in ["{orders}:ids", "{orders}:ids:older"] {
+        assert!(command::<i64>(&url, &["PTTL", key]).await > 0, "{key} must expire");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn zero_window_turns_deduplication_off() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let (url, sent) = (server.url(), events(1));
+    let publisher = connect(RedisConfig::new(&url, "orders").with_dedup_window(Duration::ZERO));
+    assert!(!publisher.capabilities().deduplicates);
+    for _ in 0..2 {
+        assert_eq!(duplicates(&publisher, &sent).await, [false]);
+    }
+    assert_eq!(command::<Vec<String>>(&url, &["KEYS", "*"]).await, ["orders"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn script_is_sent_only_when_the_server_lacks_it() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let url = server.url();
+    let publisher = connect(RedisConfig::new(&url, "orders"));
+    assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
+    run(&url, "ACL SETUSER default -eval").await;
+    assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn max_len_trims_the_oldest_entries() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let (url, sent) = (server.url(), events(1000));
+    let publisher = connect(RedisConfig::new(&url, "orders").with_max_len(150));
+    assert!(!duplicates(&publisher, &sent).await.contains(&true));
+    let stored = stored_ids(&url, "orders").await;
+    assert!((150..=250).contains(&stored.len()), "{}", stored.len());
+    assert!(ids(&sent).ends_with(&stored));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failure_stores_a_prefix_and_remembers_only_its_ids() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let (url, sent) = (server.url(), events(4));
+    // Leave room for two more entry IDs.
+    run(&url, &format!("XADD orders MAXLEN 0 {}-{} field value", u64::MAX, u64::MAX - 2)).await;
+    let publisher = connect(RedisConfig::new(&url, "orders"));
+    let outcomes = publish(&publisher, &sent).await;
+    assert!(outcomes[..2].iter().all(Result::is_ok), "{outcomes:?}");
+    for outcome in &outcomes[2..] {
+        assert_error(outcome.as_ref().unwrap_err(), ErrorKind::Misconfigured, Some("orders"), "exhausted");
+    }
+    assert_eq!(stored_ids(&url, "orders").await, ids(&sent[..2]));
+
+    run(&url, "DEL orders").await;
+    assert_eq!(duplicates(&publisher, &sent).await, [true, true, false, false]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_stream_holds_back_only_its_aggregates() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let url = server.url();
+    run(&url, "SET bad text").await;
+    let sent = [event("1", "bad"), event("1", "good"), event("2", "good")];
+    let outcomes = publish(&connect(RedisConfig::new(&url, "{event_type}")), &sent).await;
+    assert_error(outcomes[0].as_ref().unwrap_err(), ErrorKind::Misconfigured, Some("bad"), "WRONGTYPE");
+    assert!(outcomes[1].as_ref().unwrap_err().is_deferred());
+    assert!(outcomes[2].is_ok(), "{outcomes:?}");
+    assert_eq!(stored_ids(&url, "good").await, ids(&sent[2..]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn headers_are_limited_and_cannot_replace_the_payload() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let url = server.url();
+    let mut sent = [event("1", "placed"), event("2", "placed")];
+    sent[0].headers = (0..1000).map(|number| (format!("h{number}"), String::new())).collect();
+    sent[0].headers.insert("payload".to_owned(), "forged".to_owned());
+    sent[1].headers = (0..1001).map(|number| (format!("h{number}"), String::new())).collect();
+    let outcomes = publish(&connect(RedisConfig::new(&url, "orders")), &sent).await;
+    assert!(outcomes[0].is_ok(), "{outcomes:?}");
+    assert_error(outcomes[1].as_ref().unwrap_err(), ErrorKind::Rejected, None, "1001 headers");
+    let fields = read_stream(&url, "orders").await.remove(0).fields;
+    assert_eq!((fields.len(), fields["payload"].as_slice()), (1007, b"{}".as_slice()));
+}
