@@ -3,6 +3,7 @@
 //!
 //! `cargo xtask chaos` runs the test for longer, with other seeds and brokers.
 
+mod fan_out;
 mod schedule;
 
 use std::time::Duration;
