@@ -1,0 +1,152 @@
+//! Follows `docs/brokers/moving.md` under continuous writes, with the page's configurations and query.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use outbox_fixtures::subscription::Subscription;
+use tokio::process::{Child, Command};
+
+use super::chaos::{CHANGE, MISPLACED};
+use crate::fixtures::database::{Database, authority, run};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::pages::{below, blocks, page};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+const LIMIT: Duration = seconds(60);
+
+/// The number of new events that each stage must see.
+const STAGE: i64 = 60;
+
+const COMMITTED: &str = "SELECT sum(version)::bigint FROM accounts";
+const HANDLED: &str = "SELECT count(*) FROM ledger";
+
+/// Opens another account, and returns the ID of its first event.
+const MARKER: &str = "WITH opened AS (INSERT INTO accounts VALUES (0, 1) RETURNING *)
+    SELECT outbox.enqueue('account', account::text, 'changed', to_json(opened)) FROM opened";
+
+struct System {
+    source: Database,
+    sink: Database,
+    rabbitmq: Subscription,
+    kafka: Subscription,
+}
+
+impl System {
+    /// Writes one of the page's configurations to `file`, with the test's brokers in place of the examples.
+    fn configure(&self, config: &RelayConfig, toml: &str, file: &Path) -> RelayConfig {
+        let toml = toml
+            .replace("amqp://rabbitmq.example", &self.rabbitmq.url)
+            .replace(r#"exchange = "orders""#, &format!(r#"exchange = "{}""#, self.rabbitmq.name))
+            .replace("kafka.example:9092", authority(&self.kafka.url))
+            .replace(r#"topic = "events""#, &format!(r#"topic = "{}""#, self.kafka.name));
+        assert!(!toml.contains(".example"), "{toml}");
+        fs::write(file, toml).unwrap();
+        config.clone().with_short_lease().with_config_file(file)
+    }
+
+    fn consumer(&self, Subscription { broker, url, name }: &Subscription) -> Child {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
+        command.args([&self.sink.url(), broker, url, name]).kill_on_drop(true).spawn().unwrap()
+    }
+
+    /// Waits until new events have been written and published.
+    async fn wait_published(&self) {
+        let target = self.source.number(COMMITTED).await + STAGE;
+        until(LIMIT, "new events are written", async || self.source.number(COMMITTED).await >= target).await;
+        let last = self.source.number("SELECT coalesce(max(id), 0) FROM outbox.events").await;
+        let pending = format!("SELECT count(*) FROM outbox.events WHERE id <= {last}");
+        until(LIMIT, "new events are published", async || self.source.number(&pending).await == 0).await;
+    }
+
+    /// Waits until the handler has caught up and handled new events.
+    async fn wait_handled(&self) {
+        let target = self.source.number(COMMITTED).await + STAGE;
+        until(LIMIT, "new events are handled", async || self.sink.number(HANDLED).await >= target).await;
+    }
+
+    /// Replaces a relay. The first replacement crashes, so its aggregates return to the old configuration, which
+    /// leaves gaps at the broker that only one of the configurations names.
+    async fn roll_out(&self, old: Relay, config: &RelayConfig) -> Relay {
+        let crashing = config.start_with(&[]).await;
+        crashing.wait_owner(LIMIT).await;
+        self.wait_published().await;
+        crashing.kill9().await;
+        self.wait_published().await;
+        let new = config.start_with(&[]).await;
+        assert_eq!(old.stop().await, Some(0));
+        self.wait_published().await;
+        new
+    }
+
+    /// Replaces a consumer, with both running for a while.
+    async fn switch(&self, mut old: Child, to: &Subscription) -> Child {
+        let new = self.consumer(to);
+        self.wait_handled().await;
+        old.kill().await.unwrap();
+        self.wait_handled().await;
+        new
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
+    let Some(rabbitmq) = Subscription::create("rabbitmq").await else { return };
+    let Some(kafka) = Subscription::create("kafka").await else { return };
+    let Some(source) = Database::shared("moving_source").await else { return };
+    let Some(sink) = Database::shared("moving_sink").await else { return };
+    let Some(config) = RelayConfig::new(&source.url()) else { return };
+    source.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
+    sink.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
+    let system = System { source, sink, rabbitmq, kafka };
+    let System { source, sink, rabbitmq, kafka } = &system;
+
+    let (page, directory) = (page("brokers/moving.md"), tempfile::tempdir().unwrap());
+    let (_, before) = blocks(&page).next().unwrap();
+    let [both] = below(&page, "## 1. Publish to both", "toml");
+    let [received] = below(&page, "## 2. Wait for the consumers", "sql");
+    let [after] = below(&page, "## 4. Publish only to Kafka", "toml");
+    let [before, both, after] = [("before.toml", before), ("both.toml", both), ("after.toml", after)]
+        .map(|(file, toml)| system.configure(&config, toml, &directory.path().join(file)));
+
+    let is_done = AtomicBool::new(false);
+    let produce = async {
+        let mut conn = source.connect().await;
+        while !is_done.load(SeqCst) {
+            run(&mut conn, CHANGE).await;
+            pass(Duration::from_millis(30)).await;
+        }
+    };
+    let follow_guide = within(seconds(240), async {
+        let (relay, mut consumer) = (before.start_with(&[]).await, system.consumer(rabbitmq));
+        system.wait_handled().await;
+
+        // Step 1. The consumer is down, so it lacks the events that Kafka lacks until step 2 is complete.
+        consumer.kill().await.unwrap();
+        let relay = system.roll_out(relay, &both).await;
+
+        // Step 2.
+        let received = received.replace("billing", "ledger").replace("EVENT_ID", source.psql(MARKER).trim());
+        let consumer = system.consumer(rabbitmq);
+        until(LIMIT, "the marker is in the inbox", async || sink.number(&received).await == 1).await;
+
+        // Step 3, its rollback, and step 3 again.
+        let consumer = system.switch(consumer, kafka).await;
+        let consumer = system.switch(consumer, rabbitmq).await;
+        let consumer = system.switch(consumer, kafka).await;
+
+        // Step 4.
+        let relay = system.roll_out(relay, &after).await;
+        is_done.store(true, SeqCst);
+        (relay, consumer)
+    });
+    let ((), _running) = tokio::join!(produce, follow_guide);
+
+    let committed = source.number(COMMITTED).await;
+    until(LIMIT, "the outbox is empty", async || source.count("events").await == 0).await;
+    until(LIMIT, "every event is handled", async || sink.number(HANDLED).await >= committed).await;
+    println!("{committed} events");
+    assert_eq!((sink.number(HANDLED).await, sink.number(MISPLACED).await), (committed, 0));
+    assert_eq!(sink.number("SELECT count(*) FROM consumer_ledger.all_events").await, 0);
+}
