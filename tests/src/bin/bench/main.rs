@@ -87,6 +87,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(brokers::nats::run(settings, servers)),
     },
     Scenario {
+        name: "redis",
+        about: "Redis Streams throughput, with 10,000 aggregates and with one",
+        run: |settings, servers| Box::pin(brokers::redis::run(settings, servers)),
+    },
+    Scenario {
         name: "kafka",
         about: "Kafka throughput",
         run: |settings, servers| Box::pin(brokers::kafka::run(settings, servers)),

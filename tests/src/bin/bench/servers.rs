@@ -7,6 +7,7 @@ use outbox_services::nats::{self, Binary, Nats, Version};
 use outbox_services::postgres::{Binaries, Options, Postgres};
 use outbox_services::process::Identity;
 use outbox_services::rabbitmq::RabbitMq;
+use outbox_services::redis::{self, Redis};
 use outbox_services::sqs::{self, Emulator, Sqs};
 use outbox_services::{ServiceError, install};
 use sqlx::{Connection as _, PgConnection};
@@ -27,6 +28,7 @@ pub(crate) struct Servers {
     nats: OnceCell<Nats>,
     kafka: OnceCell<Kafka>,
     sqs: OnceCell<Sqs>,
+    redis: OnceCell<Redis>,
 }
 
 impl Servers {
@@ -76,6 +78,13 @@ impl Servers {
         get_or_start(&self.kafka, || {
             install::kafka(&progress)?;
             Kafka::start(kafka::Options::default().for_benchmarks())
+        })
+    }
+
+    pub(crate) fn redis(&self) -> Outcome<&Redis> {
+        get_or_start(&self.redis, || {
+            redis::download(&progress)?;
+            Redis::start_shared()
         })
     }
 
