@@ -4,6 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use outbox_aws::connection::{Destination, Settings, Url, shown};
+use outbox_aws::limits::Limits;
 use outbox_core::wire::Format;
 use outbox_core::{ConfigError, units};
 use serde::Deserialize;
@@ -22,11 +24,6 @@ pub const DEFAULT_MAX_IN_FLIGHT: usize = 16;
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
-/// The lowest value that SQS allows for a queue's `MaximumMessageSize`.
-const MIN_MESSAGE_BYTES: usize = 1024;
-const MAX_IN_FLIGHT: usize = 256;
-const MIN_TIMEOUT: Duration = Duration::from_millis(100);
-const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A generous limit: a queue URL holds only a host, an account number and a name of up to 80 characters.
 const MAX_URL_BYTES: usize = 2048;
 /// SQS requires the name of a FIFO queue to end with this suffix.
@@ -106,8 +103,6 @@ impl Default for SqsConfig {
 /// Omits the credentials.
 impl fmt::Debug for SqsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A valid URL contains no password, but this configuration may not have been validated yet.
-        let shown = |url: &str| if url.contains('@') { "(not shown)".to_owned() } else { url.to_owned() };
         f.debug_struct("SqsConfig")
             .field("queue_url", &shown(&self.queue_url))
             .field("region", &self.region)
@@ -208,12 +203,27 @@ impl SqsConfig {
     /// Returns the region that signs requests: `region`, or else the region in `queue_url`.
     #[must_use]
     pub fn signing_region(&self) -> Option<&str> {
-        self.region.as_deref().or_else(|| Url::parse(&self.queue_url)?.aws_region())
+        self.region.as_deref().or_else(|| aws_region(&Url::parse(&self.queue_url)?))
     }
 
     /// Whether the queue is a FIFO queue.
     pub(crate) fn is_fifo(&self) -> bool {
         self.queue_url.ends_with(FIFO_SUFFIX)
+    }
+
+    pub(crate) const fn limits(&self) -> Limits {
+        let Self { request_timeout, connect_timeout, max_in_flight, max_message_bytes, .. } = *self;
+        Limits { request_timeout, connect_timeout, max_in_flight, max_message_bytes }
+    }
+
+    pub(crate) fn connection(&self) -> Settings<'_> {
+        Settings {
+            endpoint_url: self.endpoint_url.as_deref(),
+            access_key_id: self.access_key_id.as_deref(),
+            secret_access_key: self.secret_access_key.as_deref(),
+            session_token: self.session_token.as_deref(),
+            ca_file: self.ca_file.as_deref(),
+        }
     }
 
     /// Validates the publishing settings. Ignores the connection settings.
@@ -234,35 +244,11 @@ impl SqsConfig {
             let example = "https://sqs.eu-west-1.amazonaws.com/123456789012/orders";
             require(queue.is_some(), "queue_url", format!("must be the URL of a queue such as {example}"));
         }
-        for (field, value) in [("request_timeout", self.request_timeout), ("connect_timeout", self.connect_timeout)] {
-            let ok = (MIN_TIMEOUT..=MAX_TIMEOUT).contains(&value);
-            require(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
+        errors.extend(self.limits().check());
+        if self.tenant_header.is_some() && self.is_fifo() {
+            let problem = "requires a standard queue; FIFO queues group messages by aggregate ID";
+            errors.push(ConfigError::new("tenant_header", problem));
         }
-        let (connect, request) = (self.connect_timeout, self.request_timeout);
-        require(
-            connect <= request,
-            "connect_timeout",
-            format!(
-                "must not exceed request_timeout ({}), got {}",
-                units::format_duration(request),
-                units::format_duration(connect)
-            ),
-        );
-        require(
-            (1..=MAX_IN_FLIGHT).contains(&self.max_in_flight),
-            "max_in_flight",
-            format!("must be 1 to {MAX_IN_FLIGHT}, got {}", self.max_in_flight),
-        );
-        require(
-            (MIN_MESSAGE_BYTES..=DEFAULT_MAX_MESSAGE_BYTES).contains(&self.max_message_bytes),
-            "max_message_bytes",
-            format!("must be 1KiB to 1MiB, got {} bytes", self.max_message_bytes),
-        );
-        require(
-            self.tenant_header.is_none() || !self.is_fifo(),
-            "tenant_header",
-            "requires a standard queue; FIFO queues group messages by aggregate ID".to_owned(),
-        );
         errors
     }
 
@@ -272,7 +258,7 @@ impl SqsConfig {
         let mut errors = Vec::new();
         let mut reject = |field: &'static str, problem: String| errors.push(ConfigError::new(field, problem));
         let queue = Url::parse(&self.queue_url);
-        let found = queue.as_ref().and_then(Url::aws_region);
+        let found = queue.as_ref().and_then(aws_region);
         let region = match (self.region.as_deref(), found) {
             (Some(""), _) => {
                 reject("region", "must not be empty".to_owned());
@@ -290,82 +276,28 @@ impl SqsConfig {
             }
             _ => self.signing_region().map(str::to_owned),
         };
-        let endpoint = match &self.endpoint_url {
-            Some(url) if Url::parse(url).is_none() => {
-                let problem = "must look like https://host:port, without user, password or spaces";
-                reject("endpoint_url", problem.to_owned());
-                None
-            }
-            Some(url) => Some(url.clone()),
-            None => queue.as_ref().and_then(Url::endpoint),
-        };
-        let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
-        if plain && self.ca_file.is_some() {
-            reject("ca_file", "must not be set for an http:// endpoint".to_owned());
-        }
-        if self.access_key_id.is_some() != self.secret_access_key.is_some() {
-            reject("access_key_id", "must be set together with secret_access_key".to_owned());
-        }
-        if self.session_token.is_some() && self.access_key_id.is_none() {
-            reject("session_token", "requires access_key_id and secret_access_key".to_owned());
-        }
-        match region {
-            Some(region) if errors.is_empty() => Ok(Destination { region, endpoint, plain }),
-            _ => Err(errors),
-        }
+        self.connection().destination(region, queue.as_ref().and_then(endpoint), errors)
     }
 }
 
-/// The region and endpoint that requests are sent to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Destination {
-    pub(crate) region: String,
-    /// `None` selects the SDK's default endpoint for the region.
-    pub(crate) endpoint: Option<String>,
-    /// Whether the endpoint uses `http://`.
-    pub(crate) plain: bool,
+/// The endpoint that the host selects, such as a FIPS, dual-stack or VPC endpoint. `None` for the regional one.
+fn endpoint(url: &Url<'_>) -> Option<String> {
+    let name = url.authority.strip_suffix(".cn").unwrap_or(url.authority).strip_suffix(".amazonaws.com");
+    let labels: Vec<&str> = name.unwrap_or_default().split('.').collect();
+    // The `queue` hosts are legacy names of the regional endpoint.
+    if matches!(labels.as_slice(), ["sqs", _] | ["queue"] | [_, "queue"]) {
+        return None;
+    }
+    let scheme = if aws_region(url).is_some() { "https" } else { url.scheme };
+    Some(format!("{scheme}://{}", url.authority))
 }
 
-/// The URL components needed to derive the region and endpoint.
-struct Url<'a> {
-    scheme: &'a str,
-    authority: &'a str,
-    last_segment: &'a str,
-}
-
-impl<'a> Url<'a> {
-    fn parse(url: &'a str) -> Option<Self> {
-        let (scheme, rest) = url.split_once("://")?;
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let blank = |c: char| c.is_whitespace() || c.is_control();
-        // Reject `@` anywhere in the URL: if a password contains `/`, the `@` appears to be part of the path.
-        let invalid = authority.is_empty() || url.contains(blank) || url.contains(['@', '?', '#']);
-        let last_segment = path.rsplit('/').next().unwrap_or_default();
-        (!invalid && ["http", "https"].contains(&scheme)).then_some(Self { scheme, authority, last_segment })
-    }
-
-    /// The endpoint that the host selects, such as a FIPS, dual-stack or VPC endpoint. `None` for the regional one.
-    fn endpoint(&self) -> Option<String> {
-        let name = self.authority.strip_suffix(".cn").unwrap_or(self.authority).strip_suffix(".amazonaws.com");
-        let labels: Vec<&str> = name.unwrap_or_default().split('.').collect();
-        // The `queue` hosts are legacy names of the regional endpoint.
-        if matches!(labels.as_slice(), ["sqs", _] | ["queue"] | [_, "queue"]) {
-            return None;
-        }
-        let scheme = if self.aws_region().is_some() { "https" } else { self.scheme };
-        Some(format!("{scheme}://{}", self.authority))
-    }
-
-    fn is_aws(&self) -> bool {
-        AWS_DOMAINS.iter().any(|domain| self.authority.ends_with(domain))
-    }
-
-    /// Extracts the region from a host such as `sqs.eu-west-1.amazonaws.com`, including FIPS and VPC endpoints.
-    fn aws_region(&self) -> Option<&'a str> {
-        let mut labels = self.authority.split('.').skip_while(|label| !label.starts_with("sqs"));
-        labels.next().filter(|_| self.is_aws())?;
-        labels.next()
-    }
+/// Extracts the region from a host such as `sqs.eu-west-1.amazonaws.com`, including FIPS and VPC endpoints.
+fn aws_region<'a>(url: &Url<'a>) -> Option<&'a str> {
+    let is_aws = AWS_DOMAINS.iter().any(|domain| url.authority.ends_with(domain));
+    let mut labels = url.authority.split('.').skip_while(|label| !label.starts_with("sqs"));
+    labels.next().filter(|_| is_aws)?;
+    labels.next()
 }
 
 #[cfg(test)]

@@ -2,8 +2,9 @@
 
 use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchOutput;
 use aws_sdk_sqs::types::{BatchResultErrorEntry, SendMessageBatchResultEntry};
+use outbox_aws::response::entry_id;
 
-use crate::response::{entry_id, outcomes};
+use crate::response::outcomes;
 
 /// Builds a batch response from `text` and checks the outcomes. A line `+ID` is a successful entry, and
 /// `-ID CODE MESSAGE` is a failed one.

@@ -1,6 +1,5 @@
 #![doc = include_str!("docs.md")]
 
-mod batch;
 mod config;
 mod connection;
 mod encode;
@@ -8,6 +7,7 @@ mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod notification;
 mod probe;
 mod publisher;
 mod receive;

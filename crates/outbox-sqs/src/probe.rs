@@ -6,11 +6,10 @@ use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::Builder;
 use aws_sdk_sqs::types::QueueAttributeName;
 use outbox_core::PublishError;
-use tokio::time::{Instant, timeout_at};
 
 use crate::config::SqsConfig;
 use crate::connection::request_overrides;
-use crate::error::{Fault, Stage, classify, fault_of, request_error};
+use crate::error::SQS;
 
 /// Checks the queue with `GetQueueAttributes`.
 pub(crate) struct Probe {
@@ -31,22 +30,10 @@ impl Probe {
         let wanted = QueueAttributeName::MaximumMessageSize;
         let request = self.client.get_queue_attributes().queue_url(&config.queue_url).attribute_names(wanted.clone());
         let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
-        match timeout_at(Instant::now() + config.request_timeout, sent).await {
-            Ok(Ok(response)) => {
-                let limit = response.attributes().and_then(|attributes| attributes.get(&wanted)?.parse().ok());
-                self.warn_if_limit_is_lower(limit, config);
-                Ok(())
-            }
-            Ok(Err(error)) => {
-                let classification = classify(fault_of(&error), Stage::Checking);
-                Err(request_error(error, classification.kind, context))
-            }
-            Err(_) => {
-                let classification = classify(Fault::NoResponse, Stage::Checking);
-                let waited = config.request_timeout;
-                Err(PublishError::new(classification.kind, format!("{context} within request_timeout ({waited:?})")))
-            }
-        }
+        let response = SQS.check(sent, config.request_timeout, context).await?;
+        let limit = response.attributes().and_then(|attributes| attributes.get(&wanted)?.parse().ok());
+        self.warn_if_limit_is_lower(limit, config);
+        Ok(())
     }
 
     /// Logs one warning if the queue's `MaximumMessageSize` is below `max_message_bytes`.

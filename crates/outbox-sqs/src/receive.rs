@@ -1,16 +1,13 @@
 //! Decodes an SQS message into an event, for consumers.
 
-use std::collections::BTreeMap;
-
 use aws_sdk_sqs::types::Message;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use outbox_core::wire::{Format, Received, Unreadable, decode_header};
+use outbox_aws::decode::decode;
+use outbox_core::wire::{Format, Received, Unreadable};
 
-use crate::encode::CLOUDEVENTS_PREFIX;
-use crate::encode::attributes::{BASE64, CONTENT_ENCODING, HEADERS};
+use crate::notification::Notification;
 
-/// Decodes a message that a relay published in the given format.
+/// Decodes a message that a relay published in the given format, to the queue or to an SNS topic that the queue
+/// subscribes to. The subscription may use raw message delivery or the JSON envelope.
 ///
 /// SQS returns attributes only on request: `receive_message().message_attribute_names("All")`.
 ///
@@ -25,30 +22,26 @@ use crate::encode::attributes::{BASE64, CONTENT_ENCODING, HEADERS};
 /// # Errors
 /// Returns [`Unreadable`], naming the invalid attribute or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
-    let given = message.message_attributes().into_iter().flatten();
-    let mut attributes: BTreeMap<&str, &str> =
-        given.filter_map(|(name, value)| Some((name.as_str(), value.string_value()?))).collect();
-    let mut body = message.body().unwrap_or_default().as_bytes().to_vec();
-    if attributes.get(CONTENT_ENCODING) == Some(&BASE64) {
-        attributes.remove(CONTENT_ENCODING);
-        let decoded = STANDARD.decode(body);
-        body = decoded.map_err(|error| Unreadable::new("the body", "is not valid base64").with_source(error))?;
+    let body = message.body().unwrap_or_default();
+    let mut given = message.message_attributes().into_iter().flatten().peekable();
+    // Every message from a relay has attributes, unless SNS has moved them into an envelope. A payload that is itself
+    // an SNS notification is therefore left intact.
+    if given.peek().is_none()
+        && let Some(notification) = Notification::parse(body)
+    {
+        return decode(format, notification.attributes(), &notification.message);
     }
-    // Values in the `headers` JSON object are stored verbatim, whereas attribute values are percent-encoded.
-    let rest = attributes.remove(HEADERS).map(serde_json::from_str::<BTreeMap<String, String>>).transpose();
-    let rest = rest.map_err(|error| {
-        Unreadable::new("the attribute `headers`", "is not a JSON object of strings").with_source(error)
-    })?;
-    let attributes =
-        attributes.into_iter().map(|(name, value)| (name.to_owned(), decode_header(name, value.as_bytes())));
-    let rest = rest.into_iter().flatten().map(|(name, value)| (name, value.into_bytes()));
-    format.read(attributes.chain(rest), body.into(), CLOUDEVENTS_PREFIX)
+    let attributes = given.filter_map(|(name, value)| Some((name.as_str(), value.string_value()?))).collect();
+    decode(format, attributes, body)
 }
 
 #[cfg(test)]
 mod tests {
     use aws_sdk_sqs::types::MessageAttributeValue;
+    use outbox_core::Payload;
+    use outbox_fixtures::publishing::events;
     use outbox_testkit::round_trip;
+    use serde_json::json;
 
     use super::*;
     use crate::config::SqsConfig;
@@ -62,11 +55,41 @@ mod tests {
         Message::builder().body(body).set_message_attributes(Some(attributes.collect())).build()
     }
 
+    fn config() -> SqsConfig {
+        SqsConfig::new("https://sqs.eu-west-1.amazonaws.com/123456789012/orders")
+    }
+
+    fn enveloped(sent: outbox_aws::encode::Message) -> String {
+        let attribute = |(name, value): (String, String)| (name, json!({ "Type": "String", "Value": value }));
+        let attributes: serde_json::Map<_, _> = sent.attributes.into_iter().map(attribute).collect();
+        let topic = "arn:aws:sns:eu-west-1:123456789012:orders";
+        json!({ "Type": "Notification", "TopicArn": topic, "Message": sent.body, "MessageAttributes": attributes })
+            .to_string()
+    }
+
+    #[test]
+    fn events_round_trip_in_an_sns_envelope() {
+        round_trip::events_come_back(|format, event| {
+            let sent = encode(event, &config().with_format(format.clone())).ok()?;
+            Some(receive(format, &message([], enveloped(sent))))
+        });
+    }
+
+    #[test]
+    fn payload_that_is_an_sns_envelope_is_not_unwrapped() {
+        let batch = events(2);
+        let payload = enveloped(encode(&batch[0], &config()).unwrap());
+        let outer = batch[1].clone().with_payload(Payload::raw_json(payload.clone()));
+        let sent = encode(&outer, &config()).unwrap();
+        let received = receive(&Format::Plain, &message(sent.attributes, sent.body)).unwrap();
+        assert_eq!(received.event_id, outer.event_id);
+        assert_eq!(received.payload, payload);
+    }
+
     #[test]
     fn events_round_trip() {
         round_trip::events_come_back(|format, event| {
-            let config = SqsConfig::new("https://sqs.eu-west-1.amazonaws.com/123456789012/orders");
-            let sent = encode(event, &config.with_format(format.clone())).ok()?;
+            let sent = encode(event, &config().with_format(format.clone())).ok()?;
             Some(receive(format, &message(sent.attributes, sent.body)))
         });
     }

@@ -1,49 +1,27 @@
 //! Derives the outcome of each entry from a `SendMessageBatch` response. Performs no I/O.
-//!
-//! SQS returns HTTP 200 even if every entry failed, so an entry succeeds only if its ID is listed as successful. An ID
-//! in neither list or in both is unconfirmed. IDs that were not sent are ignored.
 
 use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchOutput;
-use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
+use aws_sdk_sqs::types::{BatchResultErrorEntry, SendMessageBatchResultEntry};
+use outbox_aws::response::{self, Refusal};
+use outbox_core::Outcome;
 
-use crate::error::{Fault, Stage, classify, server_message};
-
-/// Returns the ID of the entry at `index` within its batch.
-pub(crate) fn entry_id(index: usize) -> String {
-    index.to_string()
-}
+use crate::error::SQS;
 
 /// Returns one outcome for each of the `count` entries that were sent.
-pub(crate) fn outcomes(count: usize, response: &SendMessageBatchOutput) -> Vec<Outcome> {
-    let outcome = |index: usize| {
-        let id = entry_id(index);
-        let succeeded = response.successful().iter().any(|entry| entry.id() == id);
-        let failure = response.failed().iter().find(|entry| entry.id() == id);
-        match (succeeded, failure) {
-            (true, None) => Ok(Receipt::confirmed()),
-            (true, Some(_)) => Err(unconfirmed("sqs reported the event as both successful and failed")),
-            (false, None) => Err(unconfirmed("sqs reported the event as neither successful nor failed")),
-            (false, Some(entry)) => {
-                let (code, message) = (entry.code(), entry.message().unwrap_or_default());
-                let classification =
-                    classify(Fault::Entry { sender_fault: entry.sender_fault(), code, message }, Stage::Sending);
-                Err(PublishError::new(
-                    classification.kind,
-                    format!("sqs refused the event with {}", server_message(code, message)),
-                ))
-            }
-        }
-    };
-    (0..count).map(outcome).collect()
+pub(crate) fn outcomes(count: usize, output: &SendMessageBatchOutput) -> Vec<Outcome> {
+    let successful: Vec<&str> = output.successful().iter().map(SendMessageBatchResultEntry::id).collect();
+    let failed: Vec<Refusal<'_>> = output.failed().iter().map(refusal).collect();
+    response::outcomes(&SQS, count, &successful, &failed)
 }
 
-fn unconfirmed(detail: &str) -> PublishError {
-    PublishError::new(ErrorKind::Unconfirmed, detail)
+fn refusal(entry: &BatchResultErrorEntry) -> Refusal<'_> {
+    let message = entry.message().unwrap_or_default();
+    Refusal { id: entry.id(), sender_fault: entry.sender_fault(), code: entry.code(), message }
 }
 
 #[cfg(test)]
 mod tests {
-    use aws_sdk_sqs::types::{BatchResultErrorEntry, SendMessageBatchResultEntry};
+    use outbox_core::{ErrorKind, PublishError, Receipt};
 
     use super::*;
 

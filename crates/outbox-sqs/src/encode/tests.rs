@@ -1,7 +1,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use outbox_core::wire::FORMATS;
-use outbox_core::{EventId, Headers, NewEvent};
+use outbox_core::{EventId, Headers, NewEvent, Payload};
 use outbox_testkit::golden;
 
 use super::*;
@@ -48,9 +48,8 @@ fn formats_match_golden_files() {
                     continue;
                 }
             };
-            let fifo = message.fifo.unwrap();
-            let fields = [("(group)", fifo.group_id), ("(deduplication)", fifo.deduplication_id)];
-            let mut parts: Vec<_> = fields.map(|(name, value)| (name.to_owned(), value)).into();
+            let fields = [("(group)", message.group_id), ("(deduplication)", message.deduplication_id)];
+            let mut parts: Vec<_> = fields.map(|(name, value)| (name.to_owned(), value.unwrap())).into();
             parts.extend(message.attributes);
             text += &golden::section(title, &parts, message.body.as_bytes());
         }
@@ -72,31 +71,19 @@ fn json_stored_as_bytes_is_not_escaped() {
 }
 
 #[test]
-fn group_ids_are_valid_and_stable() {
-    let check = |aggregate_id: &str, expected: &str| {
-        let found = group_id(aggregate_id);
-        assert_eq!(found, expected);
-        assert!(found.len() <= 128 && found.chars().all(|c| c.is_ascii_graphic()));
+fn only_fifo_messages_have_group_and_deduplication_ids() {
+    let ids = |config: SqsConfig| {
+        let message = encode(&event(), &config).unwrap();
+        (message.group_id, message.deduplication_id)
     };
-    // The hash of a single space, computed independently with `printf ' ' | sha256sum`.
-    let hash_of_blank = "sha256-36a9e7f1c95b82ffb99743e0c5c4ce95d83c9a430aac59f84ef3cbfab6145068";
-    check("42", "42");
-    check("!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~", "!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~");
-    check(&"x".repeat(128), &"x".repeat(128));
-    check(" ", hash_of_blank);
-    let hashed = ["", "a b", "a\u{7f}", "\u{fc}", "\u{1f600}", "e\u{301}", "\u{e9}", hash_of_blank];
-    let mut seen: Vec<_> = hashed.iter().map(|id| group_id(id)).chain([group_id(&"x".repeat(129))]).collect();
-    assert!(seen.iter().all(|id| id.len() == 71 && id.starts_with("sha256-")));
-    seen.sort_unstable();
-    seen.dedup();
-    assert_eq!(seen.len(), hashed.len() + 1, "different ids are different groups");
+    assert_eq!(ids(standard()), (None, None));
+    assert_eq!(ids(fifo()), (Some("42".to_owned()), Some(ID.to_owned())));
 }
 
 #[test]
-fn only_fifo_messages_have_group_and_deduplication_ids() {
-    assert_eq!(encode(&event(), &standard()).unwrap().fifo, None);
-    let expected = Fifo { group_id: "42".into(), deduplication_id: ID.into() };
-    assert_eq!(encode(&event(), &fifo()).unwrap().fifo, Some(expected));
+fn empty_body_is_rejected() {
+    let error = encode(&event().with_payload(Payload::bytes("", "text/plain")), &standard()).unwrap_err();
+    assert_eq!(error.to_string(), "rejected: the payload is empty; SQS does not accept empty messages");
 }
 
 #[test]

@@ -1,3 +1,6 @@
+use outbox_aws::error::{Classification, Fault, Stage};
+use outbox_core::ErrorKind;
+
 use super::*;
 use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
 use Stage::{Checking, Sending};
@@ -9,7 +12,7 @@ fn refused<'a>(status: u16, code: impl Into<Option<&'a str>>) -> Fault<'a> {
 #[test]
 fn faults_map_to_expected_error_kinds() {
     let check = |fault, stage, kind, blames_event| {
-        assert_eq!(classify(fault, stage), Classification { kind, blames_event }, "{fault:?} {stage:?}");
+        assert_eq!(SQS.classify(fault, stage), Classification { kind, blames_event }, "{fault:?} {stage:?}");
     };
     for stage in [Sending, Checking] {
         check(Fault::Unbuildable, stage, Misconfigured, false);
@@ -101,16 +104,10 @@ fn faults_map_to_expected_error_kinds() {
 
 #[test]
 fn unknown_server_faults_are_not_attributed_to_the_event() {
-    let classify_entry = |sender_fault, code| classify(Fault::Entry { sender_fault, code, message: "why" }, Sending);
+    let classify_entry =
+        |sender_fault, code| SQS.classify(Fault::Entry { sender_fault, code, message: "why" }, Sending);
     for code in ["Strange", "KMS.KMSInternalException", ""] {
         assert_eq!(classify_entry(false, code), Classification { kind: Throttled, blames_event: false }, "{code}");
         assert_eq!(classify_entry(true, code), Classification { kind: Failed, blames_event: true }, "{code}");
     }
-}
-
-#[test]
-fn long_server_message_is_truncated() {
-    assert_eq!(server_message("Code", ""), "Code");
-    assert_eq!(server_message("Code", "why"), "Code: why");
-    assert_eq!(server_message("Code", &"\u{fc}".repeat(1000)).chars().count(), "Code: ".len() + 300);
 }

@@ -14,12 +14,13 @@ use aws_sdk_sqs::error::{BuildError, ProvideErrorMetadata, SdkError};
 use aws_sdk_sqs::types::{
     BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry, Message,
 };
+use outbox_aws::error::{Fault, chain, fault_of, server_message};
 use outbox_core::{ConfigError, Delivery, Errors, Headers, SubscribeError, Subscriber};
 use tokio::time::timeout;
 
 pub use self::config::{DEFAULT_VISIBILITY_TIMEOUT, SqsSubscriberConfig};
 use crate::connection;
-use crate::error::{Fault, chain, describe, fault_of, server_message};
+use crate::error::SQS;
 
 /// The SQS limit on messages received or deleted per request.
 const MAX_BATCH: i32 = 10;
@@ -27,6 +28,8 @@ const MAX_BATCH: i32 = 10;
 const WAIT_SECONDS: u8 = 1;
 
 /// Receives events from one existing SQS queue, at most 10 per batch. Run several subscribers for more throughput.
+///
+/// The queue may subscribe to an SNS topic, with or without raw message delivery. Order then needs a FIFO topic too.
 ///
 /// # Order
 /// **Only a FIFO queue keeps the "no gaps" rule of [`Subscriber`].** SQS locks a message group while any of its
@@ -61,7 +64,8 @@ impl SqsSubscriber {
     /// # Errors
     /// Returns all validation errors, each naming its field. A missing access key is an error.
     pub fn connect(config: SqsSubscriberConfig) -> Result<Self, Errors<ConfigError>> {
-        let client = connection::checked_client(&config.queue, connection::credentials(&config.queue), config.check())?;
+        let client =
+            connection::checked_client(&config.queue, config.queue.connection().credentials(), config.check())?;
         Ok(Self::new(client, config))
     }
 
@@ -74,7 +78,7 @@ impl SqsSubscriber {
         config: SqsSubscriberConfig,
         credentials: impl ProvideCredentials + 'static,
     ) -> Result<Self, Errors<ConfigError>> {
-        let credentials = connection::provider(&config.queue, credentials)?;
+        let credentials = config.queue.connection().provider(credentials)?;
         let client = connection::checked_client(&config.queue, Some(credentials), config.check())?;
         Ok(Self::new(client, config))
     }
@@ -215,7 +219,7 @@ fn request_error<E>(error: &SdkError<E, HttpResponse>, context: &str) -> Subscri
 where
     E: Error + ProvideErrorMetadata + 'static,
 {
-    let detail = describe(error, context);
+    let detail = SQS.describe(error, context);
     // Add the cause only if nothing was sent; an error from parsing a response could quote a payload.
     SubscribeError::new(match (fault_of(error), chain(error).last()) {
         (Fault::NotConnected | Fault::NoCredentials, Some(cause)) => format!("{detail}: {cause}"),

@@ -32,7 +32,7 @@ fn attribute_names_follow_aws_rules() {
 #[test]
 fn custom_headers_are_packed_into_one_json_attribute_unless_each_can_be_its_own_attribute() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], expected: &[(&str, &str)]| {
-        let attributes = attributes(&message(system, own), base64).unwrap();
+        let attributes = attributes(&message(system, own), base64, false).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);
         assert_eq!(own_of(&attributes), expected, "{own:?}");
     };
@@ -65,7 +65,7 @@ fn custom_headers_are_packed_into_one_json_attribute_unless_each_can_be_its_own_
 fn trace_headers_stay_separate_message_attributes_while_the_attribute_limit_allows() {
     let own = [("a", ""), ("traceparent", "00-1"), ("tracestate", "x=1")];
     let check = |system: usize, expected: &[(&str, &str)]| {
-        assert_eq!(own_of(&attributes(&message(system, &own), false).unwrap()), expected);
+        assert_eq!(own_of(&attributes(&message(system, &own), false, false).unwrap()), expected);
     };
     check(6, &[("traceparent", "00-1"), ("tracestate", "x=1"), ("headers", r#"{"a":""}"#)]);
     check(7, &[("traceparent", "00-1"), ("headers", r#"{"a":"","tracestate":"x=1"}"#)]);
@@ -78,13 +78,13 @@ fn system_headers_come_first_and_empty_ones_are_omitted() {
     message.system[0].1 = "".into();
     message.system[1].1 = "a\u{0}b".into();
     let pairs = |base64| {
-        let found = attributes(&message, base64).unwrap();
+        let found = attributes(&message, base64, false).unwrap();
         found.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>()
     };
     assert_eq!(pairs(false), ["s1=a%00b", "content-type=t", "own=50%25%07%EF%BF%BF"]);
     assert_eq!(pairs(true), ["s1=a%00b", "content-type=t", "content-encoding=base64", "own=50%25%07%EF%BF%BF"]);
     message.content_type = "".into();
-    let found = attributes(&message, false).unwrap();
+    let found = attributes(&message, false, false).unwrap();
     assert_eq!(found.len(), 2);
     assert_eq!(bytes(&found), "s1a%00bown50%25%07%EF%BF%BF".len() + 2 * "String".len());
 }
@@ -93,7 +93,7 @@ fn system_headers_come_first_and_empty_ones_are_omitted() {
 #[test]
 fn system_headers_beyond_the_attribute_limit_are_packed_into_one_json_attribute() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], last: (&str, &str), rest: Option<&str>| {
-        let attributes = attributes(&message(system, own), base64).unwrap();
+        let attributes = attributes(&message(system, own), base64, false).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);
         let found = |name: &str| attributes.iter().find(|attribute| attribute.0 == name).map(|(_, value)| &**value);
         assert_eq!(found("headers"), rest);
@@ -113,4 +113,20 @@ fn system_headers_beyond_the_attribute_limit_are_packed_into_one_json_attribute(
         ("s7", "v"),
         Some(r#"{"s10":"v","s11":"v","s12":"v","s13":"v","s14":"v","s8":"v","s9":"v"}"#),
     );
+}
+
+#[test]
+fn filtered_messages_keep_as_many_custom_headers_as_fit() {
+    let check = |own: &[(&str, &str)], expected: &[(&str, &str)]| {
+        let attributes = attributes(&message(5, own), false, true).unwrap();
+        assert!(attributes.len() <= MAX_ATTRIBUTES);
+        assert_eq!(own_of(&attributes), expected);
+    };
+    check(&[("a", "1"), ("b", "")], &[("a", "1"), ("headers", "%7B%22b%22:%22%22}")]);
+    check(
+        &[("a", "1"), ("b", "2"), ("traceparent", "3"), ("y", "4"), ("z", "5")],
+        &[("a", "1"), ("b", "2"), ("y", "4"), ("headers", "%7B%22traceparent%22:%223%22,%22z%22:%225%22}")],
+    );
+    check(&[("a", "\"\\\n% \u{fc}")], &[("a", "%22%5C%0A%25 \u{fc}")]);
+    check(&[("tracestate", "a=\"")], &[("headers", "%7B%22tracestate%22:%22a=%5C%22%22}")]);
 }

@@ -1,10 +1,7 @@
-//! Encodes the message body. SQS accepts only non-empty text made of XML 1.0 characters.
+//! Encodes the message body. SQS accepts only text made of XML 1.0 characters, also from an SNS subscription.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outbox_core::PublishError;
-
-use crate::error::rejected;
 
 /// Whether SQS accepts the character in a body or an attribute value:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessage.html>.
@@ -31,19 +28,13 @@ pub(crate) enum Content {
 }
 
 /// Encodes `bytes` as text if possible, and as base64 otherwise.
-///
-/// # Errors
-/// Returns `Rejected` for an empty body, which would also be empty in base64.
-pub(crate) fn body(bytes: &[u8], content: Content) -> Result<Body, PublishError> {
-    if bytes.is_empty() {
-        return Err(rejected("the payload is empty; SQS does not accept empty messages".to_owned()));
-    }
+pub(crate) fn body(bytes: &[u8], content: Content) -> Body {
     let text = match (std::str::from_utf8(bytes), content) {
         (Ok(text), _) if text.chars().all(is_xml) => Some(text.to_owned()),
         (Ok(text), Content::Json) => Some(escape_json(text)).filter(|text| text.chars().all(is_xml)),
         _ => None,
     };
-    Ok(text.map_or_else(|| Body::Base64(STANDARD.encode(bytes)), Body::Text))
+    text.map_or_else(|| Body::Base64(STANDARD.encode(bytes)), Body::Text)
 }
 
 /// Escapes U+FFFE and U+FFFF, which JSON allows unescaped but XML forbids. In valid JSON they occur only inside strings
@@ -58,7 +49,7 @@ mod tests {
 
     #[test]
     fn valid_text_is_kept_and_other_content_is_escaped_or_base64_encoded() {
-        let check = |bytes: &[u8], content, expected: Body| assert_eq!(body(bytes, content).unwrap(), expected);
+        let check = |bytes: &[u8], content, expected: Body| assert_eq!(body(bytes, content), expected);
         let text = |text: &str| Body::Text(text.to_owned());
         let base64 = |text: &str| Body::Base64(text.to_owned());
         check(b"x", Content::Opaque, text("x"));
@@ -77,18 +68,10 @@ mod tests {
     #[test]
     fn escaping_preserves_the_json_value() {
         let value = serde_json::json!({ "a\u{ffff}": ["\u{fffe}", "\\\u{ffff}", "\"\u{ffff}", 1.10] });
-        let Body::Text(escaped) = body(value.to_string().as_bytes(), Content::Json).unwrap() else {
+        let Body::Text(escaped) = body(value.to_string().as_bytes(), Content::Json) else {
             panic!("expected a text body")
         };
         assert!(escaped.chars().all(is_xml));
         assert_eq!(serde_json::from_str::<serde_json::Value>(&escaped).unwrap(), value);
-    }
-
-    #[test]
-    fn empty_body_is_rejected() {
-        for content in [Content::Json, Content::Opaque] {
-            let error = body(b"", content).unwrap_err();
-            assert_eq!(error.to_string(), "rejected: the payload is empty; SQS does not accept empty messages");
-        }
     }
 }

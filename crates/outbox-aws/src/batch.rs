@@ -1,9 +1,10 @@
-//! Splits messages into batches that are within the SQS count and size limits.
+//! Splits messages into batches that are within the count and size limits.
 
 use std::ops::Range;
 
-/// SQS accepts at most ten entries per batch:
-/// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>.
+/// SQS and SNS accept at most ten entries per batch:
+/// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>,
+/// <https://docs.aws.amazon.com/sns/latest/api/API_PublishBatch.html>.
 pub(crate) const MAX_ENTRIES: usize = 10;
 
 /// Splits `sizes` into consecutive ranges of at most [`MAX_ENTRIES`] entries and `max_bytes` in total. An entry larger

@@ -1,6 +1,8 @@
 //! Encodes headers as message attributes. SQS allows at most ten, restricts their names and rejects empty values.
+//! SNS has the same rules for names and values, and discards a raw delivery to SQS that has more than ten attributes:
+//! <https://docs.aws.amazon.com/sns/latest/dg/sns-message-attributes.html>.
 //!
-//! SQS emulators do not enforce these rules, so the unit tests of this module cover them.
+//! The emulators do not enforce these rules, so the unit tests of this module cover them.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,7 @@ pub(crate) const MAX_ATTRIBUTES: usize = 10;
 const MAX_NAME_BYTES: usize = 256;
 const RESERVED_PREFIXES: [&str; 2] = ["aws.", "amazon."];
 /// The data type of all attributes.
-pub(crate) const STRING: &str = "String";
+pub const STRING: &str = "String";
 
 /// The attribute that holds the event's custom headers as one JSON object when they do not all fit as attributes.
 pub(crate) const HEADERS: &str = "headers";
@@ -26,18 +28,25 @@ pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
 pub(crate) const BASE64: &str = "base64";
 /// Tracing tools expect these headers as attributes, so they are kept out of [`HEADERS`] if there is room.
 const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
+/// Repeats `ce-subject`, so filter policies do not need it.
+const PARTITION_KEY: &str = "ce-partitionkey";
 
-/// An attribute name and value that are valid in SQS.
-pub(crate) type Attribute = (String, String);
+/// An attribute name and value that are valid in SQS and SNS.
+pub type Attribute = (String, String);
 
 /// Returns a message's attributes, with the format's system headers first.
 ///
 /// If any custom header does not fit, the custom headers move together into [`HEADERS`]. If the system headers alone
 /// exceed the limit, the last of them move there too. The content type and encoding always remain attributes.
 ///
+/// A filter policy cannot see into [`HEADERS`], so with `filtered` only the custom headers that do not fit move there,
+/// starting with the trace context.
+///
 /// # Errors
 /// Returns `Rejected` if the headers cannot be serialized as JSON, which does not happen for strings.
-pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attribute>, PublishError> {
+pub(crate) fn attributes(message: &Message<'_>, base64: bool, filtered: bool) -> Result<Vec<Attribute>, PublishError> {
+    let carries: fn(char) -> bool = if filtered { is_filterable } else { is_xml };
+    let attribute = |(name, value): (&str, &str)| (name.to_owned(), encode_header(name, value, carries).into_owned());
     let encoding = base64.then_some((CONTENT_ENCODING, BASE64));
     // SQS rejects empty values, so an empty system header is represented by omitting its attribute.
     let present = |(_, value): &(&str, &str)| !value.is_empty();
@@ -50,20 +59,28 @@ pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attr
         // marks a base64 body.
         let is_coding = name.eq_ignore_ascii_case(CONTENT_ENCODING) && (base64 || value.eq_ignore_ascii_case(BASE64));
         let reserved = name.eq_ignore_ascii_case(HEADERS) || is_coding;
-        !reserved && !value.is_empty() && is_legal_name(name)
+        // W3C headers are not percent-encoded, so they can contain characters that would break a filter policy.
+        let is_carried = !filtered || encode_header(name, value, carries).chars().all(carries);
+        !reserved && !value.is_empty() && is_legal_name(name) && is_carried
     };
     let all_fit = message.own.iter().all(|(name, value)| fits(name, value));
     if all_fit && system.len() + body.len() + message.own.len() <= MAX_ATTRIBUTES {
         let own = message.own.iter().copied().map(attribute);
         return Ok(system.into_iter().map(attribute).chain(body).chain(own).collect());
     }
+    let is_trace = |name: &str| TRACE_CONTEXT.iter().any(|trace| name.eq_ignore_ascii_case(trace));
+    let mut own = message.own.clone();
+    if filtered {
+        system.sort_by_key(|(name, _)| *name == PARTITION_KEY);
+        own.sort_by_key(|(name, _)| is_trace(name));
+    }
     // Reserve one attribute for the `headers` JSON object.
     let room = MAX_ATTRIBUTES - 1 - body.len();
     let mut rest: BTreeMap<&str, &str> = system.split_off(room.min(system.len())).into_iter().collect();
     let mut attributes: Vec<Attribute> = system.into_iter().map(attribute).chain(body).collect();
-    for (name, value) in &message.own {
+    for (name, value) in own {
         let has_room = attributes.len() + 1 < MAX_ATTRIBUTES;
-        if has_room && fits(name, value) && TRACE_CONTEXT.iter().any(|trace| name.eq_ignore_ascii_case(trace)) {
+        if has_room && fits(name, value) && (filtered || is_trace(name)) {
             attributes.push(attribute((name, value)));
         } else {
             rest.insert(name, value);
@@ -71,13 +88,17 @@ pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attr
     }
     let json = serde_json::to_string(&rest)
         .map_err(|error| rejected("the headers could not be written as JSON".to_owned()).with_source(error))?;
-    attributes.push((HEADERS.to_owned(), escape_json(&json)));
+    let json = escape_json(&json);
+    // The encoded `{` tells the decoder that the object is percent-encoded.
+    let json = if filtered { encode_header(HEADERS, &json, |c| c != '{' && carries(c)).into_owned() } else { json };
+    attributes.push((HEADERS.to_owned(), json));
     Ok(attributes)
 }
 
-/// Builds an attribute, percent-encoding the characters that SQS forbids in a value.
-fn attribute((name, value): (&str, &str)) -> Attribute {
-    (name.to_owned(), encode_header(name, value, is_xml).into_owned())
+/// Whether a JSON string can contain the character unescaped. SNS requires that of the attribute values of a message
+/// that it filters, and otherwise does not deliver the message to the subscription.
+fn is_filterable(c: char) -> bool {
+    is_xml(c) && c >= ' ' && c != '"' && c != '\\'
 }
 
 /// Returns the size that SQS counts for the attributes: their names, types and values.

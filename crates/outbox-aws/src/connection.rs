@@ -1,0 +1,217 @@
+//! Validates the connection settings and builds a client's parts: credentials, and plain HTTP or rustls with `ring`.
+
+use std::fmt;
+use std::path::Path;
+
+use aws_credential_types::Credentials;
+use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider};
+use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
+use aws_smithy_http_client::tls::{self, TlsContext, TrustStore};
+use aws_smithy_runtime_api::client::http::SharedHttpClient;
+use outbox_core::ConfigError;
+
+/// The provider name that the SDK reports for credentials from the configuration.
+const PROVIDER_NAME: &str = "outbox";
+
+/// The connection settings of a configuration. Each field is named after its key. `Debug` shows none of them.
+pub struct Settings<'a> {
+    /// The endpoint override.
+    pub endpoint_url: Option<&'a str>,
+    /// The access key.
+    pub access_key_id: Option<&'a str>,
+    /// The secret of the access key.
+    pub secret_access_key: Option<&'a str>,
+    /// The session token of a temporary access key.
+    pub session_token: Option<&'a str>,
+    /// A PEM file of additional CA certificates.
+    pub ca_file: Option<&'a Path>,
+}
+
+/// The region and endpoint that requests are sent to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Destination {
+    /// The region that signs requests.
+    pub region: String,
+    /// `None` selects the SDK's default endpoint for the region.
+    pub endpoint: Option<String>,
+    /// Whether the endpoint uses `http://`.
+    pub plain: bool,
+}
+
+/// Everything that a service's client is built from.
+pub struct Parts {
+    /// Where requests go.
+    pub destination: Destination,
+    /// The credentials that sign requests.
+    pub credentials: SharedCredentialsProvider,
+    /// The transport.
+    pub http_client: SharedHttpClient,
+}
+
+impl Settings<'_> {
+    /// Returns a provider for the configured access key, if there is one.
+    #[must_use]
+    pub fn credentials(&self) -> Option<SharedCredentialsProvider> {
+        let (id, secret) = (self.access_key_id?, self.secret_access_key?);
+        let key = Credentials::new(id, secret, self.session_token.map(str::to_owned), None, PROVIDER_NAME);
+        Some(SharedCredentialsProvider::new(key))
+    }
+
+    /// Wraps an application's credentials provider.
+    ///
+    /// # Errors
+    /// Fails if the configuration also contains an access key.
+    pub fn provider(
+        &self,
+        credentials: impl ProvideCredentials + 'static,
+    ) -> Result<SharedCredentialsProvider, Vec<ConfigError>> {
+        if self.access_key_id.is_some() || self.secret_access_key.is_some() {
+            return Err(vec![ConfigError::new("access_key_id", "must not be set when a credentials provider is used")]);
+        }
+        Ok(SharedCredentialsProvider::new(credentials))
+    }
+
+    /// Validates the settings and selects the endpoint: `endpoint_url`, or else `default_endpoint`.
+    ///
+    /// # Errors
+    /// Returns the caller's `errors`, followed by those found here, which never include credentials. Also fails without
+    /// a region, which the caller must report.
+    pub fn destination(
+        &self,
+        region: Option<String>,
+        default_endpoint: Option<String>,
+        mut errors: Vec<ConfigError>,
+    ) -> Result<Destination, Vec<ConfigError>> {
+        let mut reject = |field: &'static str, problem: &str| errors.push(ConfigError::new(field, problem));
+        let endpoint = match self.endpoint_url {
+            Some(url) if Url::parse(url).is_none() => {
+                reject("endpoint_url", "must look like https://host:port, without user, password or spaces");
+                None
+            }
+            Some(url) => Some(url.to_owned()),
+            None => default_endpoint,
+        };
+        let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+        if plain && self.ca_file.is_some() {
+            reject("ca_file", "must not be set for an http:// endpoint");
+        }
+        if self.access_key_id.is_some() != self.secret_access_key.is_some() {
+            reject("access_key_id", "must be set together with secret_access_key");
+        }
+        if self.session_token.is_some() && self.access_key_id.is_none() {
+            reject("session_token", "requires access_key_id and secret_access_key");
+        }
+        match region {
+            Some(region) if errors.is_empty() => Ok(Destination { region, endpoint, plain }),
+            _ => Err(errors),
+        }
+    }
+
+    /// Assembles a client's parts. The only I/O is reading `ca_file`.
+    ///
+    /// # Errors
+    /// Returns the caller's `errors`, followed by those of `destination`. Also fails without credentials, or if
+    /// `ca_file` is unreadable or contains no valid certificates.
+    pub fn parts(
+        &self,
+        destination: Result<Destination, Vec<ConfigError>>,
+        credentials: Option<SharedCredentialsProvider>,
+        mut errors: Vec<ConfigError>,
+    ) -> Result<Parts, Vec<ConfigError>> {
+        match (destination, credentials) {
+            (Ok(destination), Some(credentials)) if errors.is_empty() => {
+                let http_client = http_client(self.ca_file, destination.plain).map_err(|error| vec![error])?;
+                return Ok(Parts { destination, credentials, http_client });
+            }
+            (Ok(_), None) => {
+                let problem = "must be set together with secret_access_key, unless a credentials provider is used";
+                errors.push(ConfigError::new("access_key_id", problem));
+            }
+            (connecting, _) => errors.extend(connecting.err().unwrap_or_default()),
+        }
+        Err(errors)
+    }
+}
+
+impl fmt::Debug for Settings<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings").finish_non_exhaustive()
+    }
+}
+
+/// Omits the credentials.
+impl fmt::Debug for Parts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Parts").field("destination", &self.destination).finish_non_exhaustive()
+    }
+}
+
+/// The components of an HTTP or HTTPS URL that has no login, query or fragment.
+#[derive(Debug)]
+pub struct Url<'a> {
+    /// `http` or `https`.
+    pub scheme: &'a str,
+    /// The host and port.
+    pub authority: &'a str,
+    /// The last segment of the path, which can be empty.
+    pub last_segment: &'a str,
+}
+
+impl<'a> Url<'a> {
+    /// Returns `None` for any other URL.
+    #[must_use]
+    pub fn parse(url: &'a str) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://")?;
+        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let blank = |c: char| c.is_whitespace() || c.is_control();
+        // Reject `@` anywhere in the URL: if a password contains `/`, the `@` appears to be part of the path.
+        let invalid = authority.is_empty() || url.contains(blank) || url.contains(['@', '?', '#']);
+        let last_segment = path.rsplit('/').next().unwrap_or_default();
+        (!invalid && ["http", "https"].contains(&scheme)).then_some(Self { scheme, authority, last_segment })
+    }
+}
+
+/// Returns a URL for `Debug` output. A valid URL contains no password, but this one may not have been validated yet.
+#[must_use]
+pub fn shown(url: &str) -> &str {
+    if url.contains('@') { "(not shown)" } else { url }
+}
+
+fn http_client(ca_file: Option<&Path>, plain: bool) -> Result<SharedHttpClient, ConfigError> {
+    let builder = aws_smithy_http_client::Builder::new();
+    if plain {
+        return Ok(builder.build_http());
+    }
+    let builder = builder.tls_provider(tls::Provider::Rustls(CryptoMode::Ring));
+    let Some(file) = ca_file else { return Ok(builder.build_https()) };
+    let invalid = |error: std::io::Error| ConfigError::new("ca_file", error.to_string());
+    let pem = outbox_tls::read(file).map_err(invalid)?;
+    // Validate the certificates first, because the HTTP client panics on an invalid one.
+    outbox_tls::ca_certificates(file, &pem).map_err(invalid)?;
+    let context = TlsContext::builder().with_trust_store(TrustStore::default().with_pem_certificate(pem)).build();
+    let context = context.map_err(|error| ConfigError::new("ca_file", format!("{}: {error}", file.display())))?;
+    Ok(builder.tls_context(context).build_https())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reject_missing_or_invalid_ca_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let check = |text: Option<&str>, expected: &str| {
+            let file = dir.path().join("ca.pem");
+            match text {
+                Some(text) => std::fs::write(&file, text).unwrap(),
+                None => assert!(!file.exists()),
+            }
+            let problem = http_client(Some(file.as_path()), false).unwrap_err().to_string();
+            assert!(problem.starts_with("ca_file: ") && problem.contains(expected), "{problem}");
+        };
+        check(None, "ca.pem: No such file");
+        check(Some("no certificate"), "no certificate in PEM");
+        check(Some("-----BEGIN CERTIFICATE-----\nü\n-----END CERTIFICATE-----\n"), "malformed PEM");
+        check(Some("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"), "invalid CA certificate");
+    }
+}

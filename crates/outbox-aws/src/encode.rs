@@ -1,0 +1,147 @@
+//! Encodes an event as an SQS or SNS message. Performs no I/O and does not read the clock.
+
+pub(crate) mod attributes;
+mod body;
+
+use std::fmt::Write as _;
+
+use outbox_core::wire::{self, Format};
+use outbox_core::{Envelope, Payload, PublishError};
+use sha2::{Digest, Sha256};
+
+pub use self::attributes::{Attribute, STRING};
+use self::body::{Body, Content, body};
+use crate::error::{Service, rejected};
+
+/// The prefix of CloudEvents attribute names, as in the HTTP and NATS bindings.
+pub(crate) const CLOUDEVENTS_PREFIX: &str = "ce-";
+/// The maximum length of a `MessageGroupId`, which must be printable ASCII without spaces:
+/// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessage.html>.
+const MAX_GROUP_BYTES: usize = 128;
+/// The prefix of a hashed group ID, used when the aggregate ID is not a valid `MessageGroupId`.
+const HASHED_GROUP: &str = "sha256-";
+
+/// The settings that determine how events are encoded.
+#[derive(Debug, Clone, Copy)]
+pub struct Encoding<'a> {
+    /// The service that receives the messages.
+    pub service: &'a Service,
+    /// The message format.
+    pub format: &'a Format,
+    /// The maximum size of a message.
+    pub max_message_bytes: usize,
+    /// Whether the destination is a FIFO queue or topic.
+    pub is_fifo: bool,
+    /// The header whose value is the message group ID of a standard queue or topic.
+    pub tenant_header: Option<&'a str>,
+    /// Whether SNS filter policies must be able to match the attributes.
+    pub is_filtered: bool,
+}
+
+/// A message ready to be sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Message {
+    /// The body, as text or base64.
+    pub body: String,
+    /// At most ten attributes, all of type [`STRING`].
+    pub attributes: Vec<Attribute>,
+    /// The `MessageGroupId`: the aggregate in a FIFO destination, and the tenant, if any, in a standard one.
+    pub group_id: Option<String>,
+    /// The `MessageDeduplicationId`. Set only for a FIFO destination.
+    pub deduplication_id: Option<String>,
+    /// The size that counts toward the service's limit: the body plus the names, types and values of the attributes.
+    pub bytes: usize,
+}
+
+/// Encodes one event.
+///
+/// # Errors
+/// Returns `Rejected` if the payload is empty or the message exceeds `max_message_bytes`.
+pub fn encode(event: &Envelope, encoding: &Encoding<'_>) -> Result<Message, PublishError> {
+    let rendered = encoding.format.render(event, CLOUDEVENTS_PREFIX);
+    let max = encoding.max_message_bytes;
+    if rendered.body.is_empty() {
+        let service = encoding.service.name.to_ascii_uppercase();
+        return Err(rejected(format!("the payload is empty; {service} does not accept empty messages")));
+    }
+    if rendered.body.len() > max {
+        // Reject the event before encoding its body, which would copy a potentially huge payload.
+        let attributes = attributes::bytes(&attributes::attributes(&rendered, false, encoding.is_filtered)?);
+        return Err(too_large(rendered.body.len(), attributes, max));
+    }
+    let (text, base64) = match body(&rendered.body, content(event, &rendered, encoding.format)) {
+        Body::Text(text) => (text, false),
+        Body::Base64(text) => (text, true),
+    };
+    let attributes = attributes::attributes(&rendered, base64, encoding.is_filtered)?;
+    let bytes = text.len() + attributes::bytes(&attributes);
+    if bytes > max {
+        return Err(too_large(text.len(), bytes - text.len(), max));
+    }
+    let group = if encoding.is_fifo {
+        Some(group_id(&event.aggregate_id))
+    } else {
+        encoding.tenant_header.and_then(|name| event.header(name)).map(group_id)
+    };
+    let deduplication_id = encoding.is_fifo.then(|| event.event_id.to_string());
+    Ok(Message { body: text, attributes, group_id: group, deduplication_id, bytes })
+}
+
+/// Determines whether the body may be escaped as JSON. JSON that the event stores as raw bytes is preserved exactly,
+/// because it may be signed.
+fn content(event: &Envelope, rendered: &wire::Message<'_>, format: &Format) -> Content {
+    let essence = rendered.content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let is_json = essence == "application/json" || essence.ends_with("+json");
+    let is_payload = *format == Format::Plain || rendered.body == *event.payload.data();
+    let is_opaque = matches!(event.payload, Payload::Bytes { .. }) && is_payload;
+    if is_json && !is_opaque { Content::Json } else { Content::Opaque }
+}
+
+/// Returns the aggregate ID if it is a valid group ID, and its hash otherwise. The mapping must stay the same across
+/// relays and releases.
+fn group_id(aggregate_id: &str) -> String {
+    let fits =
+        (1..=MAX_GROUP_BYTES).contains(&aggregate_id.len()) && aggregate_id.chars().all(|c| c.is_ascii_graphic());
+    // An ID that starts with the hash prefix is hashed too, so that it cannot collide with another ID's hash.
+    if fits && !aggregate_id.starts_with(HASHED_GROUP) {
+        return aggregate_id.to_owned();
+    }
+    let mut hashed = HASHED_GROUP.to_owned();
+    for byte in Sha256::digest(aggregate_id) {
+        let _ = write!(hashed, "{byte:02x}"); // writing to a String can't fail
+    }
+    hashed
+}
+
+fn too_large(body: usize, attributes: usize, max: usize) -> PublishError {
+    let sum = body + attributes;
+    rejected(format!(
+        "the message has {sum} bytes ({body} of body, {attributes} of attributes), max_message_bytes allows {max}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_ids_are_valid_and_stable() {
+        let check = |aggregate_id: &str, expected: &str| {
+            let found = group_id(aggregate_id);
+            assert_eq!(found, expected);
+            assert!(found.len() <= 128 && found.chars().all(|c| c.is_ascii_graphic()));
+        };
+        // The hash of a single space, computed independently with `printf ' ' | sha256sum`.
+        let hash_of_blank = "sha256-36a9e7f1c95b82ffb99743e0c5c4ce95d83c9a430aac59f84ef3cbfab6145068";
+        check("42", "42");
+        check("!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~", "!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~");
+        check(&"x".repeat(128), &"x".repeat(128));
+        check(" ", hash_of_blank);
+        let hashed = ["", "a b", "a\u{7f}", "\u{fc}", "\u{1f600}", "e\u{301}", "\u{e9}", hash_of_blank];
+        let mut seen: Vec<_> = hashed.iter().map(|id| group_id(id)).chain([group_id(&"x".repeat(129))]).collect();
+        assert!(seen.iter().all(|id| id.len() == 71 && id.starts_with("sha256-")));
+        seen.sort_unstable();
+        seen.dedup();
+        assert_eq!(seen.len(), hashed.len() + 1, "different ids are different groups");
+    }
+}

@@ -1,0 +1,315 @@
+//! Classifies SDK and service errors into the error kinds that the relay acts on.
+
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use aws_credential_types::provider::error::CredentialsError;
+use aws_smithy_runtime_api::box_error::BoxError;
+use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
+use aws_smithy_runtime_api::client::result::SdkError;
+use aws_smithy_types::error::metadata::ProvideErrorMetadata;
+use hyper_util::client::legacy::Error as HttpClientError;
+use outbox_core::{ErrorKind, PublishError};
+use thiserror::Error;
+use tokio::time::timeout;
+
+/// A service's name and the errors that are specific to it.
+#[derive(Debug, Clone, Copy)]
+pub struct Service {
+    /// The name in lowercase, for messages.
+    pub name: &'static str,
+    /// Prefixes to strip from error codes. Only the first that matches is stripped.
+    pub code_prefixes: &'static [&'static str],
+    /// Whether an error code, without its prefix, and its message mean that the queue or topic cannot be used.
+    pub is_unusable: fn(&str, &str) -> bool,
+    /// Text that identifies the error for an oversized message, whose code is a generic one.
+    pub too_large: &'static str,
+}
+
+/// The operation that failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// Sending a batch of events.
+    Sending,
+    /// Checking that the queue or topic exists.
+    Checking,
+}
+
+/// The reason that a request or a batch entry failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault<'a> {
+    /// The request could not be built; nothing was sent.
+    Unbuildable,
+    /// There are no credentials; nothing was sent.
+    NoCredentials,
+    /// The connection or its TLS handshake failed; nothing was sent.
+    NotConnected,
+    /// The request timed out, the connection was lost, or the response could not be parsed.
+    NoResponse,
+    /// The server returned an error for the whole request.
+    Refused {
+        /// The HTTP status.
+        status: u16,
+        /// The error code, or `None` if the response did not come from the service.
+        code: Option<&'a str>,
+        /// The server's explanation.
+        message: &'a str,
+    },
+    /// The service refused one entry of a batch.
+    Entry {
+        /// Whether the service attributes the failure to the request.
+        sender_fault: bool,
+        /// The error code.
+        code: &'a str,
+        /// The service's explanation.
+        message: &'a str,
+    },
+}
+
+/// The kind of an error and whether an event caused it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Classification {
+    /// The kind to report.
+    pub kind: ErrorKind,
+    /// Whether an event caused the error. If a whole batch failed this way, its events must be resent individually.
+    pub blames_event: bool,
+}
+
+/// Codes for missing permissions, an unusable KMS key, or a server that does not implement the operation.
+const FORBIDDEN: [&str; 12] = [
+    "AccessDenied",
+    "UnauthorizedOperation",
+    "AuthorizationError",
+    "OptInRequired",
+    "InvalidSecurity",
+    "UnsupportedOperation",
+    "InvalidAction",
+    "UnknownOperation",
+    "Disabled",
+    "InvalidKeyUsage",
+    "InvalidState",
+    "NotFound",
+];
+/// Codes for invalid or expired credentials. The state of the destination is unknown until authentication succeeds.
+const UNAUTHENTICATED: [&str; 14] = [
+    "InvalidClientTokenId",
+    "UnrecognizedClient",
+    "SignatureDoesNotMatch",
+    "InvalidSignature",
+    "IncompleteSignature",
+    "MissingAuthenticationToken",
+    "MissingAuthentication",
+    "ExpiredToken",
+    "InvalidToken",
+    "InvalidAccessKeyId",
+    "AuthFailure",
+    "NotAuthorized",
+    "RequestExpired",
+    "RequestTimeTooSkewed",
+];
+const THROTTLED: [&str; 12] = [
+    "Throttling",
+    "Throttled",
+    "RequestThrottled",
+    "OverLimit",
+    "TooManyRequests",
+    "RequestLimitExceeded",
+    "LimitExceeded",
+    "BandwidthLimitExceeded",
+    "ProvisionedThroughputExceeded",
+    "PriorRequestNotComplete",
+    "SlowDown",
+    "ServiceUnavailable",
+];
+/// Codes for internal errors of the service.
+const INTERNAL: [&str; 4] = ["InternalError", "InternalFailure", "InternalServerError", "InternalServer"];
+const UNACCEPTABLE: [&str; 3] = ["InvalidMessageContents", "BatchRequestTooLong", "RequestEntityTooLarge"];
+
+impl Service {
+    /// Maps a fault to its error kind.
+    #[must_use]
+    pub fn classify(&self, fault: Fault<'_>, stage: Stage) -> Classification {
+        use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
+        let of_kind = |kind| Classification { kind, blames_event: false };
+        let event_fault = |kind| match stage {
+            Stage::Sending => Classification { kind, blames_event: true },
+            // A health check sends no event, so the configuration must be at fault.
+            Stage::Checking => of_kind(Misconfigured),
+        };
+        let no_response = match stage {
+            Stage::Sending => Unconfirmed,
+            Stage::Checking => Unavailable,
+        };
+        let (code, message) = match fault {
+            Fault::Unbuildable => return of_kind(Misconfigured),
+            Fault::NoCredentials | Fault::NotConnected => return of_kind(Unavailable),
+            Fault::NoResponse => return of_kind(no_response),
+            Fault::Refused { code, message, .. } => (code.map(|code| self.normalize_code(code)), message),
+            Fault::Entry { code, message, .. } => (Some(self.normalize_code(code)), message),
+        };
+        let is = |codes: &[&str]| code.is_some_and(|code| codes.contains(&code));
+        if is(&THROTTLED) {
+            return of_kind(Throttled);
+        }
+        if is(&FORBIDDEN) || code.is_some_and(|code| (self.is_unusable)(code, message)) {
+            return of_kind(Misconfigured);
+        }
+        if is(&UNAUTHENTICATED) {
+            return of_kind(Unavailable);
+        }
+        if is(&UNACCEPTABLE) || (code.is_some() && message.contains(self.too_large)) {
+            return event_fault(Rejected);
+        }
+        match fault {
+            // The fault is on the server side, so an error code not matched above does not count against the event.
+            Fault::Entry { sender_fault: false, .. } => of_kind(Throttled),
+            Fault::Entry { .. } => event_fault(Failed),
+            _ if is(&INTERNAL) => of_kind(no_response),
+            Fault::Refused { status, .. } => match status {
+                429 | 503 => of_kind(Throttled),
+                413 => event_fault(Rejected),
+                // An error without a code comes from a proxy or a wrong address rather than the service, so it must
+                // not count against the event.
+                300..=499 if code.is_none() => of_kind(Misconfigured),
+                401 | 403 | 404 => of_kind(Misconfigured),
+                400..=499 => event_fault(Failed),
+                _ => of_kind(no_response),
+            },
+            _ => of_kind(no_response),
+        }
+    }
+
+    /// Describes a failed request for the operator.
+    pub fn describe<E: ProvideErrorMetadata>(&self, error: &SdkError<E, HttpResponse>, context: &str) -> String {
+        let name = self.name;
+        match fault_of(error) {
+            Fault::Refused { status, code, message } => {
+                format!(
+                    "{context}: {name} returned {}",
+                    server_message(code.unwrap_or(&format!("HTTP status {status}")), message)
+                )
+            }
+            Fault::NoCredentials => format!("{context}: no credentials"),
+            Fault::NotConnected => format!("{context}: no connection to {name}"),
+            Fault::NoResponse => format!("{context}: no conclusive response from {name}"),
+            Fault::Unbuildable | Fault::Entry { .. } => format!("{context}: the client could not build the request"),
+        }
+    }
+
+    /// Builds the error for a send or health check request that failed as a whole.
+    pub fn request_error<E>(&self, error: SdkError<E, HttpResponse>, kind: ErrorKind, context: &str) -> PublishError
+    where
+        E: StdError + ProvideErrorMetadata + Send + Sync + 'static,
+    {
+        let detail = self.describe(&error, context);
+        let refused = matches!(fault_of(&error), Fault::Refused { .. });
+        let publish_error = PublishError::new(kind, detail);
+        match error.into_source() {
+            // For an error response, `detail` already includes the server's message, so the source is omitted.
+            Ok(source) if !refused => publish_error.with_source(Cause(source)),
+            _ => publish_error,
+        }
+    }
+
+    /// Waits up to `limit` for the response to a health check request.
+    ///
+    /// # Errors
+    /// Returns the classified failure, whose text starts with `context`.
+    pub async fn check<T, E>(
+        &self,
+        sent: impl Future<Output = Result<T, SdkError<E, HttpResponse>>>,
+        limit: Duration,
+        context: &str,
+    ) -> Result<T, PublishError>
+    where
+        E: StdError + ProvideErrorMetadata + Send + Sync + 'static,
+    {
+        let Ok(result) = timeout(limit, sent).await else {
+            let kind = self.classify(Fault::NoResponse, Stage::Checking).kind;
+            return Err(PublishError::new(kind, format!("{context} within request_timeout ({limit:?})")));
+        };
+        result.map_err(|error| {
+            let kind = self.classify(fault_of(&error), Stage::Checking).kind;
+            self.request_error(error, kind, context)
+        })
+    }
+
+    /// Strips the protocol- and server-specific prefixes and suffixes from an error code.
+    fn normalize_code<'a>(&self, code: &'a str) -> &'a str {
+        let code = code.rsplit_once('#').map_or(code, |(_, code)| code);
+        let code = self.code_prefixes.iter().find_map(|prefix| code.strip_prefix(prefix)).unwrap_or(code);
+        code.strip_suffix("Exception").unwrap_or(code)
+    }
+}
+
+/// The maximum number of characters kept from a server's error code or message, either of which could echo event data.
+const MAX_SERVER_MESSAGE_CHARS: usize = 300;
+
+/// Formats an error code and message for the operator, truncating both.
+#[must_use]
+pub fn server_message(code: &str, message: &str) -> String {
+    let code: String = code.chars().take(MAX_SERVER_MESSAGE_CHARS).collect();
+    match message {
+        "" => code,
+        message => format!("{code}: {}", message.chars().take(MAX_SERVER_MESSAGE_CHARS).collect::<String>()),
+    }
+}
+
+/// Converts an SDK error to a fault.
+pub fn fault_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Fault<'_> {
+    match error {
+        SdkError::ConstructionFailure(_) => Fault::Unbuildable,
+        SdkError::DispatchFailure(failure) => match failure.as_connector_error() {
+            Some(source) if never_connected(source) => Fault::NotConnected,
+            Some(source) if lacks_credentials(source) => Fault::NoCredentials,
+            _ => Fault::NoResponse,
+        },
+        // The status was 2xx, but the body could not be parsed.
+        SdkError::ServiceError(unparsed) if unparsed.raw().status().is_success() => Fault::NoResponse,
+        SdkError::ServiceError(service) => Fault::Refused {
+            status: service.raw().status().as_u16(),
+            code: service.err().code(),
+            message: service.err().message().unwrap_or_default(),
+        },
+        // This covers a supplied client's own timeout, a truncated or malformed response, and future SDK variants.
+        _ => Fault::NoResponse,
+    }
+}
+
+/// Whether the HTTP client failed to connect and therefore sent nothing. Only hyper's connect error proves this; after
+/// any other error, the request may have been sent.
+fn never_connected(error: &(dyn StdError + 'static)) -> bool {
+    chain(error).filter_map(|error| error.downcast_ref::<HttpClientError>()).any(HttpClientError::is_connect)
+}
+
+fn lacks_credentials(error: &(dyn StdError + 'static)) -> bool {
+    chain(error).any(<dyn StdError>::is::<CredentialsError>)
+}
+
+/// Iterates over an error and its sources.
+pub fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
+/// The underlying cause of an SDK error. Unlike the SDK error, it does not hold the response headers and body.
+#[derive(Debug, Error)]
+#[error(transparent)]
+struct Cause(BoxError);
+
+/// Builds the error for an event that can never be sent.
+#[must_use]
+pub fn rejected(detail: String) -> PublishError {
+    PublishError::new(ErrorKind::Rejected, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_server_message_is_truncated() {
+        assert_eq!(server_message("Code", ""), "Code");
+        assert_eq!(server_message("Code", "why"), "Code: why");
+        assert_eq!(server_message("Code", &"\u{fc}".repeat(1000)).chars().count(), "Code: ".len() + 300);
+    }
+}

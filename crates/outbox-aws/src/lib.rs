@@ -1,0 +1,13 @@
+//! Code shared by `outbox-sqs` and `outbox-sns`: connection settings, message encoding, batching and error
+//! classification. It depends on neither service's SDK.
+//!
+//! This crate is internal. Its API can change in any release.
+
+mod batch;
+pub mod connection;
+pub mod decode;
+pub mod encode;
+pub mod error;
+pub mod limits;
+pub mod response;
+pub mod sender;

@@ -1,0 +1,63 @@
+//! The timeouts and size limits of a publisher, and their validation.
+
+use std::time::Duration;
+
+use outbox_core::{ConfigError, units};
+
+/// The range that SQS and SNS allow for `MaximumMessageSize`.
+const MIN_MESSAGE_BYTES: usize = 1024;
+const MAX_MESSAGE_BYTES: usize = 1024 * 1024;
+const MAX_IN_FLIGHT: usize = 256;
+const MIN_TIMEOUT: Duration = Duration::from_millis(100);
+const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The settings that bound requests. Each field is named after its configuration key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// The total timeout of a request, and the longest wait for a free request slot.
+    pub request_timeout: Duration,
+    /// The timeout for connecting.
+    pub connect_timeout: Duration,
+    /// The maximum number of concurrent requests.
+    pub max_in_flight: usize,
+    /// The maximum size of a message and of a batch.
+    pub max_message_bytes: usize,
+}
+
+impl Limits {
+    /// Returns an error for each field that is out of range.
+    #[must_use]
+    pub fn check(&self) -> Vec<ConfigError> {
+        let mut errors = Vec::new();
+        let mut require = |ok: bool, field: &'static str, problem: String| {
+            if !ok {
+                errors.push(ConfigError::new(field, problem));
+            }
+        };
+        for (field, value) in [("request_timeout", self.request_timeout), ("connect_timeout", self.connect_timeout)] {
+            let ok = (MIN_TIMEOUT..=MAX_TIMEOUT).contains(&value);
+            require(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
+        }
+        let (connect, request) = (self.connect_timeout, self.request_timeout);
+        require(
+            connect <= request,
+            "connect_timeout",
+            format!(
+                "must not exceed request_timeout ({}), got {}",
+                units::format_duration(request),
+                units::format_duration(connect)
+            ),
+        );
+        require(
+            (1..=MAX_IN_FLIGHT).contains(&self.max_in_flight),
+            "max_in_flight",
+            format!("must be 1 to {MAX_IN_FLIGHT}, got {}", self.max_in_flight),
+        );
+        require(
+            (MIN_MESSAGE_BYTES..=MAX_MESSAGE_BYTES).contains(&self.max_message_bytes),
+            "max_message_bytes",
+            format!("must be 1KiB to 1MiB, got {} bytes", self.max_message_bytes),
+        );
+        errors
+    }
+}

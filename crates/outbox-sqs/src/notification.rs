@@ -1,0 +1,57 @@
+//! The JSON envelope in which SNS delivers a message unless the subscription uses raw message delivery:
+//! <https://docs.aws.amazon.com/sns/latest/dg/sns-sqs-as-subscriber.html>.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+/// The fields of an envelope that decoding needs. The signature is not verified: the queue's policy controls who sends.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Notification {
+    #[serde(rename = "Type")]
+    kind: String,
+    topic_arn: String,
+    pub(crate) message: String,
+    #[serde(default)]
+    message_attributes: BTreeMap<String, Attribute>,
+}
+
+#[derive(Deserialize)]
+struct Attribute {
+    #[serde(rename = "Type")]
+    kind: String,
+    #[serde(rename = "Value")]
+    value: String,
+}
+
+impl Notification {
+    /// Returns `None` if the body is not an SNS notification.
+    pub(crate) fn parse(body: &str) -> Option<Self> {
+        let parsed: Self = serde_json::from_str(body).ok()?;
+        let is_from_sns = parsed.topic_arn.starts_with("arn:") && parsed.topic_arn.split(':').nth(2) == Some("sns");
+        (parsed.kind == "Notification" && is_from_sns).then_some(parsed)
+    }
+
+    /// Returns the attributes that a raw delivery would have as strings.
+    pub(crate) fn attributes(&self) -> BTreeMap<&str, &str> {
+        let strings = self.message_attributes.iter().filter(|(_, attribute)| !attribute.kind.starts_with("Binary"));
+        strings.map(|(name, attribute)| (name.as_str(), attribute.value.as_str())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_sns_notifications_are_envelopes() {
+        let body = r#"{"Type":"Notification","TopicArn":"arn:aws:sns:r:1:t","Message":"m","MessageAttributes":
+            {"a":{"Type":"String","Value":"1"},"b":{"Type":"Binary","Value":"AA=="}}}"#;
+        assert_eq!(Notification::parse(body).unwrap().attributes(), BTreeMap::from([("a", "1")]));
+        for (from, to) in [("Notification", "SubscriptionConfirmation"), (":sns:", ":sqs:"), (r#""m""#, "{}")] {
+            assert!(Notification::parse(&body.replace(from, to)).is_none(), "{to}");
+        }
+        assert!(Notification::parse("text").is_none());
+    }
+}
