@@ -12,7 +12,7 @@ mod shared;
 pub use emulator::Emulator;
 pub use install::install;
 pub use server::Sqs;
-pub use shared::{shared, shared_or_skip};
+pub use shared::{shared, shared_ministack_or_skip, shared_or_skip};
 
 pub use crate::process::Detached;
 

@@ -19,6 +19,14 @@ pub fn shared_or_skip() -> Option<String> {
     require_or_skip("sqs", shared())
 }
 
+/// Returns the endpoint of an [`Emulator::Ministack`] that the first call starts for this process, for SNS tests. Skips
+/// the test if it is unavailable. Ignores [`URL_VARIABLE`], whose server need not support SNS.
+pub fn shared_ministack_or_skip() -> Option<String> {
+    static SERVER: OnceLock<Result<Sqs>> = OnceLock::new();
+    let server = SERVER.get_or_init(|| Sqs::start(Emulator::Ministack));
+    require_or_skip("sqs", server.as_ref().map(Sqs::url).map_err(Clone::clone))
+}
+
 /// Starts the emulator on first use. Statics are never dropped, so a watchdog process kills the emulator when this
 /// process exits.
 fn local() -> &'static Result<Sqs> {

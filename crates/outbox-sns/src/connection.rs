@@ -1,0 +1,35 @@
+//! Builds the SNS client and disables its retries.
+
+use aws_sdk_sns::Client;
+use aws_sdk_sns::config::retry::RetryConfig;
+use aws_sdk_sns::config::timeout::TimeoutConfig;
+use aws_sdk_sns::config::{BehaviorVersion, Builder, Config, Region, SharedCredentialsProvider};
+use outbox_core::ConfigError;
+
+use crate::config::SnsConfig;
+
+/// Validates the connection settings and builds a client. `errors` holds the caller's own validation errors. The only
+/// I/O is reading `ca_file`.
+pub(crate) fn checked_client(
+    config: &SnsConfig,
+    credentials: Option<SharedCredentialsProvider>,
+    errors: Vec<ConfigError>,
+) -> Result<Client, Vec<ConfigError>> {
+    let parts = config.connection().parts(config.check_connecting(), credentials, errors)?;
+    let mut settings = Config::builder()
+        .behavior_version(BehaviorVersion::latest())
+        .region(Region::new(parts.destination.region))
+        .credentials_provider(parts.credentials)
+        .http_client(parts.http_client);
+    settings.set_endpoint_url(parts.destination.endpoint);
+    Ok(Client::from_conf(settings.build()))
+}
+
+/// Returns the settings that are applied to every request, even with a client supplied by the application.
+///
+/// SDK retries are disabled. After a lost response, they would create duplicates that the relay cannot count and delays
+/// that it cannot bound. The relay retries instead, with the same event ID.
+pub(crate) fn request_overrides(config: &SnsConfig) -> Builder {
+    let timeouts = TimeoutConfig::builder().connect_timeout(config.connect_timeout).build();
+    Config::builder().retry_config(RetryConfig::disabled()).timeout_config(timeouts)
+}

@@ -1,0 +1,26 @@
+//! Encodes an event as an SNS message. Performs no I/O and does not read the clock.
+
+use outbox_aws::encode::{Encoding, Message};
+use outbox_core::{Envelope, PublishError};
+
+use crate::config::SnsConfig;
+use crate::error::SNS;
+
+/// Encodes one event.
+///
+/// # Errors
+/// Returns `Rejected` if the payload is empty or the message exceeds `max_message_bytes`.
+pub(crate) fn encode(event: &Envelope, config: &SnsConfig) -> Result<Message, PublishError> {
+    let encoding = Encoding {
+        service: &SNS,
+        format: &config.format,
+        max_message_bytes: config.max_message_bytes,
+        is_fifo: config.is_fifo(),
+        tenant_header: config.tenant_header.as_deref(),
+        is_filtered: true,
+    };
+    outbox_aws::encode::encode(event, &encoding)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,42 @@
+use outbox_core::Payload;
+use outbox_fixtures::publishing::events;
+use outbox_testkit::round_trip;
+
+use super::*;
+
+fn config() -> SnsConfig {
+    SnsConfig::new("arn:aws:sns:eu-west-1:123456789012:orders")
+}
+
+/// The emulator enforces neither the attribute limit of raw delivery nor the rule for values that filters read.
+#[test]
+fn events_round_trip_in_attributes_that_sns_can_filter_and_deliver_raw() {
+    round_trip::events_come_back(|format, event| {
+        let sent = encode(event, &config().with_format(format.clone())).ok()?;
+        assert!(sent.attributes.len() <= 10);
+        for (name, value) in &sent.attributes {
+            assert_eq!(serde_json::to_string(value).unwrap(), format!("\"{value}\""), "{name}");
+        }
+        let attributes = sent.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        Some(outbox_aws::decode::decode(format, attributes, &sent.body))
+    });
+}
+
+#[test]
+fn identifying_attributes_are_never_packed() {
+    let mut event = events(1).remove(0).with_payload(Payload::bytes(vec![0xff_u8], "image/png"));
+    event.headers.extend((0..12).map(|n| (format!("h{n}"), "v".to_owned())));
+    for (format, names) in [
+        ("plain", ["event-type", "aggregate-type", "aggregate-id"]),
+        ("cloudevents", ["ce-type", "ce-aggregatetype", "ce-subject"]),
+    ] {
+        let sent = encode(&event, &config().with_format(format.parse().unwrap())).unwrap();
+        assert!(names.iter().all(|name| sent.attributes.iter().any(|(found, _)| found == name)), "{sent:?}");
+    }
+}
+
+#[test]
+fn empty_body_is_rejected() {
+    let error = encode(&events(1).remove(0).with_payload(Payload::bytes("", "text/plain")), &config()).unwrap_err();
+    assert_eq!(error.to_string(), "rejected: the payload is empty; SNS does not accept empty messages");
+}

@@ -1,0 +1,75 @@
+//! The health check: verifies that the topic exists and compares its size limit with the configured one.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use aws_sdk_sns::Client;
+use aws_sdk_sns::config::Builder;
+use aws_sdk_sns::error::ProvideErrorMetadata as _;
+use aws_sdk_sns::operation::get_topic_attributes::GetTopicAttributesOutput;
+use outbox_core::PublishError;
+
+use crate::config::{DEFAULT_MAX_MESSAGE_BYTES, SnsConfig};
+use crate::connection::request_overrides;
+use crate::error::SNS;
+use crate::topic::Topics;
+
+/// Checks the topic with `GetTopicAttributes`.
+pub(crate) struct Probe {
+    client: Client,
+    overrides: Builder,
+    /// Whether a finding about the topic has been logged.
+    logged: AtomicBool,
+}
+
+impl Probe {
+    pub(crate) fn new(client: Client, config: &SnsConfig) -> Self {
+        Self { client, overrides: request_overrides(config), logged: AtomicBool::new(false) }
+    }
+
+    /// Checks that SNS is reachable and accepts the credentials. Also checks that the topic exists, unless its name is
+    /// a template or the role may only publish.
+    pub(crate) async fn check(&self, config: &SnsConfig, topics: &Topics) -> Result<(), PublishError> {
+        let is_static = topics.is_static();
+        let request = self.client.get_topic_attributes().topic_arn(topics.probed());
+        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let tolerant = async move {
+            match sent.await {
+                Ok(response) => Ok(Some(response)),
+                Err(error) if is_tolerated(error.code(), is_static) => Ok(None),
+                Err(error) => Err(error),
+            }
+        };
+        let response = SNS.check(Box::pin(tolerant), config.request_timeout, "the topic could not be checked").await?;
+        if is_static {
+            self.log_once(response.as_ref(), config);
+        }
+        Ok(())
+    }
+
+    /// Logs that the attributes could not be read, or that the topic's size limit is below `max_message_bytes`.
+    fn log_once(&self, response: Option<&GetTopicAttributesOutput>, config: &SnsConfig) {
+        let (limit, allowed) = (response.map(size_limit), config.max_message_bytes);
+        if limit.is_some_and(|limit| limit >= allowed) || self.logged.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        if let Some(limit) = limit {
+            tracing::warn!(
+                topic = %config.topic_arn,
+                "the topic limits messages to {limit} bytes (MaximumMessageSize), max_message_bytes allows {allowed}: larger events will be rejected by SNS"
+            );
+        } else {
+            tracing::info!(topic = %config.topic_arn, "cannot verify the topic without sns:GetTopicAttributes");
+        }
+    }
+}
+
+/// Whether an error leaves open that publishing works. SNS returns these codes only after authenticating the request.
+fn is_tolerated(code: Option<&str>, is_static: bool) -> bool {
+    matches!(code, Some("AuthorizationError" | "AccessDenied")) || (!is_static && code == Some("NotFound"))
+}
+
+/// SNS returns `MaximumMessageSize` only if it was set.
+fn size_limit(response: &GetTopicAttributesOutput) -> usize {
+    let limit = response.attributes().and_then(|attributes| attributes.get("MaximumMessageSize")?.parse().ok());
+    limit.unwrap_or(DEFAULT_MAX_MESSAGE_BYTES)
+}

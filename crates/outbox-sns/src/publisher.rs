@@ -1,0 +1,133 @@
+//! The public publisher, which encodes events, splits them into batches and sends those with bounded concurrency.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use async_trait::async_trait;
+use aws_sdk_sns::Client;
+use aws_sdk_sns::config::{ProvideCredentials, SharedCredentialsProvider};
+use outbox_aws::sender::{Encoded, Sender};
+use outbox_core::{Capabilities, ConfigError, Envelope, ErrorKind, Errors, PublishError, PublishReport, Publisher};
+
+use crate::config::SnsConfig;
+use crate::connection;
+use crate::encode::encode;
+use crate::error::SNS;
+use crate::probe::Probe;
+use crate::topic::Topics;
+use crate::transmit::Transmitter;
+
+/// Publishes to SNS topics. See the [crate's documentation](crate) for its guarantees.
+pub struct SnsPublisher {
+    config: SnsConfig,
+    topics: Topics,
+    transmitter: Transmitter,
+    probe: Probe,
+    sender: Sender,
+}
+
+impl SnsPublisher {
+    /// Validates the configuration and creates a client with its access key. The only I/O is reading `ca_file`. The
+    /// first publish or check connects, so a relay can start while SNS is unavailable.
+    ///
+    /// # Errors
+    /// Returns all validation errors, each naming its field. A missing access key is an error.
+    pub fn connect(config: SnsConfig) -> Result<Self, Errors<ConfigError>> {
+        let credentials = config.connection().credentials();
+        Self::with_credentials(config, credentials)
+    }
+
+    /// Like [`connect`](Self::connect), with a credentials provider such as a role, a profile or instance credentials.
+    /// The configuration must not contain an access key.
+    ///
+    /// # Errors
+    /// Returns all validation errors, each naming its field.
+    pub fn connect_with(
+        config: SnsConfig,
+        credentials: impl ProvideCredentials + 'static,
+    ) -> Result<Self, Errors<ConfigError>> {
+        let credentials = config.connection().provider(credentials)?;
+        Self::with_credentials(config, Some(credentials))
+    }
+
+    /// Uses an existing client with its own TLS, credentials, proxy or endpoint.
+    ///
+    /// Ignores the region, endpoint, access key and `ca_file`. Overrides the client's retry policy and connect timeout
+    /// for each request.
+    ///
+    /// # Errors
+    /// Returns all validation errors, each naming its field.
+    pub fn from_client(client: Client, options: SnsConfig) -> Result<Self, Errors<ConfigError>> {
+        let topics = options.check_publishing()?;
+        Ok(Self::new(client, options, topics))
+    }
+
+    fn with_credentials(
+        config: SnsConfig,
+        credentials: Option<SharedCredentialsProvider>,
+    ) -> Result<Self, Errors<ConfigError>> {
+        let topics = config.check_publishing();
+        let errors = topics.as_ref().err().cloned().unwrap_or_default();
+        let client = connection::checked_client(&config, credentials, errors)?;
+        Ok(Self::new(client, config, topics?))
+    }
+
+    fn new(client: Client, config: SnsConfig, topics: Topics) -> Self {
+        let probe = Probe::new(client.clone(), &config);
+        let transmitter = Transmitter::new(client, &config);
+        Self { topics, transmitter, probe, sender: Sender::new(SNS, config.limits()), config }
+    }
+
+    fn encode_all(&self, events: &[Envelope]) -> Vec<Encoded> {
+        events.iter().map(|event| Ok((self.topics.render(event)?, encode(event, &self.config)?))).collect()
+    }
+
+    /// Limits a pause to the event's topic if the error may not concern the template's other topics. Throughput quotas
+    /// apply to each FIFO topic, but to all standard topics of an account together.
+    fn scoped(&self, error: PublishError, event: &Envelope) -> PublishError {
+        let is_about_topic = match error.kind() {
+            ErrorKind::Misconfigured => true,
+            ErrorKind::Throttled => self.config.is_fifo(),
+            _ => false,
+        };
+        if is_about_topic && !self.topics.is_static() { error.with_topic(self.topic(event)) } else { error }
+    }
+}
+
+#[async_trait]
+impl Publisher for SnsPublisher {
+    fn describe(&self) -> String {
+        format!("SNS topic `{}`", self.topics.name())
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
+        if self.config.is_fifo() { capabilities.deduplicating_silently() } else { capabilities }
+    }
+
+    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
+        let rendered = if self.topics.is_static() { None } else { self.topics.render(event).ok() };
+        rendered.map_or(Cow::Borrowed(self.config.topic_arn.as_str()), Cow::Owned)
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        let report = self.sender.publish(&self.transmitter, self.encode_all(events)).await;
+        let outcomes = report.into_outcomes(events.len()).into_iter().zip(events);
+        outcomes.map(|(outcome, event)| outcome.map_err(|error| self.scoped(error, event))).collect()
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        self.sender.check_open()?;
+        self.probe.check(&self.config, &self.topics).await
+    }
+
+    async fn close(&self) {
+        self.sender.close().await;
+    }
+}
+
+impl fmt::Debug for SnsPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SnsPublisher").field("config", &self.config).finish_non_exhaustive()
+    }
+}

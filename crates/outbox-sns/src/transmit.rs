@@ -1,0 +1,60 @@
+//! Sends one batch with `PublishBatch`.
+
+use std::collections::HashMap;
+
+use async_trait::async_trait;
+use aws_sdk_sns::Client;
+use aws_sdk_sns::config::Builder;
+use aws_sdk_sns::error::BuildError;
+use aws_sdk_sns::types::{MessageAttributeValue, PublishBatchRequestEntry};
+use outbox_aws::encode::{Message, STRING};
+use outbox_aws::response::entry_id;
+use outbox_aws::sender::{Reply, Transmit};
+
+use crate::config::SnsConfig;
+use crate::connection::request_overrides;
+use crate::error::SNS;
+use crate::response::outcomes;
+
+/// Sends batches to topics.
+pub(crate) struct Transmitter {
+    client: Client,
+    overrides: Builder,
+}
+
+impl Transmitter {
+    pub(crate) fn new(client: Client, config: &SnsConfig) -> Self {
+        Self { client, overrides: request_overrides(config) }
+    }
+}
+
+#[async_trait]
+impl Transmit for Transmitter {
+    async fn request(&self, target: &str, messages: &[Message]) -> Reply {
+        let entries: Result<Vec<_>, BuildError> =
+            messages.iter().enumerate().map(|(index, message)| entry(index, message)).collect();
+        let entries = match entries {
+            Ok(entries) => entries,
+            Err(error) => return Reply::unbuildable(&SNS, error),
+        };
+        let request = self.client.publish_batch().topic_arn(target).set_publish_batch_request_entries(Some(entries));
+        match Box::pin(request.customize().config_override(self.overrides.clone()).send()).await {
+            Ok(response) => Reply::PerEntry(outcomes(messages.len(), &response)),
+            Err(error) => Reply::failed(&SNS, error),
+        }
+    }
+}
+
+fn entry(index: usize, message: &Message) -> Result<PublishBatchRequestEntry, BuildError> {
+    let mut attributes = HashMap::with_capacity(message.attributes.len());
+    for (name, value) in &message.attributes {
+        let value = MessageAttributeValue::builder().data_type(STRING).string_value(value).build()?;
+        attributes.insert(name.clone(), value);
+    }
+    let entry = PublishBatchRequestEntry::builder().id(entry_id(index)).message(&message.body);
+    entry
+        .set_message_attributes(Some(attributes))
+        .set_message_group_id(message.group_id.clone())
+        .set_message_deduplication_id(message.deduplication_id.clone())
+        .build()
+}
