@@ -55,6 +55,7 @@ mod buckets;
 mod condition;
 mod config_error;
 mod decode;
+mod destination_stats;
 mod envelope;
 mod error;
 mod event;
@@ -81,6 +82,7 @@ pub use buckets::{Buckets, fair_share};
 pub use condition::{BreakerState, Condition, RouteReport};
 pub use config_error::{ConfigError, Errors};
 pub use decode::{Decode, TypeNames};
+pub use destination_stats::DestinationStats;
 pub use envelope::Envelope;
 pub use error::{ErrorKind, PublishError};
 pub use event::{

@@ -3,10 +3,11 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::{Envelope, ErrorKind, PublishError};
+use crate::{DestinationStats, Envelope, ErrorKind, PublishError};
 
 /// The ordering guarantees, deduplication support and size limit of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,6 +234,12 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     fn describe(&self) -> String {
         let name = std::any::type_name::<Self>().split('<').next().unwrap_or_default();
         name.rsplit("::").next().unwrap_or_default().to_owned()
+    }
+
+    /// Returns the statistics of each destination, if the publisher sends every event to several. The relay exports
+    /// them as metrics. The list must not change, and a wrapper should forward it. Default: empty.
+    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
+        Vec::new()
     }
 
     /// Returns the topic that an event is sent to. The relay uses it to tell which events a paused topic affects, for

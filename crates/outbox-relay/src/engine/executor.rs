@@ -22,7 +22,7 @@ use crate::telemetry::Counters;
 #[cfg_attr(not(feature = "postgres"), expect(unreachable_pub, reason = "exported with the PostgreSQL outboxes"))]
 pub const NAME_HEADER: &str = "outbox-name";
 
-const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Executor {

@@ -24,13 +24,14 @@ mod route;
 mod task;
 mod window;
 
+pub(crate) use self::executor::MAX_PROBE_TIMEOUT;
 pub use self::idle::Rest;
 pub use self::relay::{Relay, RelayBuilder, RelayHealth, RouteError};
 pub use self::route::Route;
 pub use self::task::RunError;
 pub(crate) use self::task::panic_text;
 
-#[cfg(feature = "postgres")]
+#[cfg_attr(not(feature = "postgres"), allow(unreachable_pub, reason = "only `outboxes` exports it"))]
 pub use self::executor::NAME_HEADER;
 #[cfg(feature = "postgres")]
 pub(crate) use self::{idle::IdleWatch, relay::check as check_routes};

@@ -78,6 +78,7 @@ impl Route {
         let (wakeup, mut reporter) = (Box::new(PollWakeup::new(config.poll_interval)), Reporter::new(&config.name));
         reporter.is_turn = outbox.is_some();
         let counters = Arc::clone(&reporter.counters);
+        counters.recorded.watch_destinations(&publisher.destination_stats());
         let executor = Executor { config, store, publisher, counters, isolation_lock, outbox };
         Self { executor: Arc::new(executor), selection, wakeup, reporter, idle: None }
     }

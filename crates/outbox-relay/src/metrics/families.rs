@@ -68,6 +68,12 @@ families! {
         "Times this relay lost its lease without releasing it.";
     WAKEUPS = "outbox_wakeups_total", Counter, ["route", "cause"],
         "Reads of an idle route by cause: poll, doorbell (a commit notification) or check (before and periodically during sleep).";
+    DESTINATION_ACKS = "outbox_destination_acknowledged_total", Counter, ["route", "destination"],
+        "With fan-out: events acknowledged by each destination.";
+    DESTINATION_ERRORS = "outbox_destination_errors_total", Counter, ["route", "destination", "kind"],
+        "With fan-out: publish failures at each destination, by error kind.";
+    DESTINATION_UP = "outbox_destination_up", Gauge, ["route", "destination"],
+        "With fan-out: 0 if the latest publish or health check showed an outage of the destination. Omitted until this relay has used it.";
     PENDING = "outbox_events_pending", Gauge, ["route"],
         "Committed events not yet acknowledged, across all routes. Estimated above 10,000.";
     PENDING_ESTIMATED = "outbox_events_pending_estimated", Gauge, ["route"],

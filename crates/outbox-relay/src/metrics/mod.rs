@@ -179,6 +179,7 @@ pub fn render(relay: &RelayHealth, outside: &Outside) -> String {
     let mut text = Text::default();
     let routes = relay.routes();
     counters(&mut text, routes);
+    destinations(&mut text, routes);
     database(&mut text, &outside.database);
     gauges(&mut text, routes);
     let owns = |route: &RouteHealth| route.status().owner;
@@ -263,6 +264,33 @@ fn counters(text: &mut Text, routes: &[RouteHealth]) {
         for cause in WakeCause::ALL.iter().map(|cause| cause.as_str()) {
             let count = causes.get(cause).copied().unwrap_or(0);
             text.count(&families::WAKEUPS, &[route.name(), cause], count);
+        }
+    }
+}
+
+/// Writes the families of fan-out routes, or nothing if there is no such route.
+fn destinations(text: &mut Text, routes: &[RouteHealth]) {
+    let mut all = Vec::new();
+    for route in routes {
+        all.extend(route.counters().recorded.destinations().iter().map(|stats| (route.name(), stats)));
+    }
+    if all.is_empty() {
+        return;
+    }
+    text.family(&families::DESTINATION_ACKS);
+    for &(route, stats) in &all {
+        text.count(&families::DESTINATION_ACKS, &[route, stats.name()], stats.acknowledged());
+    }
+    text.family(&families::DESTINATION_ERRORS);
+    for &(route, stats) in &all {
+        for (kind, count) in stats.errors() {
+            text.count(&families::DESTINATION_ERRORS, &[route, stats.name(), kind], count);
+        }
+    }
+    text.family(&families::DESTINATION_UP);
+    for &(route, stats) in &all {
+        if let Some(is_up) = stats.is_up() {
+            text.count(&families::DESTINATION_UP, &[route, stats.name()], is_up.into());
         }
     }
 }

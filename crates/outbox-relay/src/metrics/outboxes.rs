@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::text::Text;
-use super::{ALL_ROUTES, Outside, counters, database, families, flag, histograms, retention};
+use super::{ALL_ROUTES, Outside, counters, database, destinations, families, flag, histograms, retention};
 use crate::{Gauges, RouteHealth};
 
 /// The most outboxes that one family names.
@@ -36,6 +36,7 @@ const GAUGES: [(&families::Family, PickGauge); 4] = [
 pub(crate) fn render(routes: &[RouteHealth], outside: &Outside, figures: &OutboxFigures<'_>) -> String {
     let mut text = Text::default();
     counters(&mut text, routes);
+    destinations(&mut text, routes);
     database(&mut text, &outside.database);
     for (family, pick) in GAUGES {
         text.family(family);

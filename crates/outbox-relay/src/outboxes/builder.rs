@@ -159,6 +159,9 @@ impl PgOutboxesBuilder {
         let finders = finders.collect::<Result<Vec<_>, _>>()?;
         let routes = self.turns.routes.iter().map(|(config, _)| config.name.as_str());
         let health = PgOutboxesHealth::new(budget, routes, finders.len());
+        for (route, (_, publisher)) in self.turns.routes.iter().enumerate() {
+            health.board().watch_destinations(route, publisher.as_ref());
+        }
         let supervisor = Supervisor::new(self.turns, options, finders.len(), health.clone());
         Ok(PgOutboxes {
             supervisor,

@@ -1,10 +1,10 @@
 //! A route's labelled counters and histograms. Their size is bounded regardless of event data.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
-use outbox_core::{ErrorKind, WakeCause};
+use outbox_core::{DestinationStats, ErrorKind, WakeCause};
 
 use super::histogram::Histogram;
 
@@ -27,6 +27,8 @@ pub(crate) struct Recorded {
     failures: Mutex<HashMap<String, ByKind>>,
     dead: Mutex<ByKind>,
     wakeups: Mutex<ByKind>,
+    /// Owned by the publisher, which counts for all outboxes that share it.
+    destinations: OnceLock<Vec<Arc<DestinationStats>>>,
     pub(crate) reads: Histogram,
     pub(crate) publishes: Histogram,
     pub(crate) deliveries: Histogram,
@@ -37,6 +39,16 @@ impl Recorded {
     /// Counts a publish failure.
     pub(crate) fn failed(&self, event_type: &str, kind: ErrorKind) {
         self.add_failures(event_type, kind.as_str(), 1);
+    }
+
+    /// Sets the statistics of the publisher's destinations. Later calls have no effect.
+    pub(crate) fn watch_destinations(&self, destinations: &[Arc<DestinationStats>]) {
+        self.destinations.get_or_init(|| destinations.to_vec());
+    }
+
+    /// The statistics of each destination of a fan-out; empty for other routes.
+    pub(crate) fn destinations(&self) -> &[Arc<DestinationStats>] {
+        self.destinations.get().map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Adds the counts of `other`.

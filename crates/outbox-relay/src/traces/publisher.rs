@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher};
+use outbox_core::{
+    Capabilities, DestinationStats, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher,
+};
 use tokio::time::Instant;
 
 use super::context::Context;
@@ -44,6 +46,10 @@ impl TracedPublisher {
 impl Publisher for TracedPublisher {
     fn describe(&self) -> String {
         self.inner.describe()
+    }
+
+    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
+        self.inner.destination_stats()
     }
 
     fn capabilities(&self) -> Capabilities {

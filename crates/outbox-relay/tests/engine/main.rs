@@ -10,6 +10,7 @@ mod crashes;
 mod crashing_events;
 mod database;
 mod delivery;
+mod fan_out;
 mod fixture;
 mod flapping;
 mod history;

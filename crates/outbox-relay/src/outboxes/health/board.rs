@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use outbox_core::Publisher;
 use outbox_pg::outboxes::{Backlog, Database, Notice};
 use outbox_pg::{PgConfig, SchemaName};
 use tokio::time::Instant;
@@ -149,6 +150,11 @@ impl Board {
         }
     }
 
+    /// Includes the statistics of a fan-out's destinations in the route's metrics.
+    pub(in crate::outboxes) fn watch_destinations(&self, route: usize, publisher: &dyn Publisher) {
+        self.routes[route].ended.counters().recorded.watch_destinations(&publisher.destination_stats());
+    }
+
     pub(in crate::outboxes) fn set_destination(&mut self, route: usize, problem: Option<String>) {
         let Route { ended, problem: current } = &mut self.routes[route];
         match change(current, problem) {
@@ -258,6 +264,7 @@ impl Board {
         let total = |(index, route): (usize, &Route)| {
             let total = Reporter::new(route.ended.name()).health();
             total.counters().absorb(route.ended.counters());
+            total.counters().recorded.watch_destinations(route.ended.counters().recorded.destinations());
             total.gauges().breaker.store(if route.problem.is_some() { 2 } else { 0 }, Relaxed);
             for running in self.turns.values().filter_map(|turn| turn.routes().get(index)) {
                 total.counters().absorb(running.counters());

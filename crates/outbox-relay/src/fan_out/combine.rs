@@ -1,0 +1,59 @@
+//! Combines the capabilities and errors of several destinations. Pure.
+
+use outbox_core::{Capabilities, ErrorKind, PublishError};
+
+/// Returns the guarantees that both destinations give, and the lower of each limit.
+pub(super) fn capabilities(mut one: Capabilities, other: Capabilities) -> Capabilities {
+    let lower = |one: Option<usize>, other: Option<usize>| one.into_iter().chain(other).min();
+    one.keeps_order_in_batch &= other.keeps_order_in_batch;
+    one.deduplicates &= other.deduplicates;
+    one.reports_duplicates &= other.reports_duplicates;
+    one.pipelines_batches &= other.pipelines_batches;
+    one.max_event_bytes = lower(one.max_event_bytes, other.max_event_bytes);
+    one.max_requests = lower(one.max_requests, other.max_requests);
+    one.max_requests_per_topic = lower(one.max_requests_per_topic, other.max_requests_per_topic);
+    one
+}
+
+/// Returns the error that blames the event least, with the messages of the others appended.
+pub(super) fn errors(mut errors: Vec<PublishError>) -> Option<PublishError> {
+    errors.sort_by_key(blame);
+    let mut errors = errors.into_iter();
+    let first = errors.next()?;
+    let others = errors.filter(|error| !error.is_deferred());
+    let detail = others.fold(first.report(), |detail, other| format!("{detail}; {}", other.report()));
+    Some(first.with_detail(detail))
+}
+
+/// What an error costs the event, from least to most. The event must outlive every error but the last, or a destination
+/// that could still accept it would lose it.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Blame {
+    Unavailable,
+    /// The whole destination refuses events.
+    Destination,
+    Topic,
+    /// Uses an attempt only if the event keeps losing its acknowledgement when it is sent alone.
+    Unconfirmed,
+    /// The event was not sent, so it must be offered again before another destination's failure counts.
+    Deferred,
+    /// Uses an attempt only while other events succeed.
+    Ambiguous,
+    Attempt,
+    DeadLetter,
+}
+
+fn blame(error: &PublishError) -> Blame {
+    match error.kind() {
+        _ if error.is_deferred() => Blame::Deferred,
+        ErrorKind::Unavailable => Blame::Unavailable,
+        ErrorKind::Rejected => Blame::DeadLetter,
+        ErrorKind::Failed | ErrorKind::Misconfigured | ErrorKind::Unconfirmed if error.is_ambiguous() => {
+            Blame::Ambiguous
+        }
+        ErrorKind::Failed => Blame::Attempt,
+        _ if error.topic().is_some() => Blame::Topic,
+        ErrorKind::Unconfirmed => Blame::Unconfirmed,
+        _ => Blame::Destination,
+    }
+}

@@ -1,0 +1,231 @@
+//! A publisher that sends every event to several destinations.
+
+mod combine;
+mod destination;
+mod progress;
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use outbox_core::{
+    Capabilities, ConfigError, DestinationStats, Envelope, Outcome, PublishError, PublishReport, Publisher, Receipt,
+};
+
+use self::destination::Destination;
+use self::progress::{Acks, Progress};
+use crate::engine::MAX_PROBE_TIMEOUT;
+
+/// How the description of every fan-out begins.
+pub(crate) const DESCRIPTION_PREFIX: &str = "fan-out to ";
+
+/// How long before the relay's own timeout a call is abandoned, so that the error can name the destination.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
+
+/// Publishes every event to several named destinations concurrently, and acknowledges it once all of them have.
+///
+/// Each destination receives an aggregate's events in order. One that is down holds the route for all of them.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use outbox_core::Publisher;
+/// use outbox_relay::{ConfigError, FanOut, RouteConfig};
+///
+/// fn both(route: &RouteConfig, old: Arc<dyn Publisher>, new: Arc<dyn Publisher>) -> Result<FanOut, ConfigError> {
+///     Ok(FanOut::new([("old", old), ("new", new)])?.with_publish_timeout(route.publish_timeout))
+/// }
+/// ```
+///
+/// # Retries
+/// A retry goes only to the destinations that have not acknowledged the event. This is tracked in memory, for the
+/// 50,000 most recent incomplete events at least. Beyond that, or after a restart or takeover, the other destinations
+/// receive a duplicate. A redriven or replayed event goes to all destinations.
+///
+/// If several destinations fail an event, the error names them all and has the kind that is least likely to use an
+/// attempt. An event is therefore not dead-lettered by one destination while another is unavailable.
+///
+/// # Cancel safety
+/// A dropped `publish` future keeps the acknowledgements of the destinations that had already returned.
+#[derive(Debug)]
+pub struct FanOut {
+    destinations: Vec<Destination>,
+    capabilities: Capabilities,
+    progress: Progress,
+    timeout: Option<Duration>,
+}
+
+impl FanOut {
+    /// The maximum number of destinations.
+    pub const MAX_DESTINATIONS: usize = Acks::CAPACITY;
+
+    /// Combines publishers. Each name identifies its destination in errors and metrics.
+    ///
+    /// # Errors
+    /// Fails unless there are 1 to 16 destinations with unique names of 1 to 63 bytes without control characters.
+    pub fn new(
+        destinations: impl IntoIterator<Item = (impl Into<String>, Arc<dyn Publisher>)>,
+    ) -> Result<Self, ConfigError> {
+        let destinations: Vec<Destination> =
+            destinations.into_iter().map(|(name, publisher)| Destination::new(name.into(), publisher)).collect();
+        for (index, destination) in destinations.iter().enumerate() {
+            check_name(destination.name(), destinations[..index].iter().map(Destination::name))?;
+        }
+        let count = destinations.len();
+        let capabilities = destinations.iter().map(|destination| destination.publisher.capabilities());
+        let capabilities = capabilities.reduce(combine::capabilities).filter(|_| count <= Self::MAX_DESTINATIONS);
+        let Some(capabilities) = capabilities else {
+            let problem = format!("must have 1 to {} entries, got {count}", Self::MAX_DESTINATIONS);
+            return Err(ConfigError::new("destination", problem));
+        };
+        Ok(Self { destinations, capabilities, progress: Progress::default(), timeout: None })
+    }
+
+    /// Tells the fan-out its route's [`publish_timeout`](crate::RouteConfig::publish_timeout). A destination that hangs
+    /// is then abandoned just before that timeout, with an error that names it. By default, the relay cancels the whole
+    /// call and its error names no destination.
+    #[must_use]
+    pub const fn with_publish_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    async fn call(&self, events: &[Envelope], in_order: bool) -> PublishReport {
+        let before = self.progress.recall(events);
+        let calls = (0..self.destinations.len()).map(|index| self.send(index, events, &before, in_order));
+        let results = join_all(calls).await;
+        let mut states: Vec<_> = before.into_iter().map(|acks| (acks, Vec::new())).collect();
+        for (index, result) in results.into_iter().enumerate() {
+            // The panic was delayed so that the other destinations could finish. The relay now resends each event alone.
+            let outcomes = result.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
+            let sent = states.iter_mut().filter(|(acks, _)| !acks.contains(index));
+            for ((acks, errors), outcome) in sent.zip(outcomes) {
+                match outcome {
+                    Ok(receipt) => acks.insert(index, &receipt),
+                    Err(error) => errors.push((&self.destinations[index], error)),
+                }
+            }
+        }
+        let is_ordered = in_order || self.capabilities.keeps_order_in_batch;
+        let mut stopped = HashSet::new();
+        let mut outcomes: Vec<Outcome> = Vec::with_capacity(events.len());
+        for (event, (acks, errors)) in events.iter().zip(states) {
+            let aggregate = (&event.aggregate_type, &event.aggregate_id);
+            let errors = errors.into_iter().map(|(destination, error)| self.relabel(destination, event, error));
+            outcomes.push(match combine::errors(errors.collect()) {
+                Some(error) => {
+                    stopped.insert(aggregate);
+                    Err(error)
+                }
+                // A predecessor can fail at a destination that has this event if its acknowledgement was forgotten.
+                None if is_ordered && stopped.contains(&aggregate) => Err(PublishError::deferred()),
+                None => Ok(acks.receipt()),
+            });
+        }
+        self.progress.forget(acknowledged(events, &outcomes).map(|(event, _)| event));
+        outcomes.into_iter().collect()
+    }
+
+    /// Sends one destination the events that it has not acknowledged, and returns their outcomes or a panic message.
+    async fn send(
+        &self,
+        index: usize,
+        events: &[Envelope],
+        before: &[Acks],
+        in_order: bool,
+    ) -> Result<Vec<Outcome>, String> {
+        let unsent: Cow<'_, [Envelope]> = if before.iter().any(|acks| acks.contains(index)) {
+            let unsent = events.iter().zip(before).filter(|(_, acks)| !acks.contains(index));
+            Cow::Owned(unsent.map(|(event, _)| event.clone()).collect())
+        } else {
+            Cow::Borrowed(events)
+        };
+        if unsent.is_empty() {
+            return Ok(Vec::new());
+        }
+        let limit = self.timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(TIMEOUT_MARGIN));
+        let outcomes = self.destinations[index].publish(&unsent, in_order, limit).await?;
+        self.progress.remember(index, acknowledged(&unsent, &outcomes));
+        Ok(outcomes)
+    }
+
+    /// Names the destination in its error, and replaces its topic with the combined one, which the relay pauses.
+    fn relabel(&self, destination: &Destination, event: &Envelope, error: PublishError) -> PublishError {
+        let is_about_topic = error.topic().is_some_and(|topic| destination.publisher.topic(event) == topic);
+        destination.label(if is_about_topic { error.with_topic(self.topic(event)) } else { error })
+    }
+
+    fn list(&self, entry: impl Fn(&Destination) -> String) -> String {
+        self.destinations.iter().map(entry).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// Validates a destination's name, given the names before it.
+pub(crate) fn check_name<'a>(name: &str, earlier: impl IntoIterator<Item = &'a str>) -> Result<(), ConfigError> {
+    let problem = if name.trim().is_empty() || name.len() > 63 || name.contains(char::is_control) {
+        format!("must be 1 to 63 bytes without control characters, got {} bytes", name.len())
+    } else if earlier.into_iter().any(|other| other == name) {
+        format!("`{name}` is the name of an earlier destination")
+    } else {
+        return Ok(());
+    };
+    Err(ConfigError::new("name", problem))
+}
+
+fn acknowledged<'a>(
+    events: &'a [Envelope],
+    outcomes: &'a [Outcome],
+) -> impl Iterator<Item = (&'a Envelope, &'a Receipt)> {
+    events.iter().zip(outcomes).filter_map(|(event, outcome)| Some((event, outcome.as_ref().ok()?)))
+}
+
+#[async_trait]
+impl Publisher for FanOut {
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities
+    }
+
+    fn describe(&self) -> String {
+        let entry =
+            |destination: &Destination| format!("{} ({})", destination.name(), destination.publisher.describe());
+        format!("{DESCRIPTION_PREFIX}{}", self.list(entry))
+    }
+
+    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
+        self.destinations.iter().map(|destination| Arc::clone(&destination.stats)).collect()
+    }
+
+    /// Lists the event's topic at every destination, so two events share a topic only if they do so everywhere.
+    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
+        Cow::Owned(self.list(|destination| format!("{}: {}", destination.name(), destination.publisher.topic(event))))
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        self.call(events, false).await
+    }
+
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        self.destinations.iter().all(|destination| destination.can_batch_in_order(event))
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.call(events, true).await
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        let limit = self.timeout.unwrap_or(Duration::MAX).min(MAX_PROBE_TIMEOUT).saturating_sub(TIMEOUT_MARGIN);
+        let results = join_all(self.destinations.iter().map(|destination| destination.check(limit))).await;
+        combine::errors(results.into_iter().filter_map(Result::err).collect()).map_or(Ok(()), Err)
+    }
+
+    async fn close(&self) {
+        join_all(self.destinations.iter().map(|destination| destination.publisher.close())).await;
+    }
+}
+
+#[cfg(test)]
+mod tests;

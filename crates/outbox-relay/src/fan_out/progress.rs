@@ -1,0 +1,126 @@
+//! Remembers which destinations have acknowledged the events that are not yet complete.
+
+use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use foldhash::HashMap;
+use outbox_core::{Envelope, EventId, Receipt};
+
+use crate::engine::NAME_HEADER;
+
+/// The number of events in each of the two generations. An entry takes about 100 bytes.
+pub(super) const GENERATION_SIZE: usize = 50_000;
+
+/// The destinations that have acknowledged one event, by index.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Acks {
+    destinations: u16,
+    /// Whether any of them confirmed the event as a new message.
+    is_new: bool,
+}
+
+impl Acks {
+    pub(super) const CAPACITY: usize = u16::BITS as usize;
+
+    pub(super) const fn contains(self, destination: usize) -> bool {
+        self.destinations & (1 << destination) != 0
+    }
+
+    pub(super) const fn insert(&mut self, destination: usize, receipt: &Receipt) {
+        self.destinations |= 1 << destination;
+        self.is_new |= !receipt.duplicate;
+    }
+
+    /// The combined receipt, which reports a duplicate only if every destination did.
+    pub(super) const fn receipt(self) -> Receipt {
+        if self.is_new { Receipt::confirmed() } else { Receipt::duplicate() }
+    }
+}
+
+/// Identifies one row of one outbox. A redrive or replay can keep the event ID, but always assigns a new row ID.
+/// Producers choose event IDs, so two outboxes can have both IDs in common.
+#[derive(PartialEq, Eq, Hash)]
+struct Key {
+    outbox: Option<String>,
+    row: i64,
+    event_id: EventId,
+    created_at: SystemTime,
+}
+
+impl Key {
+    fn of(event: &Envelope) -> Self {
+        let outbox = event.headers.get(NAME_HEADER).cloned();
+        Self { outbox, row: event.id, event_id: event.event_id, created_at: event.created_at }
+    }
+}
+
+/// A publisher is not told when an event is dead-lettered, discarded or taken over by another relay, so such entries
+/// must age out. When the young generation is full, it replaces the old one. Losing an entry only causes a duplicate.
+#[derive(Default)]
+struct Generations {
+    young: HashMap<Key, Acks>,
+    old: HashMap<Key, Acks>,
+}
+
+impl Generations {
+    fn take(&mut self, key: &Key) -> Option<Acks> {
+        self.young.remove(key).or_else(|| self.old.remove(key))
+    }
+
+    fn put(&mut self, key: Key, acks: Acks) {
+        if self.young.len() >= GENERATION_SIZE {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.insert(key, acks);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Progress(Mutex<Generations>);
+
+impl Progress {
+    /// Returns each event's acknowledgements so far, and renews its entry so that it does not age out while it is
+    /// being retried.
+    pub(super) fn recall(&self, events: &[Envelope]) -> Vec<Acks> {
+        let mut generations = self.lock();
+        let recall = |event: &Envelope| {
+            let key = Key::of(event);
+            generations.take(&key).inspect(|acks| generations.put(key, *acks)).unwrap_or_default()
+        };
+        events.iter().map(recall).collect()
+    }
+
+    pub(super) fn remember<'a>(&self, destination: usize, events: impl Iterator<Item = (&'a Envelope, &'a Receipt)>) {
+        let mut generations = self.lock();
+        for (event, receipt) in events {
+            let key = Key::of(event);
+            let mut acks = generations.take(&key).unwrap_or_default();
+            acks.insert(destination, receipt);
+            generations.put(key, acks);
+        }
+    }
+
+    pub(super) fn forget<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
+        let mut generations = self.lock();
+        for event in events {
+            generations.take(&Key::of(event));
+        }
+    }
+
+    /// The number of events that are remembered.
+    pub(super) fn count(&self) -> usize {
+        let generations = self.lock();
+        generations.young.len() + generations.old.len()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Generations> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Progress").field("events", &self.count()).finish()
+    }
+}
