@@ -2,7 +2,7 @@
 
 use crate::settings::keys::{Default, Key, Kind, Place, key};
 #[cfg(any(feature = "sns", feature = "sqs"))]
-use crate::settings::{RouteSettings, Table, format_duration};
+use crate::settings::{DestinationSettings, Table, format_duration};
 
 pub(super) const fn access_key_id(place: Place) -> Key {
     key(
@@ -67,12 +67,12 @@ pub(super) const fn max_in_flight(place: Place) -> Key {
 /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
 /// learning which events were acknowledged.
 #[cfg(any(feature = "sns", feature = "sqs"))]
-pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
+pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
     let timeout = table.duration("request_timeout").saturating_mul(2);
-    if timeout < route.config.publish_timeout {
+    if timeout < destination.route.publish_timeout {
         return Vec::new();
     }
-    let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+    let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
     vec![(
         "request_timeout",
         format!("2 × request_timeout ({total}) must be less than publish_timeout ({limit}), to allow for queueing"),

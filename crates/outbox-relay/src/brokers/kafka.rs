@@ -221,29 +221,29 @@ mod publisher {
     use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::{Failure, with_causes};
     use crate::settings::table::Diagnostics;
-    use crate::settings::{Problem, RouteSettings, Table, format_duration};
+    use crate::settings::{DestinationSettings, Problem, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
-    pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
         let timeout =
             table.duration("confirm_timeout").saturating_add(table.duration("connect_timeout").saturating_mul(3));
-        if timeout < route.config.publish_timeout {
+        if timeout < destination.route.publish_timeout {
             return Vec::new();
         }
-        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
         vec![(
             "confirm_timeout",
             format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
         )]
     }
 
-    pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
-        Ok(Arc::new(build_publisher(table, route)?))
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        Ok(Arc::new(build_publisher(table, destination)?))
     }
 
-    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Diagnostics {
-        let built = build_publisher(table, route);
+    pub(super) fn examine(table: &Table, destination: &DestinationSettings) -> Diagnostics {
+        let built = build_publisher(table, destination);
         Box::pin(async move {
             let Ok(publisher) = built else { return Ok(Vec::new()) }; // configuration loading reports this error
             let warnings = publisher.unbatched_topics().await;
@@ -252,9 +252,9 @@ mod publisher {
         })
     }
 
-    fn build_publisher(table: &Table, route: &RouteSettings) -> Result<KafkaPublisher, Failure> {
+    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<KafkaPublisher, Failure> {
         let mut config: KafkaConfig = table.config()?;
-        config.format = route.format.clone();
+        config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
         let chain = Arc::new(AwsCredentials::new().with_region(config.aws_region.as_deref()));
         let publisher = KafkaPublisher::connect_with(config, move |region| msk_credentials(Arc::clone(&chain), region));

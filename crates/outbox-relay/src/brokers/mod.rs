@@ -17,9 +17,10 @@ use std::sync::Arc;
 
 use outbox_core::Publisher;
 
+use crate::FanOut;
 use crate::failure::Failure;
-use crate::settings::RouteSettings;
 use crate::settings::table::{Broker, State};
+use crate::settings::{DestinationSettings, RouteSettings, Settings};
 
 /// Every broker, in the order of the reference page.
 pub(crate) const ALL: &[Broker] = &[
@@ -33,17 +34,17 @@ pub(crate) const ALL: &[Broker] = &[
     webhook::BROKER,
 ];
 
-/// Builds one publisher per route, in order. Must be called within a Tokio runtime.
+/// Builds one publisher per destination, in order. Must be called within a Tokio runtime.
 ///
 /// # Errors
 /// All configuration problems, or the first other failure.
-pub(crate) fn connect(routes: &[RouteSettings]) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
+pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
     let (mut publishers, mut problems) = (Vec::new(), Vec::new());
-    for route in routes {
-        let built = match route.broker.state() {
-            State::Enabled { connect, .. } => reloading::connect(route, connect),
+    for destination in settings.destinations() {
+        let built = match destination.broker.state() {
+            State::Enabled { connect, .. } => reloading::connect(destination, connect),
             // Configuration loading has already rejected this case.
-            State::Disabled => Err(Failure::Failed(format!("{} is not compiled in", route.broker.path()))),
+            State::Disabled => Err(Failure::Failed(format!("{} is not compiled in", destination.broker.path()))),
         };
         match built {
             Ok(publisher) => publishers.push(publisher),
@@ -52,6 +53,32 @@ pub(crate) fn connect(routes: &[RouteSettings]) -> Result<Vec<Arc<dyn Publisher>
         }
     }
     if problems.is_empty() { Ok(publishers) } else { Err(Failure::Config(problems)) }
+}
+
+/// Builds one publisher per route, in order, passing the publisher of each destination through `wrap`.
+///
+/// # Errors
+/// As for [`connect`].
+pub(crate) fn connect_routes(
+    settings: &Settings,
+    wrap: impl Fn(Arc<dyn Publisher>, &DestinationSettings) -> Arc<dyn Publisher>,
+) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
+    let built = connect(settings)?.into_iter().zip(settings.destinations());
+    let mut publishers = built.map(|(publisher, destination)| wrap(publisher, destination));
+    let of_route = |route: &RouteSettings| combine(route, publishers.by_ref().take(route.destinations.len()).collect());
+    settings.routes.iter().map(of_route).collect()
+}
+
+/// Returns the publisher of a route's own broker table, or a fan-out to its named destinations.
+fn combine(route: &RouteSettings, mut publishers: Vec<Arc<dyn Publisher>>) -> Result<Arc<dyn Publisher>, Failure> {
+    let names: Vec<&str> = route.destinations.iter().filter_map(|destination| destination.name.as_deref()).collect();
+    if names.is_empty()
+        && let Some(only) = publishers.pop()
+    {
+        return Ok(only);
+    }
+    let fan_out = FanOut::new(names.into_iter().zip(publishers)).map_err(|error| Failure::failed(&error))?;
+    Ok(Arc::new(fan_out.with_publish_timeout(route.config.publish_timeout)))
 }
 
 #[cfg(test)]

@@ -155,17 +155,17 @@ mod publisher {
 
     use crate::failure::Failure;
     use crate::settings::table::Diagnostics;
-    use crate::settings::{Problem, RouteSettings, Table, format_duration};
+    use crate::settings::{DestinationSettings, Problem, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
-    pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
         let timeout = table.duration("confirm_timeout").saturating_mul(2);
         let timeout = timeout.saturating_add(table.duration("connect_timeout")).saturating_add(QUESTION_TIMEOUT);
-        if timeout < route.config.publish_timeout {
+        if timeout < destination.route.publish_timeout {
             return Vec::new();
         }
-        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
         vec![(
             "confirm_timeout",
             format!(
@@ -174,7 +174,7 @@ mod publisher {
         )]
     }
 
-    pub(super) fn examine(table: &Table, _: &RouteSettings) -> Diagnostics {
+    pub(super) fn examine(table: &Table, _: &DestinationSettings) -> Diagnostics {
         let publisher = table.config().ok().and_then(|config| NatsPublisher::connect(config).ok());
         Box::pin(async move {
             let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
@@ -195,9 +195,9 @@ mod publisher {
         })
     }
 
-    pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
         let mut config: NatsConfig = table.config()?;
-        config.format = route.format.clone();
+        config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
         let publisher = NatsPublisher::connect(config);
         let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;

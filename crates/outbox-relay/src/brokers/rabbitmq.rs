@@ -135,26 +135,26 @@ mod publisher {
     use outbox_rabbitmq::{ConfigError, RabbitMqConfig, RabbitMqPublisher};
 
     use crate::failure::Failure;
-    use crate::settings::{Problem, RouteSettings, Table, format_duration};
+    use crate::settings::{DestinationSettings, Problem, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
-    pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
         let connects = table.duration("connect_timeout").saturating_mul(3);
         let timeout = table.duration("confirm_timeout").saturating_add(connects);
-        if timeout < route.config.publish_timeout {
+        if timeout < destination.route.publish_timeout {
             return Vec::new();
         }
-        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
         vec![(
             "confirm_timeout",
             format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
         )]
     }
 
-    pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
         let mut config: RabbitMqConfig = table.config()?;
-        config.format = route.format.clone();
+        config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
         let publisher = RabbitMqPublisher::connect(config);
         let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;

@@ -15,37 +15,39 @@ use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::failure::Failure;
-use crate::settings::{RouteSettings, Table};
+use crate::settings::{DestinationSettings, Table};
 
 /// How often the credential files are read, and new credentials that the broker refused are checked again. Equal to the
 /// default `probe_max`, so a route whose credentials were revoked recovers as quickly as from any other outage.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-type Connect = fn(&Table, &RouteSettings) -> Result<Arc<dyn Publisher>, Failure>;
+type Connect = fn(&Table, &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure>;
 
 /// Builds a publisher that is rebuilt when its credential files change. Must be called within a Tokio runtime.
-pub(super) fn connect(route: &RouteSettings, connect: Connect) -> Result<Arc<dyn Publisher>, Failure> {
-    let build = move |route: &RouteSettings| {
-        connect(&route.broker, route).map(|publisher| Client { publisher, redactor: route.broker.redactor() })
+pub(super) fn connect(settings: &DestinationSettings, connect: Connect) -> Result<Arc<dyn Publisher>, Failure> {
+    let build = move |settings: &DestinationSettings| {
+        connect(&settings.broker, settings).map(|publisher| Client { publisher, redactor: settings.broker.redactor() })
     };
     // Hash the files before building the publisher, so that a file that changes meanwhile causes another reload.
-    let mut seen = route.broker.files_digest();
-    let (first, name, route) = (build(route)?, route.config.name.clone(), route.clone());
+    let mut seen = settings.broker.files_digest();
+    let (route, destination) = (settings.route.name.clone(), settings.name.clone());
+    let (first, settings) = (build(settings)?, settings.clone());
     let reload = move || {
-        let digest = route.broker.files_digest();
+        let digest = settings.broker.files_digest();
         if std::mem::replace(&mut seen, digest) == digest {
             return None;
         }
-        let client = build(&route).ok();
+        let client = build(&settings).ok();
         if client.is_none() {
             tracing::error!(
-                route = route.config.name,
+                route = settings.route.name,
+                destination = settings.name,
                 "changed credential files are invalid and were not loaded; run `outbox-relay check`"
             );
         }
         client
     };
-    Ok(Arc::new(Reloading::start(name, first, reload)))
+    Ok(Arc::new(Reloading::start(route, destination, first, reload)))
 }
 
 /// A publisher built from one version of the credential files.
@@ -78,10 +80,12 @@ impl Drop for Client {
     }
 }
 
-/// The current client of one route and its possible replacement, shared by publish calls and the reload task.
+/// The current client of one destination and its possible replacement, shared by publish calls and the reload task.
 #[derive(Debug)]
 struct Rotation {
     route: String,
+    /// The name of the destination, if the route fans out.
+    destination: Option<String>,
     state: Mutex<State>,
 }
 
@@ -124,7 +128,7 @@ impl Rotation {
     }
 
     fn propose(&self, client: Client) {
-        tracing::info!(route = self.route, "credential files changed; reconnecting");
+        tracing::info!(route = self.route, destination = self.destination, "credential files changed; reconnecting");
         self.state().candidate = Some(Candidate { client: Arc::new(client), ready: false, logged: None });
     }
 
@@ -141,6 +145,7 @@ impl Rotation {
         if candidate.logged.replace(error.kind()) != Some(error.kind()) {
             tracing::warn!(
                 route = self.route,
+                destination = self.destination,
                 error = error.report(),
                 "new credentials failed; keeping the previous ones and retrying"
             );
@@ -152,7 +157,7 @@ impl Rotation {
         if state.candidate_of(client).is_some() {
             state.candidate = None;
             state.current = Arc::clone(client);
-            tracing::info!(route = self.route, "new credentials accepted");
+            tracing::info!(route = self.route, destination = self.destination, "new credentials accepted");
         }
     }
 }
@@ -182,10 +187,15 @@ struct Reloading {
 }
 
 impl Reloading {
-    fn start(route: String, client: Client, reload: impl FnMut() -> Option<Client> + Send + 'static) -> Self {
+    fn start(
+        route: String,
+        destination: Option<String>,
+        client: Client,
+        reload: impl FnMut() -> Option<Client> + Send + 'static,
+    ) -> Self {
         let first = Arc::clone(&client.publisher);
         let state = Mutex::new(State { current: Arc::new(client), candidate: None });
-        let rotation = Arc::new(Rotation { route, state });
+        let rotation = Arc::new(Rotation { route, destination, state });
         let watcher = AbortOnDropHandle::new(tokio::spawn(watch(Arc::clone(&rotation), reload)));
         Self { first, rotation, watcher }
     }

@@ -90,11 +90,11 @@ mod publisher {
 
     use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::Failure;
-    use crate::settings::{Problem, RouteSettings, Table};
+    use crate::settings::{DestinationSettings, Problem, Table};
 
-    pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
         let mut config: SnsConfig = table.config()?;
-        config.format = route.format.clone();
+        config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
         let publisher = match config.access_key_id {
             Some(_) => SnsPublisher::connect(config),

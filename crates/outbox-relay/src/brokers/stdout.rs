@@ -8,7 +8,7 @@ use outbox_core::Publisher;
 use super::{Broker, State};
 use crate::StdoutPublisher;
 use crate::failure::Failure;
-use crate::settings::{RouteSettings, Table};
+use crate::settings::{DestinationSettings, Table};
 
 pub(super) const BROKER: Broker = Broker {
     name: "stdout",
@@ -29,11 +29,11 @@ const TEMPLATE: &str = "# Prints each event as a line of JSON.
 [route.stdout]
 ";
 
-fn check(_table: &Table, _route: &RouteSettings) -> Vec<(&'static str, String)> {
+fn check(_table: &Table, _destination: &DestinationSettings) -> Vec<(&'static str, String)> {
     Vec::new()
 }
 
-fn connect(table: &Table, _route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
+fn connect(table: &Table, _destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
     let path = table.path();
     if stdout_was_closed() {
         let problem = "stdout is closed, so every event would be lost; redirect it to a file or a pipe";

@@ -186,17 +186,17 @@ mod publisher {
 
     use crate::failure::Failure;
     use crate::settings::table::Diagnostics;
-    use crate::settings::{Problem, RouteSettings, Table, format_duration};
+    use crate::settings::{DestinationSettings, Problem, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
-    pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
         let connects = table.duration("connect_timeout");
         let timeout = table.duration("request_timeout").saturating_add(connects).saturating_add(TURN_PATIENCE);
-        if timeout < route.config.publish_timeout {
+        if timeout < destination.route.publish_timeout {
             return Vec::new();
         }
-        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
         vec![(
             "request_timeout",
             format!(
@@ -205,12 +205,12 @@ mod publisher {
         )]
     }
 
-    pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
-        Ok(Arc::new(build_publisher(table, route)?))
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        Ok(Arc::new(build_publisher(table, destination)?))
     }
 
-    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Diagnostics {
-        let built = build_publisher(table, route);
+    pub(super) fn examine(table: &Table, destination: &DestinationSettings) -> Diagnostics {
+        let built = build_publisher(table, destination);
         Box::pin(async move {
             match built {
                 Ok(publisher) => publisher.examine().await.map(|()| Vec::new()),
@@ -219,9 +219,9 @@ mod publisher {
         })
     }
 
-    fn build_publisher(table: &Table, route: &RouteSettings) -> Result<WebhookPublisher, Failure> {
+    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<WebhookPublisher, Failure> {
         let mut config: WebhookConfig = table.config()?;
-        config.format = route.format.clone();
+        config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
         let publisher = WebhookPublisher::connect(config);
         publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))

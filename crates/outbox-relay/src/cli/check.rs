@@ -8,7 +8,7 @@ use crate::admin::check::Finding;
 use crate::admin::{AdminService, CaptureService};
 use crate::failure::Failure;
 use crate::settings::table::State;
-use crate::settings::{RouteSettings, Settings, Shown, joined};
+use crate::settings::{DestinationSettings, Settings, Shown, joined};
 
 /// The maximum number of routes that one warning names.
 const MAX_NAMES: usize = 5;
@@ -29,17 +29,16 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let mut report = Report { config: show.then(|| settings.shown.clone()), findings: Vec::new() };
     // Publishers validate their own configuration, so they are built even without --connect.
-    let publishers = crate::brokers::connect(&settings.routes)?;
+    let publishers = crate::brokers::connect(settings)?;
     report.findings.push(Finding::new("config", "ok", "the configuration is valid".to_owned()));
     report.splits(settings);
     let warnings = crate::settings::warnings::all(settings);
     report.findings.extend(warnings.into_iter().map(|text| Finding::new("config", "warning", text)));
     report.findings.extend(
         settings
-            .routes
-            .iter()
+            .destinations()
             .zip(&publishers)
-            .filter_map(|(route, publisher)| sample_topic(route, publisher.as_ref())),
+            .filter_map(|(destination, publisher)| sample_topic(destination, publisher.as_ref())),
     );
     if connect {
         report.findings.extend(match settings.outboxes {
@@ -51,8 +50,8 @@ pub(crate) async fn run(
         if settings.outboxes.is_none() && report.findings.iter().any(is_reachable) {
             report.findings.extend(CaptureService::new(settings)?.check().await);
         }
-        for (route, publisher) in settings.routes.iter().zip(&publishers) {
-            report.broker(route, publisher.as_ref()).await;
+        for (destination, publisher) in settings.destinations().zip(&publishers) {
+            report.broker(destination, publisher.as_ref()).await;
         }
     }
     for publisher in publishers {
@@ -68,18 +67,14 @@ pub(crate) async fn run(
 }
 
 /// Renders a sample topic from values that contain dots, to show how they are escaped before any event is sent.
-fn sample_topic(route: &RouteSettings, publisher: &dyn Publisher) -> Option<Finding> {
-    let template = route.broker.text("topic")?;
+fn sample_topic(destination: &DestinationSettings, publisher: &dyn Publisher) -> Option<Finding> {
+    let template = destination.broker.text("topic")?;
     let headers = template.split("{header:").skip(1).filter_map(|rest| rest.split('}').next());
     let event = NewEvent::new("order", "42", "order.placed", Payload::raw_json("{}"));
     let event = headers.fold(event, |event, name| event.with_header(name.trim_end_matches(":tokens"), "header.value"));
     let event = Envelope::new(1, uuid::Uuid::nil().into(), event);
-    let (name, topic) = (&route.config.name, publisher.topic(&event));
-    Some(Finding::new(
-        "config",
-        "ok",
-        format!("route `{name}`: sample topic for event `order.placed` of order 42: `{topic}`"),
-    ))
+    let (label, topic) = (destination.label(), publisher.topic(&event));
+    Some(Finding::new("config", "ok", format!("{label}: sample topic for event `order.placed` of order 42: `{topic}`")))
 }
 
 impl Report {
@@ -106,23 +101,20 @@ impl Report {
         }
     }
 
-    async fn broker(&mut self, settings: &RouteSettings, publisher: &dyn Publisher) {
-        let route = &settings.config.name;
+    async fn broker(&mut self, settings: &DestinationSettings, publisher: &dyn Publisher) {
+        let label = settings.label();
         let checked = match (publisher.check().await, settings.broker.state()) {
             (Ok(()), State::Enabled { examine: Some(examine), .. }) => examine(&settings.broker, settings).await,
             (checked, _) => checked.map(|()| Vec::new()),
         };
-        self.findings.extend(
-            checked.iter().flatten().map(|text| Finding::new("broker", "warning", format!("route `{route}`: {text}"))),
-        );
+        self.findings
+            .extend(checked.iter().flatten().map(|text| Finding::new("broker", "warning", format!("{label}: {text}"))));
         let item = match checked {
-            Ok(_) => Finding::new("broker", "ok", format!("route `{route}`: the destination is reachable")),
+            Ok(_) => Finding::new("broker", "ok", format!("{label}: the destination is reachable")),
             Err(error) if error.kind() == ErrorKind::Throttled => {
-                Finding::new("broker", "warning", format!("route `{route}`: {}", error.report()))
+                Finding::new("broker", "warning", format!("{label}: {}", error.report()))
             }
-            Err(error) => {
-                Finding::new("broker", "error", format!("route `{route}`: {}: {}", error.kind(), error.report()))
-            }
+            Err(error) => Finding::new("broker", "error", format!("{label}: {}: {}", error.kind(), error.report())),
         };
         self.findings.push(item);
     }

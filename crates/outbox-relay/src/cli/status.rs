@@ -9,6 +9,7 @@ use crate::admin::response::{Count, Owner, Status};
 use crate::admin::{AdminService, CaptureService};
 use crate::escape::one_line;
 use crate::failure::Failure;
+use crate::fan_out::DESCRIPTION_PREFIX;
 use crate::settings::Settings;
 
 #[derive(Serialize)]
@@ -20,15 +21,23 @@ struct Report {
     /// Why the state of a configured capture could not be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     capture_error: Option<String>,
+    /// Each route that fans out, with its destinations.
+    #[serde(skip)]
+    fan_outs: Vec<String>,
 }
 
 pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), Failure> {
-    let status = admin.status().await?;
+    let (status, routes) = admin.overview().await?;
+    let mut fan_outs = Vec::new();
+    for route in &routes.items {
+        let lists = route.destinations.iter().filter_map(|description| description.strip_prefix(DESCRIPTION_PREFIX));
+        fan_outs.extend(lists.map(|destinations| format!("{}: {destinations}", route.name)));
+    }
     let (capture, capture_error) = match CaptureService::new(settings)?.status_if_used().await {
         Ok(capture) => (capture, None),
         Err(error) => (None, Some(error.to_string())),
     };
-    let report = Report { status, capture, capture_error };
+    let report = Report { status, capture, capture_error, fan_outs };
     print(output, &text(&report, admin.takes_turns()), &report)
 }
 
@@ -48,6 +57,9 @@ fn text(report: &Report, takes_turns: bool) -> String {
     }
     if !status.paused_routes.is_empty() {
         line("paused routes", status.paused_routes.join(", "));
+    }
+    for destinations in &report.fan_outs {
+        line("fan-out", destinations.clone());
     }
     if let Some(capture) = &report.capture {
         let running = || format!("running, {} bytes behind", capture.lag_bytes.unwrap_or_default());

@@ -7,6 +7,9 @@ mod server;
 mod signals;
 mod traces;
 
+use std::sync::Arc;
+
+use outbox_core::Publisher;
 use tokio_util::sync::CancellationToken;
 
 use self::server::Server;
@@ -86,8 +89,8 @@ impl AnyRelay {
     fn build(settings: &Settings, traces: &Tracer) -> Result<Self, Failure> {
         let Some(many) = &settings.outboxes else { return Ok(Self::One(Box::new(build_relay(settings, traces)?))) };
         let mut relay = outboxes::builder(settings, many);
-        for (route, publisher) in settings.routes.iter().zip(brokers::connect(&settings.routes)?) {
-            relay = relay.route(route.config.clone(), traces.wrap(publisher, route));
+        for (route, publisher) in settings.routes.iter().zip(publishers(settings, traces)?) {
+            relay = relay.route(route.config.clone(), publisher);
         }
         Ok(Self::Many(Box::new(relay.build().map_err(invalid)?)))
     }
@@ -101,6 +104,10 @@ impl AnyRelay {
             }
         }
     }
+}
+
+fn publishers(settings: &Settings, traces: &Tracer) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
+    brokers::connect_routes(settings, |publisher, destination| traces.wrap(publisher, destination))
 }
 
 fn invalid(errors: Errors<ConfigError>) -> Failure {
@@ -127,10 +134,8 @@ fn build_relay(settings: &Settings, traces: &Tracer) -> Result<PgRelay, Failure>
     if let Some(capture) = &settings.capture {
         relay = relay.with_capture(capture.clone());
     }
-    for (route, publisher) in settings.routes.iter().zip(brokers::connect(&settings.routes)?) {
-        relay = relay
-            .route(route.config.clone(), traces.wrap(publisher, route))
-            .with_destination(&route.config.name, route.broker.destination());
+    for (route, publisher) in settings.routes.iter().zip(publishers(settings, traces)?) {
+        relay = relay.route(route.config.clone(), publisher).with_destination(&route.config.name, route.destination());
     }
     relay.build().map_err(invalid)
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use outbox_core::Publisher;
 
 use crate::failure::Failure;
-use crate::settings::{RouteSettings, traces};
+use crate::settings::{DestinationSettings, traces};
 
 pub(super) struct Tracer {
     #[cfg(feature = "traces")]
@@ -24,10 +24,10 @@ impl Tracer {
         })
     }
 
-    pub(super) fn wrap(&self, publisher: Arc<dyn Publisher>, route: &RouteSettings) -> Arc<dyn Publisher> {
+    pub(super) fn wrap(&self, publisher: Arc<dyn Publisher>, destination: &DestinationSettings) -> Arc<dyn Publisher> {
         #[cfg(feature = "traces")]
         if let Some(traces) = &self.traces {
-            return traces.watch(publisher, &route.config.name, route.broker.entry().messaging_system);
+            return traces.watch(publisher, &destination.route.name, destination.broker.entry().messaging_system);
         }
         publisher
     }

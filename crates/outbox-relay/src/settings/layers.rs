@@ -7,7 +7,7 @@ use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use super::keys::{Key, Kind, Place, reserved_key};
-use super::path::{Path, parse_index};
+use super::path::{DESTINATION_KEYS, Path, Scope, parse_index};
 use super::registry::Registry;
 use super::secret_file;
 use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
@@ -49,8 +49,10 @@ pub(crate) struct Found {
 pub(crate) struct Layers {
     pub(super) registry: Registry,
     pub(crate) values: BTreeMap<Path, Found>,
-    /// The origin of each broker table, keyed by route index and broker name.
-    pub(crate) brokers: BTreeMap<(usize, String), Origin>,
+    /// The origin of each broker table, keyed by its route or destination and the broker's name.
+    pub(crate) brokers: BTreeMap<(Scope, String), Origin>,
+    /// Where each `[[route.destination]]` was first mentioned.
+    pub(crate) destinations: BTreeMap<Scope, Origin>,
     /// The indexes of all mentioned routes.
     pub(crate) routes: BTreeSet<usize>,
     /// The file could not be parsed, so missing keys are not reported.
@@ -59,6 +61,17 @@ pub(crate) struct Layers {
 }
 
 impl Layers {
+    /// The `[[route.destination]]` tables of a route, in order.
+    pub(crate) fn destinations_of(&self, route: usize) -> impl Iterator<Item = Scope> {
+        self.destinations.keys().copied().filter(move |scope| scope.route == route)
+    }
+
+    /// The name and origin of each broker table of a route or destination.
+    pub(crate) fn brokers_of(&self, scope: Scope) -> impl Iterator<Item = (&str, &Origin)> {
+        let own = self.brokers.iter().filter(move |((owner, _), _)| *owner == scope);
+        own.map(|((_, name), origin)| (name.as_str(), origin))
+    }
+
     /// Parses a configuration file. Errors never quote its text, which may contain secrets.
     pub(crate) fn add_file(&mut self, path: &str, text: &str) {
         let breaks: Vec<usize> = text.match_indices('\n').map(|(offset, _)| offset).collect();
@@ -150,7 +163,7 @@ impl Layers {
                     self.problems.push(problem.remedy(format!("write `route[0]{below}`, counted from 0")));
                     continue;
                 }
-                path.route = Some(0);
+                path = Path::parse_in(0, &path.key["route.".len()..]);
             }
             if matches!(self.registry.find(&path.key), Some((key, false)) if key.is_secret()) {
                 let problem =
@@ -170,7 +183,7 @@ impl Layers {
             let set = |path: &Path| path.route == Some(next);
             let origin = self.values.iter().find(|(path, _)| set(path)).map(|(_, found)| &found.origin);
             let origin =
-                origin.or_else(|| self.brokers.iter().find(|((index, _), _)| *index == next).map(|(_, at)| at));
+                origin.or_else(|| self.brokers.iter().find(|((scope, _), _)| scope.route == next).map(|(_, at)| at));
             let problem = Problem::new(format!("route[{next}]"), format!("is set, but there is no route[{missing}]"));
             let problem = origin.map_or(problem.clone(), |origin| problem.at(origin));
             self.problems
@@ -184,10 +197,17 @@ impl Layers {
         let paths: Vec<Path> = layer.iter().map(|(path, _)| path.clone()).collect();
         for (path, found) in layer {
             self.routes.extend(path.route);
-            if let (Some(route), Some(broker)) = (path.route, broker_of(&self.registry, &path.key, &found.raw)) {
+            if let Some(problem) = misplaced(&self.registry, &path, &found.origin) {
+                self.problems.push(problem);
+                continue;
+            }
+            if let Some(scope) = path.scope().filter(|scope| scope.destination.is_some()) {
+                self.destinations.entry(scope).or_insert_with(|| found.origin.clone());
+            }
+            if let (Some(scope), Some(broker)) = (path.scope(), broker_of(&self.registry, &path.key, &found.raw)) {
                 // For error messages, record where the broker's table was declared, or else where its first key was
                 // set.
-                let broker = (route, broker.to_owned());
+                let broker = (scope, broker.to_owned());
                 match found.raw {
                     Raw::Table => drop(self.brokers.insert(broker, found.origin.clone())),
                     _ => drop(self.brokers.entry(broker).or_insert_with(|| found.origin.clone())),
@@ -228,12 +248,16 @@ impl Layers {
                     Raw::Bare(members.collect::<serde_json::Value>().to_string())
                 }
                 DeValue::Table(below)
-                    if path.key == "route.match" || broker_of(&self.registry, &path.key, &Raw::Table).is_some() =>
+                    if (path.key == "route.match" && path.destination.is_none())
+                        || broker_of(&self.registry, &path.key, &Raw::Table).is_some() =>
                 {
                     self.add_table(&path, below, origin);
                     Raw::Table
                 }
-
+                DeValue::Array(items) if path.key == "route.destination" && path.destination.is_none() => {
+                    self.add_destinations(table, items, origin);
+                    continue;
+                }
                 DeValue::String(text) => Raw::Quoted(text.clone().into_owned()),
                 DeValue::Integer(number) if number.radix() == 10 => Raw::Integer(number.as_str().to_owned()),
                 DeValue::Array(values) => string_array(values),
@@ -243,6 +267,19 @@ impl Layers {
             layer.push((path, Found { raw, origin: origin(name.span().start) }));
         }
         self.add_layer(layer);
+    }
+
+    fn add_destinations(&mut self, route: &Path, items: &DeArray<'_>, origin: &dyn Fn(usize) -> Origin) {
+        for (index, item) in items.iter().enumerate().take(MAX_PARSED_ROUTES) {
+            let (table, at) = (Path { destination: Some(index), ..route.clone() }, origin(item.span().start));
+            match (item.get_ref(), table.scope()) {
+                (DeValue::Table(entries), Some(scope)) => {
+                    self.destinations.insert(scope, at);
+                    self.add_table(&table, entries, origin);
+                }
+                _ => self.problems.push(Problem::new(table.to_string(), "is not a table").at(&at)),
+            }
+        }
     }
 
     fn unknown_table(&mut self, name: &str, content: &DeValue<'_>, at: &Origin) {
@@ -289,14 +326,40 @@ fn string_array(values: &DeArray<'_>) -> Raw {
     values.iter().map(text).collect::<Option<Vec<_>>>().map_or(Raw::Other("array"), Raw::List)
 }
 
+/// Reports a destination without an index, or a key of the route that is set in a destination.
+fn misplaced(registry: &Registry, path: &Path, origin: &Origin) -> Option<Problem> {
+    let name = path.key.strip_prefix("route.")?.split(['.', '[']).next()?;
+    let problem = |text: &str| Problem::new(path.to_string(), text).at(origin);
+    if path.destination.is_some() {
+        let is_refused = is_route_key(registry, name) && !DESTINATION_KEYS.contains(&name);
+        let remedy = "set it in `[[route]]`, above the first `[[route.destination]]`";
+        return is_refused.then(|| problem("can't be set per destination").remedy(remedy));
+    }
+    if name != "destination" {
+        return None;
+    }
+    let example = Scope { route: path.route?, destination: Some(0) }.path("KEY");
+    let without_index =
+        |form: String| problem("needs a destination index and a key").remedy(format!("write `{form}`, counted from 0"));
+    Some(match origin {
+        Origin::Env(_) => without_index(example.variable()),
+        Origin::Flag => without_index(example.to_string()),
+        Origin::File(..) | Origin::Default => problem("is a list of tables").remedy("write `[[route.destination]]`"),
+    })
+}
+
+/// Whether `route.<name>` is anything but a broker table.
+fn is_route_key(registry: &Registry, name: &str) -> bool {
+    let own = format!("route.{name}");
+    matches!(name, "match" | "destination") || registry.find(&own).is_some() || reserved_key(&own).is_some()
+}
+
 /// The broker named by `route.<broker>` or a key below it.
 fn broker_of<'a>(registry: &Registry, key: &'a str, raw: &Raw) -> Option<&'a str> {
     let rest = key.strip_prefix("route.")?;
     let (name, below) = rest.split_once('.').map_or((rest, None), |(name, below)| (name, Some(below)));
-    let own = format!("route.{name}");
-    let is_key = name == "match" || registry.find(&own).is_some() || reserved_key(&own).is_some();
     let is_table = *raw == Raw::Table || below.is_some();
-    (is_table && !is_key).then_some(name)
+    (is_table && !is_route_key(registry, name)).then_some(name)
 }
 
 /// The path of a variable without its prefix: `RELAY__WINDOW` is `relay.window`, `ROUTE__0__NAME` is `route[0].name`.
@@ -306,7 +369,7 @@ fn env_path(registry: &Registry, rest: &str) -> Result<Path, Problem> {
     let number = |text: &str| parse_index(text).filter(|number| *number < MAX_PARSED_ROUTES);
     match parts.as_slice() {
         ["ROUTE", index, below @ ..] if plain && !below.is_empty() && number(index).is_some() => {
-            Ok(Path::of_route(number(index).unwrap_or_default(), &below.join(".").to_lowercase()))
+            Ok(Path::parse_in(number(index).unwrap_or_default(), &below.join(".").to_lowercase()))
         }
         [table, _, ..] if plain && *table != "ROUTE" => Ok(Path::new(None, parts.join(".").to_lowercase())),
         _ => Err(unknown_variable(registry, &format!("{ENV_PREFIX}{rest}"))),
@@ -315,10 +378,10 @@ fn env_path(registry: &Registry, rest: &str) -> Result<Path, Problem> {
 
 /// Reports a variable that has the relay's prefix but matches no key.
 pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> Problem {
-    // Suggest a variable with the same route index.
+    // Suggest a variable with the same indexes.
     let route = name.strip_prefix(ENV_PREFIX).and_then(|rest| rest.strip_prefix("ROUTE__"));
-    let number: Option<usize> = route.and_then(|rest| rest.split("__").next()).and_then(|text| text.parse().ok());
-    let variable = |key: &String| Path::new(Some(number.unwrap_or(0)), key.clone()).variable();
+    let number = |part: usize| route?.split("__").nth(part)?.parse::<usize>().ok();
+    let variable = |key: &String| Path { route: number(0), destination: number(2), key: key.clone() }.variable();
     let known: Vec<String> = known_keys(registry).iter().map(variable).collect();
     Problem::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
 }

@@ -40,7 +40,7 @@ impl Lookup<'_> {
         let file = path.sibling(format!("{}_file", path.key));
         let set = [&path, &file].into_iter().find_map(|path| self.layers.values.get(path)).map(|found| &found.origin);
         // A missing key has no origin, so report where its broker's table was declared.
-        let broker = table.and_then(|table| Some((table.route?, table.key.strip_prefix("route.")?.to_owned())));
+        let broker = table.and_then(|table| Some((table.scope()?, table.key.strip_prefix("route.")?.to_owned())));
         let set = set.or_else(|| self.layers.brokers.get(&broker?));
         set.map_or(problem.clone(), |origin| problem.at(origin))
     }

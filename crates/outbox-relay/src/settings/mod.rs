@@ -1,6 +1,7 @@
 //! Loads typed settings from a TOML file, the environment and `--set`, in increasing precedence.
 
 mod capture;
+mod destinations;
 mod key_table;
 pub(crate) mod keys;
 mod layers;
@@ -103,6 +104,13 @@ pub(crate) struct Settings {
     pub(crate) shown: Vec<Shown>,
 }
 
+impl Settings {
+    /// The destinations of all routes, in configuration order.
+    pub(crate) fn destinations(&self) -> impl Iterator<Item = &DestinationSettings> {
+        self.routes.iter().flat_map(|route| &route.destinations)
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) schema: SchemaName,
@@ -161,10 +169,38 @@ pub(crate) struct RouteSettings {
     pub(crate) index: usize,
     /// The route's name, filter and delivery settings.
     pub(crate) config: RouteConfig,
+    /// The route's own broker table, or its `[[route.destination]]` tables. Never empty.
+    pub(crate) destinations: Vec<DestinationSettings>,
+}
+
+impl RouteSettings {
+    /// Identifies where the route publishes, without credentials. Relays compare a hash of it.
+    pub(crate) fn destination(&self) -> String {
+        let mut all: Vec<String> =
+            self.destinations.iter().map(|destination| destination.broker.destination()).collect();
+        all.sort_unstable();
+        all.join(" + ")
+    }
+}
+
+/// Everything that is needed to build the publisher for one broker table.
+#[derive(Debug, Clone)]
+pub(crate) struct DestinationSettings {
+    /// The name of the `[[route.destination]]`; `None` for a route's own broker table.
+    pub(crate) name: Option<String>,
+    /// The settings of its route.
+    pub(crate) route: RouteConfig,
     /// The message format.
     pub(crate) format: Format,
-    /// The destination.
     pub(crate) broker: Table,
+}
+
+impl DestinationSettings {
+    /// Names the route and the destination for messages.
+    pub(crate) fn label(&self) -> String {
+        let destination = self.name.as_ref().map(|name| format!(", destination `{name}`")).unwrap_or_default();
+        format!("route `{}`{destination}", self.route.name)
+    }
 }
 
 /// Loads and validates the configuration against the given publisher registry.
@@ -193,7 +229,7 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     layers.add_flags(&inputs.flags);
     layers.check_route_indexes();
     let (mut values, problems) = resolve(&layers);
-    model::choose_topics(&mut values, &layers);
+    destinations::choose_topics(&mut values, &layers);
     #[cfg(feature = "traces")]
     let mut otel = traces::otel::OtelVariables::new(&inputs.env);
     #[cfg(feature = "traces")]

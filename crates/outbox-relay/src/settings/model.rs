@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
 use outbox_core::{Filter, InvalidRoutes, Pattern, Routes, SecretSource};
 use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PasswordSource, PgConfig, SchemaName};
@@ -11,34 +10,15 @@ use outbox_pg::{Partition, PasswordSource, PgConfig, SchemaName};
 use super::capture::parse_tables;
 use super::key_table::KEYS;
 use super::keys::{self, Field, Key, Place, Value};
-use super::layers::Layers;
 use super::lookup::Lookup;
 use super::path::Path;
-use super::resolve::Values;
-use super::table::{State, Table};
 use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
-use super::{outboxes, traces};
+use super::{destinations, outboxes, traces};
 use crate::credentials;
-use crate::failure::Failure;
-use crate::failure::problem::{Origin, Problem, joined, list};
+use crate::failure::problem::Problem;
 use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
 use crate::token::Token;
 use crate::{OnDead, Ordering, RouteConfig};
-
-/// Sets the default `topic` of routes with the Debezium format to that of Debezium's outbox event router, where
-/// existing consumers subscribe.
-pub(super) fn choose_topics(values: &mut Values, layers: &Layers) {
-    for (route, name) in layers.brokers.keys() {
-        let format = values.get(&Path::of_route(*route, "format"));
-        let is_debezium = matches!(format, Some((Value::Text(text), _)) if text == Format::Debezium.as_str());
-        if is_debezium
-            && layers.registry.broker(name).is_some_and(|broker| broker.keys.iter().any(|key| key.name == "topic"))
-        {
-            let topic = || (Value::Text(DEBEZIUM_TOPIC.to_owned()), Origin::Default);
-            values.entry(Path::of_route(*route, &format!("{name}.topic"))).or_insert_with(topic);
-        }
-    }
-}
 
 /// Builds the settings from the values that it dereferences to.
 pub(super) struct Reader<'a>(pub(super) Lookup<'a>);
@@ -271,33 +251,11 @@ impl Reader<'_> {
                 let problem = self.problem(&Path::of_route(index, "name"), problem);
                 problems.push(problem.remedy(format!("use a different name from route[{earlier}]")));
             }
-            let format = self.format(index, problems);
-            let Some(broker) = self.broker(index, problems) else { continue };
-            let route = RouteSettings { index, config, format, broker };
-            if route.broker.entry().is_line_stream && route.format != Format::Plain {
-                let problem = format!("{} supports only `plain`", route.broker.name());
-                problems.push(self.problem(&Path::of_route(index, "format"), problem).remedy("leave it out"));
-            }
-            if let State::Enabled { check, connect, .. } = route.broker.state() {
-                for (name, problem) in check(&route.broker, &route) {
-                    let path = Path::of_route(index, &format!("{}.{name}", route.broker.name()));
-                    problems.push(self.problem(&path, problem));
-                }
-                // Building the publisher validates its configuration without connecting. Ignore failures other than
-                // configuration errors, because startup builds the publisher again and reports them.
-                if let Err(Failure::Config(own)) = connect(&route.broker, &route) {
-                    problems.extend(own.into_iter().map(|problem| self.with_origin(problem)));
-                }
-            }
-            routes.push(route);
-        }
-        for route in routes.iter().filter(|route| route.broker.entry().is_line_stream) {
-            let name = route.broker.name();
-            if let Some(first) = routes.iter().find(|other| other.index < route.index && other.broker.name() == name) {
-                let problem = format!("route[{}] also writes to {name}, and their lines would interleave", first.index);
-                problems.push(Problem::new(route.broker.path(), problem).remedy("keep one of them"));
+            if let Some(destinations) = destinations::read(self, index, &config, problems) {
+                routes.push(RouteSettings { index, config, destinations });
             }
         }
+        destinations::check_line_streams(&routes, problems);
         routes
     }
 
@@ -391,55 +349,6 @@ impl Reader<'_> {
         filter.aggregate_type = patterns("aggregate_type");
         filter.event_type = patterns("event_type");
         filter
-    }
-
-    fn format(&self, index: usize, problems: &mut Vec<Problem>) -> Format {
-        let path = |name: &str| Path::of_route(index, name);
-        // An unknown format has already been reported.
-        let format: Format = self.text(&path("format")).and_then(|text| text.parse().ok()).unwrap_or_default();
-        let source = self.text(&path("cloudevents_source")).unwrap_or_default();
-        if self.is_set(&path("cloudevents_source")) && !matches!(format, Format::CloudEvents(_)) {
-            let problem = self.problem(&path("cloudevents_source"), "requires a CloudEvents format");
-            problems.push(problem.remedy("set `format = \"cloudevents\"`, or leave it out"));
-        }
-        format.clone().with_source(&source).unwrap_or_else(|error| {
-            problems.push(self.problem(&path("cloudevents_source"), error.to_string()));
-            format
-        })
-    }
-
-    fn broker(&self, index: usize, problems: &mut Vec<Problem>) -> Option<Table> {
-        let of_route = self.layers.brokers.keys().filter(|(route, _)| *route == index);
-        let named: Vec<&str> = of_route.map(|(_, name)| name.as_str()).collect();
-        let route = Path::new(Some(index), "route").to_string();
-        let name = match named.as_slice() {
-            [] => {
-                let tables: Vec<String> =
-                    self.layers.registry.compiled_in.iter().map(|name| format!("`[route.{name}]`")).collect();
-                let problem = Problem::new(route, "names no broker");
-                problems.push(problem.remedy(format!("add one of the tables {}", joined(&tables))));
-                return None;
-            }
-            [name] => *name,
-            several => {
-                let problem = format!("names several brokers: {}", list(several));
-                problems.push(Problem::new(route, problem).remedy("keep exactly one of these tables"));
-                return None;
-            }
-        };
-        let broker = self.layers.registry.broker(name)?; // an unknown broker has already been reported
-        let (mut values, mut complete) = (BTreeMap::new(), true);
-        for key in broker.keys {
-            let path = Path::of_route(index, &format!("{name}.{}", key.name));
-            if let (keys::Default::Required(example), false) = (key.default, self.is_set(&path)) {
-                problems.push(self.missing(&path, example));
-            }
-            match self.value(&path) {
-                Some(value) => drop(values.insert(key.name, value)),
-                None => complete &= !matches!(key.default, keys::Default::Required(_)),
-            }
-        }
-        complete.then(|| Table::new(broker, Path::of_route(index, name), values))
     }
 
     /// The text value of a key in the `[[route]]`, falling back to `[relay]`.

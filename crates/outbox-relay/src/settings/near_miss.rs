@@ -31,10 +31,13 @@ fn intended(name: &str, keys: &[String]) -> Option<String> {
     if name.starts_with(ENV_PREFIX) || !given.starts_with("OUTBOX") {
         return None;
     }
-    let index = given.strip_prefix("OUTBOXROUTE").and_then(|rest| rest.split(|c: char| !c.is_ascii_digit()).next());
-    let route: Option<usize> = index.and_then(|index| index.parse().ok());
+    let index_after = |list: &str| {
+        let (_, rest) = given.split_once(list)?;
+        rest.split(|c: char| !c.is_ascii_digit()).next()?.parse::<usize>().ok()
+    };
+    let (route, destination) = (index_after("OUTBOXROUTE"), index_after("DESTINATION"));
     let candidate = |key: &String| {
-        let variable = Path::new(route, key.as_str()).variable();
+        let variable = Path { route, destination, key: key.clone() }.variable();
         let known = letters(&variable);
         (known.len().abs_diff(given.len()) <= 1).then(|| (strsim::damerau_levenshtein(&given, &known), variable))
     };
@@ -58,6 +61,7 @@ mod tests {
             ("outbox__admin__token", "OUTBOX__ADMIN__TOKEN"),
             ("OUTBOX_DATABASE_URI", "OUTBOX__DATABASE__URL"),
             ("OUTBOX_ROUTE_12_NAME", "OUTBOX__ROUTE__12__NAME"),
+            ("OUTBOX_ROUTE_1_DESTINATION_2_NAME", "OUTBOX__ROUTE__1__DESTINATION__2__NAME"),
             ("OUTBOX_ROUTE_STDOUT", "OUTBOX__ROUTE__0__STDOUT"),
         ] {
             assert_eq!(hints(&[name]), [format!("{name}: is ignored; did you mean `{intended}`?")]);

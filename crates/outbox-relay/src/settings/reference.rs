@@ -26,11 +26,15 @@ const TABLES: &[(&str, &str)] = &[
     ),
     (
         "route",
-        "Define 1 to 32 routes, each with exactly one of the broker tables below. An event is published only to the first route that matches it.",
+        "Define 1 to 32 routes, each with exactly one of the broker tables below, or with `[[route.destination]]` tables. An event is published only to the first route that matches it.",
     ),
     (
         "route.match",
         "Event filter with 1 to 100 patterns per list and up to 255 literal bytes per pattern, for example `match = { aggregate_type = [\"order\"], event_type = [\"order.*\"] }`. A route without a filter matches all remaining events. Unmatched events stay in the outbox and are reported by `/readyz` and in the log.",
+    ),
+    (
+        "route.destination",
+        "[Fan-out](routing.md#fan-out): 1 to 16 destinations that each receive all of the route's events. They replace the route's own broker table. Each has a `name` (required, unique in the route, 1 to 63 bytes without control characters) and exactly one of the broker tables below, written as `[route.destination.kafka]`. It may override the route's `format` and `cloudevents_source`.",
     ),
 ];
 
@@ -44,8 +48,11 @@ fn tables() -> Vec<(String, &'static str)> {
 fn page() -> String {
     let mut page = HEAD.to_owned();
     for (table, about) in tables() {
-        let title =
-            if matches!(&*table, "route" | "capture.table") { format!("[[{table}]]") } else { format!("[{table}]") };
+        let title = if matches!(&*table, "route" | "route.destination" | "capture.table") {
+            format!("[[{table}]]")
+        } else {
+            format!("[{table}]")
+        };
         let _ = write!(page, "\n## `{title}`\n\n{about}\n"); // writing to a String can't fail
         let own = |key: &Key| match key.place {
             Place::Table(place) => place == table,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::keys::{Key, Kind, Place, Value, reserved_key};
 use super::layers::{Layers, Raw, known_keys, unknown_variable};
-use super::path::Path;
+use super::path::{DESTINATION_KEYS, Path, Scope};
 use super::registry::Registry;
 use super::secret_file;
 use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem, nearest};
@@ -17,13 +17,13 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
     let registry = &layers.registry;
     let mut problems = Vec::new();
     let mut refused = Vec::new();
-    for ((route, name), origin) in &layers.brokers {
+    for ((scope, name), origin) in &layers.brokers {
         if problems.len() > MAX_PROBLEMS {
             break;
         }
-        if let Some(problem) = registry.check_broker(&Path::of_route(*route, name), name) {
+        if let Some(problem) = registry.check_broker(&scope.path(name), name) {
             problems.push(problem.at(origin));
-            refused.push((*route, format!("route.{name}.")));
+            refused.push((*scope, format!("route.{name}.")));
         }
     }
     let mut values = Values::new();
@@ -31,7 +31,7 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
         if problems.len() > MAX_PROBLEMS {
             break;
         }
-        let below = |(route, broker): &(usize, String)| path.route == Some(*route) && path.key.starts_with(broker);
+        let below = |(scope, broker): &(Scope, String)| path.scope() == Some(*scope) && path.key.starts_with(broker);
         if refused.iter().any(below) {
             continue; // already reported for the whole table
         }
@@ -140,22 +140,25 @@ fn check_readable(path: &str) -> Result<(), ValueError> {
 fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
     let (table, name) = path.key.rsplit_once('.').unwrap_or(("", &path.key));
     let problem = |text: &str| Problem::new(path.to_string(), text).at(origin);
+    let header = path.scope().map_or("route", Scope::header);
     if table == "route" && (name == "match" || registry.broker(name).is_some()) {
         return problem("is a table, not a value").remedy(match origin {
             Origin::Env(variable) => format!("set its keys as `{variable}__KEY`, or `{variable}={{}}` for none"),
             Origin::Flag => format!("set its keys as `{path}.KEY`, or `{path}={{}}` for none"),
             _ if name == "match" => "write `match = { event_type = [\"order.*\"] }`".to_owned(),
-            _ => format!("write `[route.{name}]`"),
+            _ => format!("write `[{header}.{name}]`"),
         });
     }
     if let Origin::Env(name) = origin {
         return unknown_variable(registry, name);
     }
     let problem = problem("unknown key");
-    if let (Some(route), Some(broker)) = (path.route, table.strip_prefix("route.").filter(|below| *below != "match")) {
-        let in_route = Path::of_route(route, name);
-        if registry.find(&in_route.key).is_some() {
-            return problem.remedy(format!("it belongs in `[[route]]`, above `[route.{broker}]`: set `{in_route}`"));
+    if let (Some(scope), Some(broker)) = (path.scope(), table.strip_prefix("route.").filter(|below| *below != "match"))
+    {
+        let owner = if DESTINATION_KEYS.contains(&name) { scope } else { Scope::of_route(scope.route) };
+        let (own, owner) = (owner.path(name), owner.header());
+        if registry.find(&own.key).is_some() {
+            return problem.remedy(format!("it belongs in `[[{owner}]]`, above `[{header}.{broker}]`: set `{own}`"));
         }
     }
     if let Some(key) = registry.keys().find(|key| key.name == name) {
@@ -166,7 +169,8 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
         };
         return problem.remedy(where_else);
     }
-    let keys = known_keys(registry);
+    let mut keys = known_keys(registry);
+    keys.push("route.destination".to_owned());
     let in_table = |key: &&String| key.rsplit_once('.').is_some_and(|(known, _)| known == table);
     let near = nearest(name, keys.iter().filter(in_table).filter_map(|key| key.rsplit('.').next()));
     match near {

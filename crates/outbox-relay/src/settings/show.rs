@@ -7,7 +7,7 @@ use outbox_core::units::{format_duration, format_size};
 use super::key_table::KEYS;
 use super::keys::{Key, Kind, Place, Value};
 use super::layers::Layers;
-use super::path::Path;
+use super::path::{DESTINATION_KEYS, Path, Scope};
 use super::resolve::Values;
 use super::secret::SecretUrl;
 use crate::failure::problem::Origin;
@@ -22,41 +22,45 @@ pub(crate) struct Shown {
 }
 
 /// Lists all keys that have a value. A `[relay]` key is also listed under each route that overrides it. Broker keys are
-/// listed only for routes that use the broker.
+/// listed only for the routes and destinations that use the broker.
 pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
     let mut shown = Vec::new();
     let of_routes = |key: &&Key| matches!(key.place, Place::Table(table) if table.starts_with("route"));
     for key in KEYS.iter().filter(|key| !of_routes(key)) {
         shown.extend(line(key, Path::new(None, key.paths().swap_remove(0)), values, true));
     }
-    for route in &layers.routes {
-        let path = |key: String| Path::new(Some(*route), key);
-        for key in layers.registry.keys() {
+    for route in layers.routes.iter().copied() {
+        let own = Scope::of_route(route);
+        for key in KEYS {
             match key.place {
-                Place::RelayOrRoute => shown.extend(line(key, path(format!("route.{}", key.name)), values, false)),
-                Place::Table(table) if !is_outside_route(table, *route, layers) => {
-                    shown.extend(line(key, path(format!("{table}.{}", key.name)), values, true));
+                Place::RelayOrRoute => shown.extend(line(key, own.path(key.name), values, false)),
+                Place::Table(table) if of_routes(&key) => {
+                    shown.extend(line(key, Path::new(Some(route), format!("{table}.{}", key.name)), values, true));
                 }
                 Place::Table(_) => {}
             }
         }
-        for ((_, name), origin) in layers.brokers.iter().filter(|((index, _), _)| index == route) {
-            if layers.registry.broker(name).is_some_and(|broker| broker.keys.is_empty()) {
-                let key = Path::of_route(*route, name).to_string();
-                shown.push(Shown { key, value: "{}".to_owned(), origin: origin.clone() });
-            }
+        shown.extend(broker_lines(own, values, layers));
+        for scope in layers.destinations_of(route) {
+            let keys = KEYS.iter().filter(|key| of_routes(key) && DESTINATION_KEYS.contains(&key.name));
+            shown.extend(keys.filter_map(|key| line(key, scope.path(key.name), values, false)));
+            shown.extend(broker_lines(scope, values, layers));
         }
     }
     shown
 }
 
-/// Whether a table is global or belongs to a broker that the route does not use.
-fn is_outside_route(table: &str, route: usize, layers: &Layers) -> bool {
-    match table.strip_prefix("route.") {
-        None => table != "route",
-        Some("match") => false,
-        Some(broker) => !layers.brokers.contains_key(&(route, broker.to_owned())),
+fn broker_lines(scope: Scope, values: &Values, layers: &Layers) -> Vec<Shown> {
+    let mut shown = Vec::new();
+    for (name, origin) in layers.brokers_of(scope) {
+        let Some(broker) = layers.registry.broker(name) else { continue };
+        let path = |key: &Key| scope.path(&format!("{name}.{}", key.name));
+        shown.extend(broker.keys.iter().filter_map(|key| line(key, path(key), values, true)));
+        if broker.keys.is_empty() {
+            shown.push(Shown { key: scope.path(name).to_string(), value: "{}".to_owned(), origin: origin.clone() });
+        }
     }
+    shown
 }
 
 fn line(key: &Key, path: Path, values: &Values, with_default: bool) -> Option<Shown> {

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::keys::{Key, Kind, parse_table};
 use super::path::Path;
-use super::{Problem, RouteSettings, Value, secret_file};
+use super::{DestinationSettings, Problem, Value, secret_file};
 use crate::failure::{Failure, with_causes};
 
 /// An entry of the publisher registry: everything that the binary needs to know about one broker.
@@ -56,11 +56,11 @@ pub(crate) type Diagnostics = Pin<Box<dyn Future<Output = Result<Vec<String>, Pu
 pub(crate) enum State {
     Enabled {
         /// Cross-key validation: returns each offending key with its problem.
-        check: fn(&Table, &RouteSettings) -> Vec<(&'static str, String)>,
+        check: fn(&Table, &DestinationSettings) -> Vec<(&'static str, String)>,
         /// Validates the configuration and builds the publisher, which connects lazily.
-        connect: fn(&Table, &RouteSettings) -> BuildResult,
+        connect: fn(&Table, &DestinationSettings) -> BuildResult,
         /// Additional checks for `check --connect`.
-        examine: Option<fn(&Table, &RouteSettings) -> Diagnostics>,
+        examine: Option<fn(&Table, &DestinationSettings) -> Diagnostics>,
     },
     /// The binary was built without the broker's feature.
     #[allow(dead_code, reason = "unused if all brokers are compiled in")]
@@ -83,6 +83,11 @@ impl Table {
     /// The table's path for messages, such as `route[0].rabbitmq`.
     pub(crate) fn path(&self) -> String {
         self.path.to_string()
+    }
+
+    /// The path of the route or destination that has this table, such as `route[0]`.
+    pub(super) fn owner(&self) -> String {
+        self.path.sibling("route").to_string()
     }
 
     /// The broker's name.

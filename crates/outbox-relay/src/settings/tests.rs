@@ -167,6 +167,7 @@ fn conflicting_keys_are_reported() {
     assert!(found[1].starts_with("database.max_connections (OUTBOX__DATABASE__MAX_CONNECTIONS): must be 3 to 100"));
 }
 
+mod destinations;
 mod routes;
 
 #[test]
@@ -300,7 +301,7 @@ fn precedence_is_flags_then_env_then_file_then_default() {
 fn configuration_can_come_entirely_from_the_environment() {
     let env = [("OUTBOX__DATABASE__URL", "postgres://x"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let settings = load_text("", &env, &["route.name=orders"]).unwrap();
-    assert_eq!(settings.routes[0].broker.name(), "stdout");
+    assert_eq!(settings.routes[0].destinations[0].broker.name(), "stdout");
     assert_eq!(settings.routes[0].config.name, "orders");
     assert_eq!(settings.admin.listen, Some(([127, 0, 0, 1], 9464).into()));
     assert!(load_text("", &env, &["admin.listen=off"]).unwrap().admin.listen.is_none());
@@ -375,7 +376,7 @@ macro_rules! defaults_match_the_publisher {
             let text = VALID.replace("[route.stdout]", concat!("[route.", $feature, "]\n", $table));
             let settings = load_text_for(&text, &[], &[], &[$feature]).unwrap();
             let mut config = $own;
-            config = settings.routes[0].broker.config().map_err(|_| config).expect("the table deserializes");
+            config = settings.routes[0].destinations[0].broker.config().map_err(|_| config).expect("the table deserializes");
             assert!(config == $own, "{config:?} differs from {:?}", $own);
         }
     )*};

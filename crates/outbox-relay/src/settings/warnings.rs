@@ -2,7 +2,7 @@
 
 use outbox_pg::PgConfig;
 
-use crate::settings::{RouteSettings, Settings};
+use crate::settings::{DestinationSettings, RouteSettings, Settings};
 
 pub(crate) fn all(settings: &Settings) -> Vec<String> {
     let mut warnings = of_routes(&settings.routes);
@@ -13,9 +13,10 @@ pub(crate) fn all(settings: &Settings) -> Vec<String> {
         .iter()
         .flat_map(|capture| &capture.tables)
         .any(|table| table.tombstone_on_null || table.tombstone_on_empty);
-    let sends_tombstones =
-        |route: &RouteSettings| route.broker.text("tombstone_header").as_deref() == Some("outbox-null-payload");
-    if marks_nulls && !settings.routes.iter().any(sends_tombstones) {
+    let sends_tombstones = |destination: &DestinationSettings| {
+        destination.broker.text("tombstone_header").as_deref() == Some("outbox-null-payload")
+    };
+    if marks_nulls && !settings.destinations().any(sends_tombstones) {
         warnings.push(
             "tombstone_on_empty or tombstone_on_null needs tombstone_header = \"outbox-null-payload\" on a Kafka route"
                 .to_owned(),
@@ -64,12 +65,14 @@ fn of_routes(routes: &[RouteSettings]) -> Vec<String> {
                 "events that match both `{earlier}` and `{name}` go to `{earlier}` only; events are not fanned out"
             ));
         }
-        for key in route.broker.entry().literal_keys {
-            if route.broker.text(key).is_some_and(|text| text.contains('{')) {
-                warnings.push(format!(
-                    "{}.{key} is not a template and is used literally; use placeholders in `topic`, or several routes",
-                    route.broker.path()
-                ));
+        for table in route.destinations.iter().map(|destination| &destination.broker) {
+            for key in table.entry().literal_keys {
+                if table.text(key).is_some_and(|text| text.contains('{')) {
+                    warnings.push(format!(
+                        "{}.{key} is not a template and is used literally; use placeholders in `topic`, or several routes",
+                        table.path()
+                    ));
+                }
             }
         }
     }

@@ -56,3 +56,20 @@ fn check_warns_of_overlapping_routes_and_exchange_placeholders_and_shows_a_sampl
         assert!(checked.stdout.contains(expected), "{checked:?}");
     }
 }
+
+#[cfg(feature = "rabbitmq")]
+#[test]
+fn check_names_the_destination_of_a_fan_out() {
+    let checked = check(
+        "[[route]]\n[[route.destination]]\nname = 'log'\n[route.destination.stdout]\n\
+         [[route.destination]]\nname = 'old'\n[route.destination.rabbitmq]\nurl = 'amqp://localhost'\n\
+         exchange = '{aggregate_type}'",
+    );
+    assert_eq!(checked.code, Some(0), "{checked:?}");
+    for expected in [
+        "route[0].destination[1].rabbitmq.exchange is not a template",
+        "route `default`, destination `old`: sample topic",
+    ] {
+        assert!(checked.stdout.contains(expected), "{checked:?}");
+    }
+}

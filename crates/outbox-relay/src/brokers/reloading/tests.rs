@@ -91,7 +91,7 @@ impl Fixture {
             Client { publisher: Arc::new(session), redactor }
         };
         let mut changed = Some(client("new"));
-        let publisher = Reloading::start("orders".to_owned(), client("old"), move || changed.take());
+        let publisher = Reloading::start("orders".to_owned(), None, client("old"), move || changed.take());
         Self { broker, publisher }
     }
 

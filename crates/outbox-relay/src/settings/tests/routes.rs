@@ -12,8 +12,8 @@ fn check(text: &str, expected: &[&str]) {
 
 fn names(settings: &Settings) -> Vec<(&str, String, &str)> {
     let route = |route: &'_ RouteSettings| {
-        let RouteSettings { config, broker, .. } = route;
-        (config.name.clone(), config.filter.to_string(), broker.name())
+        let RouteSettings { config, destinations, .. } = route;
+        (config.name.clone(), config.filter.to_string(), destinations[0].broker.name())
     };
     let routes = settings.routes.iter();
     routes.map(|it| (it.config.name.as_str(), route(it).1, route(it).2)).collect()

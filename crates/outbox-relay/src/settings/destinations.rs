@@ -1,0 +1,192 @@
+//! Reads and validates a route's destinations: its own broker table, or its `[[route.destination]]` tables.
+
+use std::collections::BTreeMap;
+
+use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
+
+use super::keys::{self, Value};
+use super::layers::Layers;
+use super::lookup::Lookup;
+use super::path::{Path, Scope};
+use super::resolve::Values;
+use super::table::{State, Table};
+use super::{DestinationSettings, RouteSettings};
+use crate::failure::Failure;
+use crate::failure::problem::{Origin, Problem, joined, list};
+use crate::fan_out::check_name;
+use crate::{FanOut, RouteConfig};
+
+/// Sets the default `topic` of destinations with the Debezium format to that of Debezium's outbox event router, where
+/// existing consumers subscribe.
+pub(super) fn choose_topics(values: &mut Values, layers: &Layers) {
+    for (scope, name) in layers.brokers.keys() {
+        let format = values.get(&inherited(layers, *scope, "format"));
+        let is_debezium = matches!(format, Some((Value::Text(text), _)) if text == Format::Debezium.as_str());
+        if is_debezium
+            && layers.registry.broker(name).is_some_and(|broker| broker.keys.iter().any(|key| key.name == "topic"))
+        {
+            let topic = || (Value::Text(DEBEZIUM_TOPIC.to_owned()), Origin::Default);
+            values.entry(scope.path(&format!("{name}.topic"))).or_insert_with(topic);
+        }
+    }
+}
+
+/// Returns the route's destinations, or `None` if one of them has no usable broker table.
+pub(super) fn read(
+    lookup: &Lookup<'_>,
+    index: usize,
+    route: &RouteConfig,
+    problems: &mut Vec<Problem>,
+) -> Option<Vec<DestinationSettings>> {
+    let own = Scope::of_route(index);
+    let mut scopes: Vec<Scope> = lookup.layers.destinations_of(index).collect();
+    if scopes.is_empty() {
+        scopes.push(own);
+    } else if let Some(problem) = check_list(lookup.layers, own, &scopes) {
+        problems.push(problem);
+        return None;
+    }
+    let (mut destinations, mut names) = (Vec::new(), Vec::new());
+    let mut uses_source = false;
+    for scope in scopes.iter().copied() {
+        let name = scope.destination.map(|_| name(lookup, scope, &names, problems));
+        names.extend(name.clone());
+        let format = format(lookup, scope, problems);
+        uses_source |= matches!(format, Format::CloudEvents(_));
+        let Some(broker) = broker(lookup, scope, problems) else { continue };
+        let destination = DestinationSettings { name, route: route.clone(), format, broker };
+        validate(lookup, scope, &destination, problems);
+        destinations.push(destination);
+    }
+    if scopes != [own] && !uses_source {
+        problems.extend(unused_source(lookup, own));
+    }
+    (destinations.len() == scopes.len()).then_some(destinations)
+}
+
+/// Reports destinations that share a stream of lines with an earlier one.
+pub(super) fn check_line_streams(routes: &[RouteSettings], problems: &mut Vec<Problem>) {
+    let tables = routes.iter().flat_map(|route| &route.destinations).map(|destination| &destination.broker);
+    let streams: Vec<&Table> = tables.filter(|table| table.entry().is_line_stream).collect();
+    for (index, table) in streams.iter().enumerate() {
+        if let Some(first) = streams[..index].iter().find(|other| other.name() == table.name()) {
+            let problem =
+                format!("{} also writes to {}, and their lines would interleave", first.owner(), table.name());
+            problems.push(Problem::new(table.path(), problem).remedy("keep one of them"));
+        }
+    }
+}
+
+/// Validates a route's `[[route.destination]]` tables as a list.
+fn check_list(layers: &Layers, route: Scope, destinations: &[Scope]) -> Option<Problem> {
+    if let Some((name, origin)) = layers.brokers_of(route).next() {
+        let problem = Problem::new(route.path(name).to_string(), "can't be combined with `[[route.destination]]`");
+        let remedy = format!("move it into a destination of its own, as `[route.destination.{name}]`");
+        return Some(problem.at(origin).remedy(remedy));
+    }
+    if destinations.len() > FanOut::MAX_DESTINATIONS {
+        let problem = format!("too many destinations: {}, at most {}", destinations.len(), FanOut::MAX_DESTINATIONS);
+        return Some(Problem::new(route.path("destination").to_string(), problem));
+    }
+    let (missing, next) = destinations.iter().enumerate().find(|(index, scope)| scope.destination != Some(*index))?;
+    let problem = Problem::new(next.to_string(), format!("is set, but there is no destination[{missing}]"));
+    let remedy = "destinations are numbered from 0, without gaps, starting with those in the file";
+    Some(problem.at(layers.destinations.get(next)?).remedy(remedy))
+}
+
+fn name(lookup: &Lookup<'_>, scope: Scope, earlier: &[String], problems: &mut Vec<Problem>) -> String {
+    let path = scope.path("name");
+    // The key's default applies only to routes.
+    let Some((Value::Text(name), _)) = lookup.values.get(&path) else {
+        if !lookup.is_set(&path) {
+            problems.push(lookup.missing(&path, "kafka"));
+        }
+        return String::new();
+    };
+    if let Err(error) = check_name(name, earlier.iter().map(String::as_str)) {
+        problems.push(lookup.problem(&path, error.problem));
+    }
+    name.clone()
+}
+
+/// The path of a key in the destination if it is set there, or else in the route.
+fn inherited(layers: &Layers, scope: Scope, name: &str) -> Path {
+    let own = scope.path(name);
+    if layers.values.contains_key(&own) { own } else { Path::of_route(scope.route, name) }
+}
+
+fn format(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<Problem>) -> Format {
+    let path = |name: &str| inherited(lookup.layers, scope, name);
+    // An unknown format has already been reported.
+    let format: Format = lookup.text(&path("format")).and_then(|text| text.parse().ok()).unwrap_or_default();
+    if !matches!(format, Format::CloudEvents(_)) {
+        problems.extend(unused_source(lookup, scope));
+    }
+    let source = lookup.text(&path("cloudevents_source")).unwrap_or_default();
+    format.clone().with_source(&source).unwrap_or_else(|error| {
+        let problem = lookup.problem(&path("cloudevents_source"), error.to_string());
+        // Report a problem of the route once, not per destination.
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+        format
+    })
+}
+
+/// The problem to report if `cloudevents_source` is set where no CloudEvents format uses it.
+fn unused_source(lookup: &Lookup<'_>, scope: Scope) -> Option<Problem> {
+    let path = scope.path("cloudevents_source");
+    let problem = lookup.is_set(&path).then(|| lookup.problem(&path, "requires a CloudEvents format"))?;
+    Some(problem.remedy("set `format = \"cloudevents\"`, or leave it out"))
+}
+
+fn broker(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<Problem>) -> Option<Table> {
+    let registry = &lookup.layers.registry;
+    let named: Vec<&str> = lookup.layers.brokers_of(scope).map(|(name, _)| name).collect();
+    let name = match named.as_slice() {
+        [] => {
+            let tables: Vec<String> =
+                registry.compiled_in.iter().map(|name| format!("`[{}.{name}]`", scope.header())).collect();
+            let problem = Problem::new(scope.to_string(), "names no broker");
+            problems.push(problem.remedy(format!("add one of the tables {}", joined(&tables))));
+            return None;
+        }
+        [name] => *name,
+        several => {
+            let problem = format!("names several brokers: {}", list(several));
+            problems.push(Problem::new(scope.to_string(), problem).remedy("keep exactly one of these tables"));
+            return None;
+        }
+    };
+    let broker = registry.broker(name)?; // an unknown broker has already been reported
+    let (mut values, mut complete) = (BTreeMap::new(), true);
+    for key in broker.keys {
+        let path = scope.path(&format!("{name}.{}", key.name));
+        if let (keys::Default::Required(example), false) = (key.default, lookup.is_set(&path)) {
+            problems.push(lookup.missing(&path, example));
+        }
+        match lookup.value(&path) {
+            Some(value) => drop(values.insert(key.name, value)),
+            None => complete &= !matches!(key.default, keys::Default::Required(_)),
+        }
+    }
+    complete.then(|| Table::new(broker, scope.path(name), values))
+}
+
+fn validate(lookup: &Lookup<'_>, scope: Scope, destination: &DestinationSettings, problems: &mut Vec<Problem>) {
+    let table = &destination.broker;
+    if table.entry().is_line_stream && destination.format != Format::Plain {
+        let problem = lookup.problem(&scope.path("format"), format!("{} supports only `plain`", table.name()));
+        problems.push(problem.remedy(if scope.destination.is_some() { "set it to `plain`" } else { "leave it out" }));
+    }
+    if let State::Enabled { check, connect, .. } = table.state() {
+        for (name, problem) in check(table, destination) {
+            problems.push(lookup.problem(&scope.path(&format!("{}.{name}", table.name())), problem));
+        }
+        // Building the publisher validates its configuration without connecting. Ignore failures other than
+        // configuration errors, because startup builds the publisher again and reports them.
+        if let Err(Failure::Config(own)) = connect(table, destination) {
+            problems.extend(own.into_iter().map(|problem| lookup.with_origin(problem)));
+        }
+    }
+}
