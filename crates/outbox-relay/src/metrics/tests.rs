@@ -27,10 +27,9 @@ fn unit(family: &Family) -> &'static str {
         _ if name.contains("aggregates") => "aggregates",
         _ if name.contains("topics") => "topics",
         _ if name.contains("buckets") => "buckets",
-        "outbox_named_failing"
-        | "outbox_discovery_up"
-        | "outbox_capture_cleanup_failing"
-        | "outbox_destination_up" => "0, 1",
+        "outbox_named_failing" | "outbox_discovery_up" | "outbox_capture_cleanup_failing" | "outbox_destination_up" => {
+            "0, 1"
+        }
         "outbox_outboxes" => "outboxes",
         "outbox_connections" => "connections",
         "outbox_lease_losses" => "leases",

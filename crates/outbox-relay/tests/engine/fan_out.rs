@@ -15,7 +15,8 @@ fn pair(old: MemoryPublisher, new: MemoryPublisher) -> (Arc<FanOut>, Arc<MemoryP
     let (old, new) = (Arc::new(old), Arc::new(new));
     let destinations: [(&str, Arc<dyn Publisher>); 2] =
         [("old", Arc::clone(&old) as _), ("new", Arc::clone(&new) as _)];
-    (Arc::new(FanOut::new(destinations).unwrap().with_publish_timeout(config().publish_timeout)), old, new)
+    let fan_out = FanOut::new(destinations).expect("the names are valid");
+    (Arc::new(fan_out.with_publish_timeout(config().publish_timeout)), old, new)
 }
 
 fn names_new(status: &RouteStatus) -> bool {
