@@ -1,7 +1,8 @@
 //! Code shared by `outbox-sqs` and `outbox-sns`: connection settings, message encoding, batching and error
 //! classification. It depends on neither service's SDK.
 //!
-//! This crate is internal. Its API can change in any release.
+//! This crate is internal: it has no features, and its API can change in any release. Applications use `outbox-sqs` or
+//! `outbox-sns`, whose front pages have examples.
 
 mod batch;
 pub mod connection;
