@@ -45,7 +45,7 @@ impl Faulty {
         match fault {
             Fault::Refuse => return Err(PublishError::new(ErrorKind::Unavailable, "connection refused")),
             Fault::Blackhole => std::future::pending().await,
-            Fault::Latency(one_way) => tokio::time::sleep(2 * one_way).await,
+            Fault::Latency(one_way) => tokio::time::sleep(2 * one_way).await, // tidy: simulates latency
             Fault::None | Fault::CutReplies => {}
         }
         Ok(fault)
