@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::{ErrorKind, Outcome, PublishError};
+use crate::{ErrorKind, PublishError};
 
 /// Counts the outcomes at one named destination. See [`Publisher::destination_stats`](crate::Publisher::destination_stats).
 #[derive(Debug)]
@@ -16,7 +16,11 @@ pub struct DestinationStats {
 struct State {
     acknowledged: u64,
     errors: BTreeMap<&'static str, u64>,
-    is_up: Option<bool>,
+    /// Whether the latest publish call failed because of the destination.
+    is_failing: bool,
+    /// Whether the latest health check failed, unless a publish call has followed it.
+    is_unreachable: bool,
+    is_used: bool,
 }
 
 impl DestinationStats {
@@ -32,21 +36,26 @@ impl DestinationStats {
     }
 
     /// Records the outcomes of one publish call. Deferred events are not counted.
-    pub fn record_publish(&self, outcomes: &[Outcome]) {
+    pub fn record_publish<T>(&self, outcomes: &[Result<T, PublishError>]) {
         let errors =
             || outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).filter(|error| !error.is_deferred());
         let mut state = self.state();
-        state.acknowledged += outcomes.iter().flatten().count() as u64;
+        let acknowledged = outcomes.iter().flatten().count();
+        state.acknowledged += acknowledged as u64;
         for error in errors() {
             *state.errors.entry(error.kind().as_str()).or_default() += 1;
         }
         // Only the first error counts, because later events may have been skipped to keep them in order.
-        state.is_up = Some(!errors().next().is_some_and(is_outage));
+        let blames_event = |error: &PublishError| matches!(error.kind(), ErrorKind::Rejected | ErrorKind::Failed);
+        state.is_failing = acknowledged == 0 && errors().next().is_some_and(|error| !blames_event(error));
+        (state.is_unreachable, state.is_used) = (false, true);
     }
 
-    /// Records the result of a health check.
+    /// Records the result of a health check. Passing one does not make up for a failed publish call, because a
+    /// destination can answer checks and still refuse events.
     pub fn record_check(&self, result: &Result<(), PublishError>) {
-        self.state().is_up = Some(!result.as_ref().is_err_and(is_outage));
+        let mut state = self.state();
+        (state.is_unreachable, state.is_used) = (result.is_err(), true);
     }
 
     /// The number of events that the destination has acknowledged.
@@ -61,11 +70,12 @@ impl DestinationStats {
         self.state().errors.clone()
     }
 
-    /// `false` if the latest publish call or health check showed an outage of the whole destination, and `None` before
-    /// the first of them.
+    /// `false` if the destination accepted nothing in the latest publish call, through no fault of the events, or has
+    /// failed a health check since. `None` before the first call or check.
     #[must_use]
     pub fn is_up(&self) -> Option<bool> {
-        self.state().is_up
+        let state = self.state();
+        state.is_used.then_some(!state.is_failing && !state.is_unreachable)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -73,10 +83,27 @@ impl DestinationStats {
     }
 }
 
-fn is_outage(error: &PublishError) -> bool {
-    match error.kind() {
-        ErrorKind::Unavailable => true,
-        ErrorKind::Unconfirmed | ErrorKind::Misconfigured => error.topic().is_none() && !error.is_ambiguous(),
-        ErrorKind::Throttled | ErrorKind::Rejected | ErrorKind::Failed => false,
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn destination_that_passes_checks_but_accepts_nothing_is_down() {
+        let stats = DestinationStats::new("new");
+        let failed = |kind| Err::<(), _>(PublishError::new(kind, "no").with_topic("orders"));
+        assert_eq!(stats.is_up(), None);
+        for kind in [ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured] {
+            stats.record_publish(&[failed(kind)]);
+            stats.record_check(&Ok(()));
+            assert_eq!(stats.is_up(), Some(false), "{kind:?}");
+            stats.record_publish(&[Ok(()), failed(kind)]);
+            assert_eq!(stats.is_up(), Some(true), "{kind:?}");
+        }
+        stats.record_publish(&[failed(ErrorKind::Rejected)]);
+        assert_eq!(stats.is_up(), Some(true));
+        stats.record_check(&failed(ErrorKind::Unavailable));
+        assert_eq!(stats.is_up(), Some(false));
+        stats.record_check(&Ok(()));
+        assert_eq!(stats.is_up(), Some(true));
     }
 }
