@@ -54,6 +54,9 @@ pub struct RedisConfig {
     pub wait_aof: bool,
     /// Acknowledges an event only after this many replicas have received it. Default 0.
     pub wait_replicas: u32,
+    /// Publishes even if the server's `maxmemory-policy` can evict streams, which **loses acknowledged events**. Default
+    /// `false`.
+    pub allow_eviction: bool,
     /// The timeout for connecting, and separately for a batch's acknowledgement, 100 ms to 1 h. Default
     /// [`DEFAULT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
@@ -80,6 +83,7 @@ impl Default for RedisConfig {
             max_len: None,
             wait_aof: false,
             wait_replicas: 0,
+            allow_eviction: false,
             timeout: DEFAULT_TIMEOUT,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             ca_file: None,
@@ -99,6 +103,7 @@ impl fmt::Debug for RedisConfig {
             .field("max_len", &self.max_len)
             .field("wait_aof", &self.wait_aof)
             .field("wait_replicas", &self.wait_replicas)
+            .field("allow_eviction", &self.allow_eviction)
             .field("timeout", &self.timeout)
             .field("max_message_bytes", &self.max_message_bytes)
             .finish_non_exhaustive()
@@ -143,6 +148,13 @@ impl RedisConfig {
     #[must_use]
     pub const fn with_wait_replicas(mut self, replicas: u32) -> Self {
         self.wait_replicas = replicas;
+        self
+    }
+
+    /// Sets whether to publish to a server that can evict streams.
+    #[must_use]
+    pub const fn with_allow_eviction(mut self, allow: bool) -> Self {
+        self.allow_eviction = allow;
         self
     }
 

@@ -15,7 +15,7 @@ use outbox_tls::Files;
 use outbox_tls::rustls::crypto::CryptoProvider;
 use outbox_tls::rustls::pki_types::ServerName;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisResult};
+use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError, RedisResult};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -46,7 +46,12 @@ impl Endpoint {
         key_file: Option<&Path>,
     ) -> Result<Self, ConfigError> {
         let invalid = |problem: &str| ConfigError::new("url", problem);
-        let malformed = || invalid("must be redis://[user:password@]host[:port][/database], or rediss:// for TLS");
+        let malformed = || {
+            invalid(
+                "must be redis://[user:password@]host[:port][/database], or rediss:// for TLS; percent-encode `/`, `?` \
+                 and `#` in the password",
+            )
+        };
         let url = redis::parse_redis_url(url).ok_or_else(malformed)?;
         let is_tls = match url.scheme() {
             "redis" | "valkey" => false,
@@ -87,7 +92,9 @@ impl Endpoint {
     /// Fails as `Misconfigured` if the server refuses the login or the database, and otherwise as `Unavailable`.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Connection, PublishError> {
         tokio::time::timeout(timeout, Box::pin(self.open())).await.unwrap_or_else(|_| {
-            let detail = format!("cannot connect to Redis: no response within {}", units::format_duration(timeout));
+            let hint = if self.tls.is_some() { "; check that the port accepts TLS" } else { "" };
+            let detail =
+                format!("cannot connect to Redis: no response within {}{hint}", units::format_duration(timeout));
             Err(PublishError::new(ErrorKind::Unavailable, detail))
         })
     }
@@ -100,7 +107,7 @@ impl Endpoint {
             Some(files) => Connection::start(self.handshake(files.clone(), socket).await.map_err(unavailable)?).await,
             None => Connection::start(socket).await,
         };
-        let connection = started.map_err(|error| login_error(&error))?;
+        let connection = started.map_err(|error| self.refused(&error))?;
         let mut commands = Vec::new();
         if let Some((user, password)) = &self.login {
             commands.push(redis::cmd("AUTH").arg(user.as_slice()).arg(password.as_slice()).take());
@@ -113,9 +120,23 @@ impl Endpoint {
             commands.push(redis::cmd("PING"));
         }
         for command in &commands {
-            connection.query::<()>(command).await.map_err(|error| login_error(&error))?;
+            connection.query::<()>(command).await.map_err(|error| self.refused(&error))?;
         }
         Ok(connection)
+    }
+
+    /// Classifies a failed login. A server closes the connection without a reason if it disagrees about TLS.
+    fn refused(&self, error: &RedisError) -> PublishError {
+        let hint = match &self.tls {
+            _ if !error.is_io_error() => return login_error(error),
+            None => "if the port uses TLS, use rediss://",
+            Some(files) if files.identity.is_none() => "the server may require cert_file and key_file",
+            Some(_) => "the server may not trust cert_file",
+        };
+        PublishError::new(
+            ErrorKind::Unavailable,
+            format!("the connection to Redis closed during login: {error}; {hint}"),
+        )
     }
 
     async fn socket(&self) -> io::Result<TcpStream> {

@@ -1,11 +1,18 @@
 //! Classifies server errors and connection failures.
 
-use outbox_core::{ErrorKind, PublishError};
+use std::time::Duration;
+
+use outbox_core::{ErrorKind, PublishError, units};
 use redis::RedisError;
 
 /// The error of every call after `close`.
 pub(crate) fn closed() -> PublishError {
     PublishError::new(ErrorKind::Unavailable, "the publisher is closed")
+}
+
+/// The error of a command that got no response in time.
+pub(crate) fn timed_out(kind: ErrorKind, timeout: Duration) -> PublishError {
+    PublishError::new(kind, format!("Redis did not respond within {}", units::format_duration(timeout)))
 }
 
 /// Classifies an error reply, such as `OOM command not allowed`. `stream` is the stream that the command wrote to.
@@ -36,7 +43,9 @@ pub(crate) fn reply_error(reply: &str, stream: Option<&str>) -> PublishError {
         ("NOPERM", _) if reply.contains("to run the") => error(ErrorKind::Misconfigured),
         ("NOAUTH" | "WRONGPASS", _) | (_, None) => error(ErrorKind::Misconfigured),
         (_, Some(stream)) => {
-            PublishError::new(ErrorKind::Misconfigured, format!("cannot write to stream `{stream}`: {reply}"))
+            // The reply does not say which key was denied.
+            let sets = if code == "NOPERM" { format!(" or its sets `{{{stream}}}:ids*`") } else { String::new() };
+            PublishError::new(ErrorKind::Misconfigured, format!("cannot write to stream `{stream}`{sets}: {reply}"))
                 .with_topic(stream)
         }
     }

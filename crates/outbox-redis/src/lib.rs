@@ -6,6 +6,7 @@ mod connection;
 mod decode;
 mod encode;
 mod error;
+mod eviction;
 mod pool;
 mod publisher;
 mod script;

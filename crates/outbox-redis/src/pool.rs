@@ -4,11 +4,14 @@
 //! times out or is cancelled drops its connection, so no later call can receive its response.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use outbox_core::PublishError;
+use outbox_core::{ErrorKind, PublishError};
+use tokio::time::{Instant, timeout_at};
 
+use crate::config::RedisConfig;
 use crate::connection::{Connection, Endpoint};
+use crate::error::timed_out;
+use crate::eviction;
 
 /// The number of concurrent calls that a relay makes.
 const MAX_IDLE: usize = 16;
@@ -23,12 +26,18 @@ impl Pool {
         Self { endpoint, idle: Mutex::default() }
     }
 
-    /// Returns an idle connection, or opens one.
-    pub(crate) async fn take(&self, timeout: Duration) -> Result<Connection, PublishError> {
-        match self.take_idle() {
-            Some(connection) => Ok(connection),
-            None => self.endpoint.connect(timeout).await,
+    /// Returns an idle connection, or opens one and checks the server's eviction policy.
+    pub(crate) async fn take(&self, config: &RedisConfig) -> Result<Connection, PublishError> {
+        if let Some(connection) = self.take_idle() {
+            return Ok(connection);
         }
+        let deadline = Instant::now() + config.timeout;
+        let connection = self.endpoint.connect(config.timeout).await?;
+        if !config.allow_eviction {
+            let checked = timeout_at(deadline, eviction::refuse(&connection)).await;
+            checked.unwrap_or_else(|_| Err(timed_out(ErrorKind::Unavailable, config.timeout)))?;
+        }
+        Ok(connection)
     }
 
     /// Takes back a connection after a call. If the destination failed, closes all idle connections instead: they may

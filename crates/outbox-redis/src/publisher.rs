@@ -6,14 +6,13 @@ use std::fmt;
 use async_trait::async_trait;
 use outbox_core::{
     Capabilities, ConfigError, Envelope, ErrorKind, Errors, PublishError, PublishReport, Publisher, TopicTemplate,
-    units,
 };
 use tokio::sync::RwLock;
 use tokio::time::timeout;
 
 use crate::batch::{Batch, stream_of};
 use crate::config::RedisConfig;
-use crate::error::closed;
+use crate::error::{closed, timed_out};
 use crate::pool::Pool;
 use crate::script;
 
@@ -54,15 +53,11 @@ impl RedisPublisher {
         if *is_closed {
             return Err(closed());
         }
-        let connection = self.pool.take(self.config.timeout).await?;
+        let connection = self.pool.take(&self.config).await?;
         let result = timeout(self.config.timeout, batch.send(&connection, &self.config, report)).await;
-        let result = result.unwrap_or_else(|_| Err(self.timed_out(ErrorKind::Unconfirmed)));
+        let result = result.unwrap_or_else(|_| Err(timed_out(ErrorKind::Unconfirmed, self.config.timeout)));
         self.pool.release(connection, &result);
         result
-    }
-
-    fn timed_out(&self, kind: ErrorKind) -> PublishError {
-        PublishError::new(kind, format!("Redis did not respond within {}", units::format_duration(self.config.timeout)))
     }
 }
 
@@ -105,10 +100,9 @@ impl Publisher for RedisPublisher {
         if *is_closed {
             return Err(closed());
         }
-        let stream = self.template.is_static().then_some(self.template.as_str());
-        let connection = self.pool.take(self.config.timeout).await?;
-        let result = timeout(self.config.timeout, script::check(&connection, &self.config, stream)).await;
-        let result = result.unwrap_or_else(|_| Err(self.timed_out(ErrorKind::Unavailable)));
+        let connection = self.pool.take(&self.config).await?;
+        let result = timeout(self.config.timeout, script::check(&connection, &self.config, &self.template)).await;
+        let result = result.unwrap_or_else(|_| Err(timed_out(ErrorKind::Unavailable, self.config.timeout)));
         self.pool.release(connection, &result);
         result
     }

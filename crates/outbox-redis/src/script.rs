@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use outbox_core::{ErrorKind, PublishError};
+use outbox_core::{ErrorKind, PublishError, TopicTemplate};
 use redis::{Cmd, RedisError, RedisResult};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
@@ -80,14 +80,17 @@ fn keys(config: &RedisConfig, stream: &str) -> Vec<String> {
     vec![stream.to_owned(), format!("{{{stream}}}:ids"), format!("{{{stream}}}:ids:older")]
 }
 
-/// Checks that the server accepts writes, to `stream` if given, and can make them as durable as configured.
+/// Checks that the server accepts this user's writes, and can make them as durable as configured. The stream itself is
+/// checked only if its name is fixed.
 pub(crate) async fn check(
     connection: &Connection,
     config: &RedisConfig,
-    stream: Option<&str>,
+    template: &TopicTemplate,
 ) -> Result<(), PublishError> {
+    let stream = template.is_static().then_some(template.as_str());
     let keys = stream.map(|stream| keys(config, stream)).unwrap_or_default();
-    let command = redis::cmd("EVAL").arg(CHECK).arg(keys.len()).arg(keys).take();
+    let mut command = redis::cmd("EVAL").arg(CHECK).arg(keys.len()).arg(keys).arg(template.as_str()).take();
+    command.arg(!config.dedup_window.is_zero());
     connection.query::<()>(&command).await.map_err(|error| command_error(&error, stream, ErrorKind::Unavailable))?;
     wait(connection, config, ErrorKind::Unavailable).await
 }
@@ -101,7 +104,9 @@ pub(crate) async fn wait(connection: &Connection, config: &RedisConfig, late: Er
         let command = redis::cmd("WAITAOF").arg(1).arg(0).arg(&limit).take();
         let (synced, _replicas): (u32, u32) = connection.query(&command).await.map_err(failed)?;
         if synced == 0 {
-            let detail = format!("Redis did not sync its append-only file within {limit}ms (wait_aof)");
+            let detail = format!(
+                "Redis did not sync its append-only file within {limit}ms (wait_aof); `appendfsync` must not be `no`"
+            );
             return Err(PublishError::new(late, detail));
         }
     }

@@ -10,7 +10,7 @@ use crate::fixture::{assert_error, assert_refused, connect, duplicates, events, 
 
 /// The permissions that `docs/brokers/redis.md` lists.
 const RULES: &str = "~events:* ~{events:* +eval +evalsha +xadd +xlen +sadd +smismember +pttl +pexpire +rename +unlink \
-                     +wait +waitaof +select";
+                     +wait +waitaof +select +info";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
@@ -27,7 +27,8 @@ async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
     assert_eq!(duplicates(&publisher, &sent).await, [true, false]);
 
     let denied = connect(RedisConfig::new(&url, "other"));
-    assert_refused(&denied, ErrorKind::Misconfigured, Some("other"), "NOPERM").await;
+    assert_refused(&denied, ErrorKind::Misconfigured, Some("other"), "`other` or its sets `{other}:ids*`: NOPERM")
+        .await;
 
     run(&admin, "ACL SETUSER relay -sadd").await;
     let outcome = publish(&publisher, &events(1)).await.remove(0);
@@ -35,6 +36,28 @@ async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
     run(&admin, "ACL SETUSER relay -eval -evalsha").await;
     assert_refused(&publisher, ErrorKind::Misconfigured, None, "NOPERM").await;
     assert_eq!(stored_ids(&admin, "events:orders").await, ids(&sent));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_names_a_missing_command() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let admin = server.url();
+    let url = admin.replace("://", "://relay:pass@");
+    for stream in ["events:orders", "events:{aggregate_type}"] {
+        let publisher = connect(RedisConfig::new(&url, stream));
+        for command in ["evalsha", "pttl", "unlink", "rename", "sadd", "pexpire", "smismember"] {
+            run(&admin, &format!("ACL SETUSER relay on >pass {RULES} -{command}")).await;
+            let error = publisher.check().await.unwrap_err();
+            assert_error(&error, ErrorKind::Misconfigured, None, &format!("'{command}'"));
+        }
+        run(&admin, &format!("ACL SETUSER relay {RULES} -info")).await;
+        publisher.check().await.unwrap();
+    }
+    // These patterns cover the rendered streams but not the template.
+    run(&admin, "ACL SETUSER relay resetkeys ~events:order ~{events:order}:*").await;
+    let publisher = connect(RedisConfig::new(&url, "events:{aggregate_type}"));
+    publisher.check().await.unwrap();
+    assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -61,7 +84,7 @@ async fn tls_verifies_both_sides() {
     assert_refused(&connect(untrusting.clone()), ErrorKind::Unavailable, None, "UnknownIssuer").await;
 
     let anonymous = untrusting.with_ca_file(file("ca.pem", &authority.pem()));
-    assert_refused(&connect(anonymous.clone()), ErrorKind::Unavailable, None, "connect").await;
+    assert_refused(&connect(anonymous.clone()), ErrorKind::Unavailable, None, "may require cert_file").await;
 
     let client = authority.issue("relay", Validity::Valid);
     let config =

@@ -53,3 +53,15 @@ async fn wait_replicas_acknowledges_only_replicated_events() {
     assert_eq!(duplicates(&publisher, &sent[1..]).await, [true]);
     assert_eq!(stored_ids(&replica.url(), "orders").await, ids(&sent));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_that_can_evict_streams_is_refused_unless_allowed() {
+    let Some(server) = own_server_with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]) else { return };
+    let config = RedisConfig::new(server.url(), "orders");
+    let publisher = connect(config.clone());
+    assert_refused(&publisher, ErrorKind::Misconfigured, None, "maxmemory-policy allkeys-lru").await;
+    assert_eq!(duplicates(&connect(config.with_allow_eviction(true)), &events(1)).await, [false]);
+
+    run(&server.url(), "CONFIG SET maxmemory-policy volatile-lru").await;
+    assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
+}

@@ -78,6 +78,13 @@ const KEYS: &[Key] = &[
     ),
     key(
         REDIS,
+        "allow_eviction",
+        Kind::Switch,
+        Default::Is("false"),
+        "Publish even if the server's `maxmemory-policy` can evict streams, which loses acknowledged events.",
+    ),
+    key(
+        REDIS,
         "timeout",
         Kind::Duration,
         Default::Is("10s"),
