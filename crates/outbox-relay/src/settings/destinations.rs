@@ -99,7 +99,7 @@ fn name(lookup: &Lookup<'_>, scope: Scope, earlier: &[String], problems: &mut Ve
     // The key's default applies only to routes.
     let Some((Value::Text(name), _)) = lookup.values.get(&path) else {
         if !lookup.is_set(&path) {
-            problems.push(lookup.missing(&path, "kafka"));
+            problems.push(lookup.missing(&path, "primary"));
         }
         return String::new();
     };

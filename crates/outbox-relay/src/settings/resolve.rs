@@ -7,7 +7,7 @@ use super::layers::{Layers, Raw, known_keys, unknown_variable};
 use super::path::{DESTINATION_KEYS, Path, Scope};
 use super::registry::Registry;
 use super::secret_file;
-use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem, nearest};
+use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem, list, nearest};
 
 /// The values of all keys that were set, by path.
 pub(crate) type Values = BTreeMap<Path, (Value, Origin)>;
@@ -161,7 +161,17 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
             return problem.remedy(format!("it belongs in `[[{owner}]]`, above `[{header}.{broker}]`: set `{own}`"));
         }
     }
-    if let Some(key) = registry.keys().find(|key| key.name == name) {
+    let mut keys = known_keys(registry);
+    keys.push("route.destination".to_owned());
+    let siblings = keys.iter().filter_map(|key| key.rsplit_once('.')).filter(|(known, _)| *known == table);
+    let siblings: Vec<&str> = siblings.map(|(_, name)| name).collect();
+    if let Some(near) = nearest(name, siblings.iter().copied()) {
+        return problem.remedy(format!("did you mean `{}`?", path.sibling(format!("{table}.{near}"))));
+    }
+    // A key of another broker is never what the user meant.
+    let is_broker = |table: &str| table.strip_prefix("route.").is_some_and(|name| registry.broker(name).is_some());
+    let is_other_broker = |place: &Place| is_broker(table) && matches!(place, Place::Table(other) if is_broker(other));
+    if let Some(key) = registry.keys().find(|key| key.name == name && !is_other_broker(&key.place)) {
         let own = path.sibling(key.paths().swap_remove(0));
         let where_else = match key.place {
             Place::Table("relay") if table == "route" => format!("it can't be set per route; set `{own}`"),
@@ -169,14 +179,10 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
         };
         return problem.remedy(where_else);
     }
-    let mut keys = known_keys(registry);
-    keys.push("route.destination".to_owned());
-    let in_table = |key: &&String| key.rsplit_once('.').is_some_and(|(known, _)| known == table);
-    let near = nearest(name, keys.iter().filter(in_table).filter_map(|key| key.rsplit('.').next()));
-    match near {
-        Some(near) => problem.remedy(format!("did you mean `{}`?", path.sibling(format!("{table}.{near}")))),
-        None => problem.nearest(&path.key, keys.iter().map(String::as_str)),
+    if is_broker(table) && !siblings.is_empty() {
+        return problem.remedy(format!("the keys of this table are {}", list(&siblings)));
     }
+    problem.nearest(&path.key, keys.iter().map(String::as_str))
 }
 
 #[cfg(test)]

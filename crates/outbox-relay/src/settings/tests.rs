@@ -146,6 +146,15 @@ fn invalid_route_and_broker_tables_are_reported() {
 }
 
 #[test]
+fn hint_for_an_unknown_key_prefers_its_own_table() {
+    let redis = VALID.replace("[route.stdout]", "[route.redis]\nurl = 'redis://x'\ntopic = 'x'");
+    let found = load_text_for(&redis, &[], &[], &["redis"]).err().unwrap().join("\n");
+    assert!(found.contains("unknown key; the keys of this table are `url`, `url_file`, `stream`, "), "{found}");
+    let found = problems(VALID, &[], &["outboxes.schema=tenant_*"]).join("\n");
+    assert!(found.contains("did you mean `outboxes.schemas`?"), "{found}");
+}
+
+#[test]
 fn conflicting_keys_are_reported() {
     let table = "[route.rabbitmq]\nurl = 'amqp://x'\nexchange = ''\n";
     let check = |keys: &str, in_all: Option<&str>| {

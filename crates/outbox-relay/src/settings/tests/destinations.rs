@@ -71,7 +71,7 @@ fn invalid_destination_is_reported_with_its_index() {
     check(
         "[[route.destination]]\n",
         &[
-            "route[0].destination[0].name: is missing; for example kafka",
+            "route[0].destination[0].name: is missing; for example primary",
             "route[0].destination[0]: names no broker; add one of the tables `[route.destination.stdout]` and `[route.destination.rabbitmq]`",
         ],
     );
