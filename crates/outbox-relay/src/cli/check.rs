@@ -68,7 +68,7 @@ pub(crate) async fn run(
 
 /// Renders a sample topic from values that contain dots, to show how they are escaped before any event is sent.
 fn sample_topic(destination: &DestinationSettings, publisher: &dyn Publisher) -> Option<Finding> {
-    let template = destination.broker.text("topic")?;
+    let template = ["topic", "stream", "topic_arn"].into_iter().find_map(|key| destination.broker.text(key))?;
     let headers = template.split("{header:").skip(1).filter_map(|rest| rest.split('}').next());
     let event = NewEvent::new("order", "42", "order.placed", Payload::raw_json("{}"));
     let event = headers.fold(event, |event, name| event.with_header(name.trim_end_matches(":tokens"), "header.value"));
