@@ -39,7 +39,7 @@ impl Probe {
                 Err(error) => Err(error),
             }
         };
-        let response = SNS.check(Box::pin(tolerant), config.request_timeout, "the topic could not be checked").await?;
+        let response = SNS.check(Box::pin(tolerant), config.request_timeout, "the topic is not available").await?;
         if is_static {
             self.log_once(response.as_ref(), config);
         }
