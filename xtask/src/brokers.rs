@@ -298,7 +298,7 @@ fn sqs_versions() -> outbox_services::Result<Vec<ServerVersion>> {
         ServerVersion {
             product: "MiniStack (SQS emulator)",
             version: ministack,
-            used_for: "Restart tests outside this suite",
+            used_for: "`sns` columns, SQS restart tests",
         },
     ])
 }
