@@ -31,8 +31,8 @@ Every publisher runs the checks in `outbox_testkit::publisher_suite` against the
 ";
 
 const SUBSTITUTES: &str = "
-`full_topic_does_not_affect_other_topics` uses a stub for SQS, the fake cluster of the krafka client for Kafka, and a
-classic queue in both RabbitMQ columns.
+`full_topic_does_not_affect_other_topics` uses a stub for SNS and SQS, the fake cluster of the krafka client for Kafka,
+and a classic queue in both RabbitMQ columns. The `fan out` column combines in-memory publishers.
 ";
 
 const CLUSTERS: &str = "
