@@ -5,7 +5,7 @@ use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::proxy::FaultProxy;
 use tokio::time::Instant;
 
-use crate::fixtures::database::{Database, run};
+use crate::fixtures::database::{Database, drop_live_schema, run};
 use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
@@ -68,7 +68,7 @@ async fn relay_recovers_after_dropped_schema_is_recreated() {
     let Some(db) = Database::shared("no_tables").await else { return };
     within(seconds(250), async {
         let restore = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
-        assert_recovers(&db, "postgres", &["DROP SCHEMA outbox CASCADE"], ("migrate up", "migrate up"), restore).await;
+        assert_recovers(&db, "postgres", &[&drop_live_schema("outbox")], ("migrate up", "migrate up"), restore).await;
     })
     .await;
 }

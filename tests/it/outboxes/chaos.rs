@@ -12,7 +12,7 @@ use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use super::{create_outbox, enqueue};
-use crate::fixtures::database::{Database, number, run};
+use crate::fixtures::database::{Database, drop_live_schema, number, run};
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::destination::{Destination as _, NatsStream};
 use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
@@ -119,7 +119,7 @@ async fn two_processes_lose_and_reorder_nothing_within_their_budgets() {
                     let leaving = live.write().await.remove(0);
                     let pending = format!("SELECT count(*) FROM {leaving}.events");
                     until(WAIT_TIMEOUT, "the leaving tenant drains", async || db.number(&pending).await == 0).await;
-                    run(&mut conn, &format!("DROP SCHEMA {leaving} CASCADE")).await;
+                    run(&mut conn, &drop_live_schema(&leaving)).await;
                 }
                 _ => run(&mut conn, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'relay' AND random() < 0.5").await,
             }
