@@ -1,4 +1,4 @@
-//! Divides a batch into script calls, sends them and reports each event's outcome.
+//! Divides a batch into groups of entries for one stream, sends them and reports each event's outcome.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -11,19 +11,19 @@ use crate::connection::Connection;
 use crate::encode::Entry;
 use crate::script;
 
-/// The maximum number of entries in a script call. It blocks the server for about 10 ms, and is well below the 8,000
-/// values that Lua's `unpack` can return.
-const MAX_CALL_ENTRIES: usize = 1000;
-/// The maximum size of a script call that has several entries.
-const MAX_CALL_BYTES: usize = 4 * 1024 * 1024;
+/// The maximum number of entries in a group. As a single script call, it blocks the server for about 15 ms, and is well
+/// below the 8,000 values that Lua's `unpack` can return.
+const MAX_GROUP_ENTRIES: usize = 1000;
+/// The maximum size of a group that has several entries.
+const MAX_GROUP_BYTES: usize = 4 * 1024 * 1024;
 
 /// Renders an event's stream name, without allocating if the template is static.
 pub(crate) fn stream_of<'a>(template: &'a TopicTemplate, event: &Envelope) -> Result<Cow<'a, str>, TopicError> {
     if template.is_static() { Ok(Cow::Borrowed(template.as_str())) } else { template.render(event).map(Cow::Owned) }
 }
 
-/// The entries of one script call.
-struct Call<'a> {
+/// Entries for one stream, of which the server stores a prefix.
+struct Group<'a> {
     stream: Cow<'a, str>,
     entries: Vec<Entry<'a>>,
     /// Each entry's index in the batch.
@@ -31,9 +31,9 @@ struct Call<'a> {
     bytes: usize,
 }
 
-impl Call<'_> {
+impl Group<'_> {
     fn has_room(&self, bytes: usize) -> bool {
-        self.entries.len() < MAX_CALL_ENTRIES && self.bytes + bytes <= MAX_CALL_BYTES
+        self.entries.len() < MAX_GROUP_ENTRIES && self.bytes + bytes <= MAX_GROUP_BYTES
     }
 }
 
@@ -45,15 +45,15 @@ enum Placement {
     Nowhere,
 }
 
-/// The script calls for one batch.
+/// The groups of one batch.
 pub(crate) struct Batch<'a> {
-    calls: Vec<Call<'a>>,
+    groups: Vec<Group<'a>>,
 }
 
 impl<'a> Batch<'a> {
-    /// Assigns events to calls, and reports those that are not sent.
+    /// Assigns events to groups, and reports those that are not sent.
     ///
-    /// Calls fail independently. If `in_order` is set, an aggregate's events therefore share one call, and those that
+    /// Groups fail independently. If `in_order` is set, an aggregate's events therefore share one group, and those that
     /// do not fit or belong to another stream are deferred.
     pub(crate) fn plan(
         events: &'a [Envelope],
@@ -62,8 +62,8 @@ impl<'a> Batch<'a> {
         config: &RedisConfig,
         report: &mut PublishReport,
     ) -> Self {
-        let mut calls: Vec<Call<'a>> = Vec::new();
-        let mut latest_calls: HashMap<Cow<'a, str>, usize> = HashMap::new();
+        let mut groups: Vec<Group<'a>> = Vec::new();
+        let mut latest_groups: HashMap<Cow<'a, str>, usize> = HashMap::new();
         let mut placements = HashMap::with_capacity(if in_order { events.len() } else { 0 });
         for (index, event) in events.iter().enumerate() {
             let mut unordered = Placement::Anywhere;
@@ -86,45 +86,45 @@ impl<'a> Batch<'a> {
                     continue;
                 }
             };
-            let bytes = entry.packed_len();
-            let fits = |at: &usize| calls[*at].stream == stream && calls[*at].has_room(bytes);
+            let bytes = entry.bytes();
+            let fits = |at: &usize| groups[*at].stream == stream && groups[*at].has_room(bytes);
             let found = match allowed {
                 Placement::Only(at) => Some(at).filter(fits),
-                Placement::Anywhere | Placement::Nowhere => latest_calls.get(&*stream).copied().filter(fits),
+                Placement::Anywhere | Placement::Nowhere => latest_groups.get(&*stream).copied().filter(fits),
             };
             let at = match (found, allowed) {
                 (Some(at), _) => at,
                 (None, Placement::Anywhere) => {
-                    latest_calls.insert(stream.clone(), calls.len());
-                    calls.push(Call { stream, entries: Vec::new(), indexes: Vec::new(), bytes: 0 });
-                    calls.len() - 1
+                    latest_groups.insert(stream.clone(), groups.len());
+                    groups.push(Group { stream, entries: Vec::new(), indexes: Vec::new(), bytes: 0 });
+                    groups.len() - 1
                 }
                 (None, _) => {
                     report.set(index, Err(PublishError::deferred()));
                     continue;
                 }
             };
-            let call = &mut calls[at];
-            call.entries.push(entry);
-            call.indexes.push(index);
-            call.bytes += bytes;
+            let group = &mut groups[at];
+            group.entries.push(entry);
+            group.indexes.push(index);
+            group.bytes += bytes;
             *placement = Placement::Only(at);
         }
-        Self { calls }
+        Self { groups }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.calls.is_empty()
+        self.groups.is_empty()
     }
 
     /// Reports `error` for every event that has no outcome yet.
     pub(crate) fn fail(&self, error: &PublishError, report: &mut PublishReport) {
-        for index in self.calls.iter().flat_map(|call| &call.indexes) {
+        for index in self.groups.iter().flat_map(|group| &group.indexes) {
             report.set(*index, Err(error.clone()));
         }
     }
 
-    /// Sends all calls and reports their outcomes. Returns the first error that concerns the whole destination; the
+    /// Sends all groups and reports their outcomes. Returns the first error that concerns the whole destination; the
     /// caller must then [`fail`](Self::fail) the remaining events.
     pub(crate) async fn send(
         &self,
@@ -132,21 +132,21 @@ impl<'a> Batch<'a> {
         config: &RedisConfig,
         report: &mut PublishReport,
     ) -> Result<(), PublishError> {
-        let mut appends = Vec::with_capacity(self.calls.len());
-        for call in &self.calls {
-            appends.push(script::append(connection, config, &call.stream, &call.entries));
+        let mut appends = Vec::with_capacity(self.groups.len());
+        for group in &self.groups {
+            appends.push(script::append(connection, config, &group.stream, &group.entries));
         }
         let results = join_all(appends).await;
-        for (call, result) in self.calls.iter().zip(&results) {
+        for (group, result) in self.groups.iter().zip(&results) {
             if let Some(error) = &result.error {
-                call.indexes.iter().skip(result.stored).for_each(|index| report.set(*index, Err(error.clone())));
+                group.indexes.iter().skip(result.stored).for_each(|index| report.set(*index, Err(error.clone())));
             }
         }
         if results.iter().any(|result| result.stored > 0) {
             script::wait(connection, config, ErrorKind::Unconfirmed).await?;
         }
-        for (call, result) in self.calls.iter().zip(&results) {
-            for (position, index) in call.indexes.iter().take(result.stored).enumerate() {
+        for (group, result) in self.groups.iter().zip(&results) {
+            for (position, index) in group.indexes.iter().take(result.stored).enumerate() {
                 let is_duplicate = result.duplicates.binary_search(&position).is_ok();
                 report.set(*index, Ok(if is_duplicate { Receipt::duplicate() } else { Receipt::confirmed() }));
             }
@@ -161,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// Plans events given as aggregate and stream, and returns the indexes of each call and of the deferred events.
+    /// Plans events given as aggregate and stream, and returns the indexes of each group and of the deferred events.
     fn plan(events: &[(&str, &str)], in_order: bool) -> (Vec<Vec<usize>>, Vec<usize>) {
         let events: Vec<_> = events
             .iter()
@@ -174,7 +174,7 @@ mod tests {
         let batch = Batch::plan(&events, in_order, &template, &config, &mut report);
         let outcomes = report.into_outcomes(events.len());
         let deferred = (0..events.len()).filter(|at| outcomes[*at].as_ref().is_err_and(PublishError::is_deferred));
-        (batch.calls.into_iter().map(|call| call.indexes).collect(), deferred.collect())
+        (batch.groups.into_iter().map(|group| group.indexes).collect(), deferred.collect())
     }
 
     #[test]
@@ -185,11 +185,11 @@ mod tests {
     }
 
     #[test]
-    fn ordered_aggregate_never_spans_two_calls() {
-        let mut events = vec![("a", "x"); MAX_CALL_ENTRIES];
+    fn ordered_aggregate_never_spans_two_groups() {
+        let mut events = vec![("a", "x"); MAX_GROUP_ENTRIES];
         events.extend([("b", "x"), ("a", "x")]);
-        let (calls, deferred) = plan(&events, true);
-        assert_eq!(calls, [(0..MAX_CALL_ENTRIES).collect::<Vec<_>>(), vec![MAX_CALL_ENTRIES]]);
-        assert_eq!(deferred, [MAX_CALL_ENTRIES + 1]);
+        let (groups, deferred) = plan(&events, true);
+        assert_eq!(groups, [(0..MAX_GROUP_ENTRIES).collect::<Vec<_>>(), vec![MAX_GROUP_ENTRIES]]);
+        assert_eq!(deferred, [MAX_GROUP_ENTRIES + 1]);
     }
 }

@@ -2,6 +2,7 @@
 
 use outbox_core::wire::Message;
 use outbox_core::{Envelope, ErrorKind, EventId, PublishError};
+use redis::Cmd;
 
 use crate::config::RedisConfig;
 
@@ -13,16 +14,13 @@ pub(crate) const PAYLOAD_FIELD: &str = "payload";
 /// The maximum number of an event's own headers. Each takes two of the 8,000 values that a Lua call can pass.
 const MAX_HEADERS: usize = 1000;
 /// The server's default `proto-max-bulk-len`. It closes the connection on a longer argument.
-const MAX_PACKED_BYTES: usize = 512 * 1024 * 1024;
-/// The MessagePack marker of a string with a 32-bit length. The server's decoder accepts any bytes in it.
-const STR_32: u8 = 0xdb;
-/// The size of that marker and the length.
-const PREFIX_BYTES: usize = 5;
+const MAX_ENTRY_BYTES: usize = 512 * 1024 * 1024;
 
 /// An event that is valid as a stream entry.
 pub(crate) struct Entry<'a> {
     pub(crate) event_id: EventId,
     message: Message<'a>,
+    bytes: usize,
 }
 
 impl<'a> Entry<'a> {
@@ -30,11 +28,12 @@ impl<'a> Entry<'a> {
     pub(crate) fn new(event: &'a Envelope, config: &RedisConfig) -> Result<Self, PublishError> {
         let mut message = config.format.render(event, ATTRIBUTE_PREFIX);
         message.own.retain(|(name, _)| !name.eq_ignore_ascii_case(PAYLOAD_FIELD));
-        let entry = Self { event_id: event.event_id, message };
+        let mut entry = Self { event_id: event.event_id, message, bytes: 0 };
+        entry.bytes = entry.fields().map(|(name, value)| name.len() + value.len()).sum();
         for (size, limit, unit) in [
             (entry.message.body.len(), config.max_message_bytes, "body bytes"),
             (entry.message.own.len(), MAX_HEADERS, "headers"),
-            (entry.packed_len(), MAX_PACKED_BYTES, "bytes"),
+            (entry.bytes, MAX_ENTRY_BYTES, "bytes"),
         ] {
             if size > limit {
                 let detail = format!("the event has {size} {unit}; the limit is {limit}");
@@ -54,22 +53,28 @@ impl<'a> Entry<'a> {
             .chain([(PAYLOAD_FIELD, &self.message.body[..])])
     }
 
-    /// The number of bytes that [`pack`](Self::pack) appends.
-    pub(crate) fn packed_len(&self) -> usize {
-        self.fields().map(|(name, value)| 2 * PREFIX_BYTES + name.len() + value.len()).sum()
+    /// The total size of the names and values.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
+}
 
-    /// Appends the names and values as consecutive MessagePack strings. The server passes one such argument to a script
-    /// faster than one argument per name and value.
-    pub(crate) fn pack(&self, buffer: &mut Vec<u8>) {
-        for (name, value) in self.fields() {
-            for part in [name.as_bytes(), value] {
-                // `new` has checked that the length fits.
-                let length = u32::try_from(part.len()).unwrap_or(u32::MAX);
-                buffer.push(STR_32);
-                buffer.extend_from_slice(&length.to_be_bytes());
-                buffer.extend_from_slice(part);
-            }
+/// Appends entries to a script call. Each is a mask with one digit per name and value, followed by the names and values
+/// whose digit is `1`. The others equal those at the same position of the previous entry. Most do, and the server spends
+/// more time on each argument than on its bytes.
+pub(crate) fn write_entries(entries: &[Entry<'_>], command: &mut Cmd) {
+    let (mut previous, mut parts, mut mask) = (Vec::new(), Vec::new(), Vec::new());
+    for entry in entries {
+        parts.clear();
+        entry.fields().for_each(|(name, value)| parts.extend([name.as_bytes(), value]));
+        mask.clear();
+        mask.extend(
+            parts.iter().enumerate().map(|(at, part)| if previous.get(at) == Some(part) { b'0' } else { b'1' }),
+        );
+        command.arg(mask.as_slice());
+        for (part, _) in parts.iter().zip(&mask).filter(|(_, digit)| **digit == b'1') {
+            command.arg(*part);
         }
+        std::mem::swap(&mut previous, &mut parts);
     }
 }

@@ -2,13 +2,16 @@
 
 use std::sync::LazyLock;
 
+use futures_util::future::join_all;
 use outbox_core::{ErrorKind, PublishError, TopicTemplate};
 use redis::{Cmd, RedisError, RedisResult};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use tokio::task::yield_now;
+use uuid::Uuid;
 
 use crate::config::RedisConfig;
 use crate::connection::Connection;
-use crate::encode::Entry;
+use crate::encode::{Entry, write_entries};
 use crate::error::{command_error, reply_error};
 
 const APPEND: &str = include_str!("script/append.lua");
@@ -21,7 +24,12 @@ static APPEND_SHA: LazyLock<String> = LazyLock::new(|| {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 });
 
+/// The number of entries in a chained call. The server runs one call while the next is encoded, and a small call costs
+/// it less per entry.
+const CHAINED_ENTRIES: usize = 100;
+
 /// The result of appending entries to one stream.
+#[derive(Default)]
 pub(crate) struct Appended {
     /// The number of leading entries that are in the stream.
     pub(crate) stored: usize,
@@ -31,45 +39,95 @@ pub(crate) struct Appended {
     pub(crate) error: Option<PublishError>,
 }
 
-/// Appends a prefix of `entries` to a stream, in one script call.
+/// Appends a prefix of `entries` to a stream, normally in one round trip.
 pub(crate) async fn append(
     connection: &Connection,
     config: &RedisConfig,
     stream: &str,
     entries: &[Entry<'_>],
 ) -> Appended {
-    let mut reply: RedisResult<(usize, Vec<usize>, String)> =
-        connection.query(&append_command(["EVALSHA", APPEND_SHA.as_str()], config, stream, entries)).await;
-    if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
-        reply = connection.query(&append_command(["EVAL", APPEND], config, stream, entries)).await;
-    }
-    match reply {
-        Ok((stored, duplicates, failure)) => {
-            Appended { stored, duplicates, error: (!failure.is_empty()).then(|| reply_error(&failure, Some(stream))) }
+    let mut appended = Appended::default();
+    // A chain ends early without an error if its token expired, or if a call that had to load the script was overtaken.
+    // Its first call needs no token, so every chain makes progress.
+    while appended.stored < entries.len() && appended.error.is_none() {
+        let calls = chain(config, stream, &entries[appended.stored..]);
+        let mut replies = Vec::with_capacity(calls.len());
+        for (position, call) in calls.iter().enumerate() {
+            replies.push(async move {
+                // Let the connection's task write the earlier calls before this one is encoded.
+                for _ in 0..position {
+                    yield_now().await;
+                }
+                call.send(connection).await
+            });
         }
-        Err(error) => {
-            let error = command_error(&error, Some(stream), ErrorKind::Unconfirmed);
-            Appended { stored: 0, duplicates: Vec::new(), error: Some(error) }
+        for (call, reply) in calls.iter().zip(join_all(replies).await) {
+            appended.duplicates.extend(reply.duplicates.iter().map(|position| appended.stored + position));
+            appended.stored += reply.stored;
+            appended.error = reply.error;
+            if reply.stored < call.entries.len() {
+                break;
+            }
         }
     }
+    appended
 }
 
-fn append_command([name, script]: [&str; 2], config: &RedisConfig, stream: &str, entries: &[Entry<'_>]) -> Cmd {
-    let bytes: usize = entries.iter().map(|entry| size_of_val(&entry.event_id) + entry.packed_len()).sum();
-    let mut command = Cmd::with_capacity(8 + 2 * entries.len(), bytes + script.len() + 3 * stream.len() + 64);
-    let keys = keys(config, stream);
-    command.arg(name).arg(script).arg(keys.len()).arg(keys);
-    command.arg(config.dedup_window.as_millis().to_string()).arg(config.max_len.unwrap_or(0));
-    for entry in entries {
-        command.arg(entry.event_id.as_uuid().as_bytes().as_slice());
+/// Divides entries into calls, each of which stores nothing unless the previous one stored everything. Their tokens are
+/// kept with the event IDs, so without deduplication there is only one call.
+fn chain<'a>(config: &'a RedisConfig, stream: &'a str, entries: &'a [Entry<'a>]) -> Vec<Call<'a>> {
+    let chunks = entries.chunks(if config.dedup_window.is_zero() { entries.len() } else { CHAINED_ENTRIES });
+    let (last, mut token) = (chunks.len() - 1, None);
+    let call = |(position, entries)| {
+        let after = std::mem::replace(&mut token, (position < last).then(Uuid::new_v4));
+        Call { config, stream, entries, after, token }
+    };
+    chunks.enumerate().map(call).collect()
+}
+
+/// One call of [`APPEND`].
+struct Call<'a> {
+    config: &'a RedisConfig,
+    stream: &'a str,
+    entries: &'a [Entry<'a>],
+    /// The token of the previous call in the chain.
+    after: Option<Uuid>,
+    /// The token that the next call requires.
+    token: Option<Uuid>,
+}
+
+impl Call<'_> {
+    async fn send(&self, connection: &Connection) -> Appended {
+        let mut reply: RedisResult<(usize, Vec<usize>, String)> =
+            connection.query(&self.command("EVALSHA", &APPEND_SHA)).await;
+        if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
+            reply = connection.query(&self.command("EVAL", APPEND)).await;
+        }
+        let stream = Some(self.stream);
+        match reply {
+            Ok((stored, duplicates, failure)) => {
+                Appended { stored, duplicates, error: (!failure.is_empty()).then(|| reply_error(&failure, stream)) }
+            }
+            Err(error) => {
+                Appended { error: Some(command_error(&error, stream, ErrorKind::Unconfirmed)), ..Appended::default() }
+            }
+        }
     }
-    let mut packed = Vec::new();
-    for entry in entries {
-        packed.clear();
-        entry.pack(&mut packed);
-        command.arg(packed.as_slice());
+
+    fn command(&self, name: &str, script: &str) -> Cmd {
+        let Self { config, stream, entries, after, token } = self;
+        let bytes: usize = entries.iter().map(|entry| size_of_val(&entry.event_id) + entry.bytes()).sum();
+        let mut command = Cmd::with_capacity(32 + 8 * entries.len(), bytes + script.len() + 3 * stream.len() + 128);
+        let keys = keys(config, stream);
+        command.arg(name).arg(script).arg(keys.len()).arg(keys);
+        command.arg(config.dedup_window.as_millis().to_string()).arg(config.max_len.unwrap_or(0)).arg(entries.len());
+        let ids = entries.iter().map(|entry| Some(entry.event_id.as_uuid()));
+        for id in [*after].into_iter().chain(ids).chain([*token]) {
+            command.arg(id.as_ref().map_or(&[][..], |id| id.as_bytes()));
+        }
+        write_entries(entries, &mut command);
+        command
     }
-    command
 }
 
 /// Returns the stream and its deduplication sets. The braces put the sets in the stream's hash slot.

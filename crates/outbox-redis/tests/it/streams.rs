@@ -1,8 +1,9 @@
 //! Deduplication, trimming, limits and partial failures.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outbox_core::{ErrorKind, Publisher};
+use outbox_core::{ErrorKind, Payload, Publisher};
 use outbox_fixtures::redis::{command, own_server_with, read_stream};
 use outbox_redis::{DEFAULT_DEDUP_WINDOW, RedisConfig};
 
@@ -86,6 +87,71 @@ async fn failure_stores_a_prefix_and_remembers_only_its_ids() {
 
     run(&url, "DEL orders").await;
     assert_eq!(duplicates(&publisher, &sent).await, [true, true, false, false]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_script_call_stops_the_calls_pipelined_after_it() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let (url, mut sent) = (server.url(), events(400));
+    // Only the call with this event exceeds the memory limit, so the server would accept the later ones.
+    sent[150].payload = Payload::raw_json(format!("\"{}\"", "x".repeat(3_800_000)));
+    let publisher = connect(RedisConfig::new(&url, "orders"));
+    assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
+    let memory: String = command(&url, &["INFO", "memory"]).await;
+    let used: u64 = memory.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
+    run(&url, &format!("CONFIG SET maxmemory {}", used + 2_000_000)).await;
+
+    let outcomes = publish(&publisher, &sent).await;
+    let stored = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
+    assert!(stored <= 150, "{stored}");
+    for outcome in &outcomes[stored..] {
+        assert_error(outcome.as_ref().unwrap_err(), ErrorKind::Unavailable, None, "OOM");
+    }
+    assert_eq!(stored_ids(&url, "orders").await, ids(&sent[..stored.max(1)]));
+
+    run(&url, "CONFIG SET maxmemory 0").await;
+    assert!(!duplicates(&publisher, &sent).await[150..].contains(&true));
+    assert_eq!(stored_ids(&url, "orders").await, ids(&sent));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_batches_keep_their_order_when_scripts_are_flushed_and_tokens_expire() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let url = server.url();
+    for (stream, window) in [("long", DEFAULT_DEDUP_WINDOW), ("short", Duration::from_millis(1))] {
+        let (publisher, sent) = (connect(RedisConfig::new(&url, stream).with_dedup_window(window)), events(5000));
+        for batch in sent.chunks(1000) {
+            let (duplicates, ()) = tokio::join!(duplicates(&publisher, batch), run(&url, "SCRIPT FLUSH"));
+            assert!(!duplicates.contains(&true));
+        }
+        assert_eq!(stored_ids(&url, stream).await, ids(&sent));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_keep_their_own_fields_among_different_entries_and_duplicates() {
+    let Some(server) = own_server_with(&[]) else { return };
+    let (url, mut sent, mut rng) = (server.url(), events(600), fastrand::Rng::with_seed(7));
+    for event in &mut sent {
+        let mut text = || ["", "1", "a", "b", "{}"][rng.usize(..5)].to_owned();
+        event.headers = (0..4).map(|_| (text(), text())).filter(|(name, _)| name.len() == 1).collect();
+        event.payload = Payload::raw_json(text());
+    }
+    let publisher = connect(RedisConfig::new(&url, "orders"));
+    let is_early: Vec<bool> = sent.iter().map(|_| rng.u8(..4) == 0).collect();
+    let select = |early| sent.iter().zip(&is_early).filter(move |(_, is_early)| **is_early == early).map(|pair| pair.0);
+    assert!(!duplicates(&publisher, &select(true).cloned().collect::<Vec<_>>()).await.contains(&true));
+    assert_eq!(duplicates(&publisher, &sent).await, is_early);
+
+    let entries = read_stream(&url, "orders").await;
+    assert_eq!(entries.len(), sent.len());
+    for (mut entry, event) in entries.into_iter().zip(select(true).chain(select(false))) {
+        assert_eq!(entry.fields.remove("event-id").unwrap(), event.event_id.to_string().as_bytes());
+        assert_eq!(entry.fields.remove("payload").unwrap(), &event.payload.data()[..]);
+        let own = entry.fields.into_iter().filter(|(name, _)| name.len() == 1);
+        let own: BTreeMap<_, _> = own.map(|(name, value)| (name, String::from_utf8(value).unwrap())).collect();
+        assert_eq!(own, event.headers);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
