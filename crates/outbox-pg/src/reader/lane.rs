@@ -78,6 +78,8 @@ pub(crate) struct PgLane {
     buckets: Buckets,
     cursor: Cursor,
     forward_range: ScanRange,
+    /// Replaces `forward_range` while the relay asks reads to skip events.
+    skipping_range: ScanRange,
     /// A read failed and the lane has not caught up since; dead rows may be slowing the scan.
     is_recovering: bool,
     sweep_range: ScanRange,
@@ -113,6 +115,7 @@ impl PgLane {
             buckets,
             cursor: Cursor::default(),
             forward_range: ScanRange::default(),
+            skipping_range: ScanRange::short(),
             is_recovering: false,
             sweep_range: ScanRange::default(),
             keys_range: ScanRange::default(),
@@ -153,7 +156,7 @@ impl PgLane {
 
         let scan = sessions.within("reading events", timeout, self.scan(&sessions, params)).await;
         self.is_low_rate = false;
-        self.adapt_forward_range(&scan, started);
+        self.adapt_forward_range(&scan, params, started);
         let Some(scan) = self.record_outcome(scan, started)? else {
             self.is_low_rate = true;
             return Ok(ReadBatch { complete: true, covered_through: self.cursor.position(), ..ReadBatch::default() });
@@ -186,11 +189,11 @@ impl PgLane {
                 }
                 // The speculative page cannot be used. Repeat the read in a new snapshot. The sample remains valid for
                 // it, because a snapshot only has to be taken after its sample.
-                self.large_rows |= page.is_truncated;
+                self.large_rows |= page.is_truncated();
                 self.begin(session.connection()).await?
             }
         };
-        let range = (is_filtered || self.is_recovering).then_some(self.forward_range.ids());
+        let range = (is_filtered || self.is_recovering).then_some(self.range_of(params).ids());
         let bounds = self.cursor.forward_bounds(&snapshot, range);
         let page = self.fetch_page(session.connection(), &bounds, params).await?;
         let passed_over = self.passed_over(session.connection(), &bounds, &page, params.filter).await?;
@@ -222,15 +225,14 @@ impl PgLane {
         let mut page = Page::default();
         if !self.large_rows {
             let rows = self.forward_query(&reads.forward, bounds, max_events, max_row_bytes, filter);
-            page = Page::from_rows(&rows.fetch_all(&mut *connection).await?, max_events)?;
-            self.large_rows = page.is_truncated;
+            page = Page::fetch(rows, max_events, connection).await?;
+            self.large_rows = page.is_truncated();
         }
         if self.large_rows {
             let rows = self.forward_query(&reads.forward_sized, bounds, max_events, max_bytes, filter);
-            let rows = rows.fetch_all(&mut *connection).await?;
             page = Page::at_least_one(rows, max_events, connection, &sql.large, self.max_payload).await?;
             let is_large = |event: &Claimed| event.envelope.bytes() > max_row_bytes.min(NEVER_COMPRESSED_BYTES);
-            self.large_rows = page.is_truncated || page.events.is_empty() || page.events.iter().any(is_large);
+            self.large_rows = page.is_truncated() || page.events.is_empty() || page.events.iter().any(is_large);
         }
         if page.end == ReadEnd::NoMoreRows {
             page.end = self.cursor.classify_end(bounds);
@@ -238,16 +240,26 @@ impl PgLane {
         Ok(page)
     }
 
+    fn range_of(&mut self, params: ForwardParams<'_>) -> &mut ScanRange {
+        let is_skipping = params.filter.is_some_and(|unwanted| !unwanted.keys.is_empty());
+        if is_skipping { &mut self.skipping_range } else { &mut self.forward_range }
+    }
+
     /// Adapts the ID range of later forward reads to the outcome of this one.
-    fn adapt_forward_range(&mut self, scan: &Result<Option<Scan>, StoreError>, started: Instant) {
+    fn adapt_forward_range(
+        &mut self,
+        scan: &Result<Option<Scan>, StoreError>,
+        params: ForwardParams<'_>,
+        started: Instant,
+    ) {
         let end = match scan {
             Ok(Some(scan)) => Some(scan.page.end),
             Ok(None) | Err(_) => None,
         };
         match end {
-            Some(ReadEnd::RangeLimit(_)) => self.forward_range.adapt(started.elapsed()),
+            Some(ReadEnd::RangeLimit(_)) => self.range_of(params).adapt(started.elapsed()),
             Some(ReadEnd::PageLimit) => {}
-            _ => self.forward_range.reset(),
+            _ => [&mut self.forward_range, &mut self.skipping_range].into_iter().for_each(ScanRange::reset),
         }
         let caught_up = matches!(end, Some(ReadEnd::NoMoreRows | ReadEnd::EndOfTable));
         self.is_recovering = scan.is_err() || (self.is_recovering && !caught_up);
@@ -401,7 +413,7 @@ impl PgLane {
                 .bind(end)
                 .bind(signed(keys))
                 .bind(KEYS_SPAN);
-            let rows = session.connection().fetch_all(self.bind_filter(rows)).await?;
+            let rows = self.bind_filter(rows);
             let page =
                 Page::at_least_one(rows, max_events, session.connection(), &self.sql.large, self.max_payload).await?;
             let covered = match page.events.last() {

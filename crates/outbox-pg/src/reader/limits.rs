@@ -75,28 +75,44 @@ const FAST: Duration = Duration::from_millis(250);
 /// The range halves after a read that is slower than this.
 const SLOW: Duration = Duration::from_secs(1);
 
+/// [`ScanRange::short`] divides the three limits above by this number.
+const SHORT_DIVISOR: u32 = 10;
+
 /// The ID range of one read. `LIMIT` does not bound a scan over dead rows or other routes' events. The range grows
 /// while reads are fast, so large sequence gaps take few reads.
 #[derive(Debug)]
-pub(crate) struct ScanRange(i64);
+pub(crate) struct ScanRange {
+    ids: i64,
+    divisor: u32,
+}
 
 impl Default for ScanRange {
     fn default() -> Self {
-        Self(MIN_RANGE)
+        Self { ids: MIN_RANGE, divisor: 1 }
     }
 }
 
 impl ScanRange {
+    /// A range for reads that take turns with the refills of busy aggregates. Such a read must end before the publisher
+    /// has run out of queued events.
+    pub(crate) fn short() -> Self {
+        Self { ids: MIN_RANGE / i64::from(SHORT_DIVISOR), divisor: SHORT_DIVISOR }
+    }
+
     pub(crate) const fn ids(&self) -> i64 {
-        self.0
+        self.ids
+    }
+
+    fn min(&self) -> i64 {
+        MIN_RANGE / i64::from(self.divisor)
     }
 
     /// Adapts the range after a read has scanned all of it and more IDs remain.
     pub(crate) fn adapt(&mut self, elapsed: Duration) {
-        if elapsed < FAST {
-            self.0 = self.0.saturating_mul(2);
-        } else if elapsed > SLOW {
-            self.0 = (self.0 / 2).max(MIN_RANGE);
+        if elapsed < FAST / self.divisor {
+            self.ids = self.ids.saturating_mul(2);
+        } else if elapsed > SLOW / self.divisor {
+            self.ids = (self.ids / 2).max(self.min());
         }
     }
 
@@ -113,7 +129,7 @@ impl ScanRange {
 
     /// Resets the range after a failure or at the end of the table.
     pub(crate) fn reset(&mut self) {
-        self.0 = MIN_RANGE;
+        self.ids = self.min();
     }
 }
 

@@ -35,6 +35,7 @@ mod safety_checks;
 mod scheduled;
 mod schema_names;
 mod search;
+mod skipping;
 mod status;
 mod store_contract;
 mod unusual_rows;

@@ -18,6 +18,8 @@ const KEYS: (&str, &str) = (
     include_str!("../../src/reader/sql/read_keys_matching.sql"),
     "bigint, bigint[], bigint, bigint, bigint, bigint[], bigint, text[], text[], text[], text[], text[], text[], bigint",
 );
+const PASSED_OVER: (&str, &str) =
+    (include_str!("../../src/reader/sql/read_passed_over.sql"), "bigint, bigint, bigint[]");
 const SWEEP: (&str, &str) = (
     include_str!("../../src/reader/sql/sweep_matching.sql"),
     "bigint, bigint, bigint, text[], text[], text[], text[], text[], text[], bigint",
@@ -89,6 +91,11 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
         assert_by_index(&sweep, READS, state);
         assert_eq!(rows_scanned(&sweep), 10_000, "{state}: the scan stops when the page is full\n{sweep}");
     }
+    let last_key = "hashtextextended('0', hashtextextended('cart', 0))";
+    let tail = plan(conn, BEGIN, PASSED_OVER, &format!("{from}, {end}, ARRAY[{last_key}]")).await;
+    assert_eq!(rows_scanned(&tail), 1000, "{state}: the last rows are scanned first\n{tail}");
+    let whole = tail.lines().rfind(|line| line.contains("events_pkey")).unwrap();
+    assert!(whole.contains("never executed"), "{state}: the last rows include the key\n{tail}");
 }
 
 #[tokio::test]
