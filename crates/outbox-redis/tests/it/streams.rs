@@ -90,28 +90,22 @@ async fn failure_stores_a_prefix_and_remembers_only_its_ids() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refused_script_call_stops_the_calls_pipelined_after_it() {
+async fn failed_script_call_stops_the_calls_pipelined_after_it() {
     let Some(server) = own_server_with(&[]) else { return };
-    let (url, mut sent) = (server.url(), events(400));
-    // Only the call with this event exceeds the memory limit, so the server would accept the later ones.
-    sent[150].payload = Payload::raw_json(format!("\"{}\"", "x".repeat(3_800_000)));
-    let publisher = connect(RedisConfig::new(&url, "orders"));
-    assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
-    let memory: String = command(&url, &["INFO", "memory"]).await;
-    let used: u64 = memory.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
-    run(&url, &format!("CONFIG SET maxmemory {}", used + 2_000_000)).await;
-
-    let outcomes = publish(&publisher, &sent).await;
-    let stored = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
-    assert!(stored <= 150, "{stored}");
-    for outcome in &outcomes[stored..] {
-        assert_error(outcome.as_ref().unwrap_err(), ErrorKind::Unavailable, None, "OOM");
+    let (url, sent) = (server.url(), events(1000));
+    for millis in 1..=30 {
+        let stream = format!("orders-{millis}");
+        let publisher = connect(RedisConfig::new(&url, &stream));
+        assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
+        // Calls fail until this key expires. In most rounds, it does so between two calls of the batch.
+        run(&url, &format!("SET {{{stream}}}:ids:older text PX {millis}")).await;
+        let outcomes = publish(&publisher, &sent[1..]).await;
+        let stored = 1 + outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
+        for outcome in &outcomes[stored - 1..] {
+            assert_error(outcome.as_ref().unwrap_err(), ErrorKind::Misconfigured, Some(&stream), "WRONGTYPE");
+        }
+        assert_eq!(command::<usize>(&url, &["XLEN", &stream]).await, stored);
     }
-    assert_eq!(stored_ids(&url, "orders").await, ids(&sent[..stored.max(1)]));
-
-    run(&url, "CONFIG SET maxmemory 0").await;
-    assert!(!duplicates(&publisher, &sent).await[150..].contains(&true));
-    assert_eq!(stored_ids(&url, "orders").await, ids(&sent));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
