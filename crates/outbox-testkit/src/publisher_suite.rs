@@ -22,6 +22,8 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
+use crate::proxy::{FaultProxy, Mode};
+
 #[doc(hidden)]
 pub use record::recorded;
 use record::{not_claimed, partly_not_claimed};
@@ -117,6 +119,25 @@ pub enum Fault {
     CutReplies,
     /// Traffic is delayed by this much in each direction.
     Latency(Duration),
+}
+
+impl Fault {
+    /// Makes a proxy inject this fault. `refusal` is the mode for [`Fault::Refuse`]: [`Mode::Closed`] if the client writes
+    /// an event as soon as it has connected, as over HTTP, and otherwise [`Mode::Refuse`].
+    pub async fn inject(self, proxy: &FaultProxy, refusal: Mode) {
+        let mode = match self {
+            Self::None => {
+                // Connections that lost a response are unusable.
+                proxy.cut();
+                Mode::Pass
+            }
+            Self::Refuse => refusal,
+            Self::Blackhole => Mode::Blackhole,
+            Self::CutReplies => Mode::CutReplies,
+            Self::Latency(delay) => Mode::Latency(delay),
+        };
+        proxy.apply(mode).await;
+    }
 }
 
 /// A message consumed from the broker.

@@ -96,16 +96,7 @@ impl PublisherHarness for Harness {
     }
 
     async fn set_fault(&self, fault: Fault) -> bool {
-        match fault {
-            Fault::None => {
-                self.proxy.cut();
-                self.proxy.set_mode(Mode::Pass);
-            }
-            Fault::Refuse => self.proxy.set_mode(Mode::Refuse),
-            Fault::Blackhole => self.proxy.set_mode(Mode::Blackhole),
-            Fault::CutReplies => self.proxy.set_mode(Mode::CutReplies),
-            Fault::Latency(delay) => self.proxy.set_mode(Mode::Latency(delay)),
-        }
+        fault.inject(&self.proxy, Mode::Refuse).await;
         true
     }
 

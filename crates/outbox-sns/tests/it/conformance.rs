@@ -134,18 +134,7 @@ impl PublisherHarness for Harness {
     }
 
     async fn set_fault(&self, fault: Fault) -> bool {
-        match fault {
-            Fault::None => {
-                self.proxy.cut();
-                self.proxy.apply(Mode::Pass).await;
-            }
-            // Close the port instead of resetting accepted connections. An HTTP client writes first, so after a reset
-            // it cannot know that nothing was sent.
-            Fault::Refuse => self.proxy.apply(Mode::Closed).await,
-            Fault::Blackhole => self.proxy.apply(Mode::Blackhole).await,
-            Fault::CutReplies => self.proxy.apply(Mode::CutReplies).await,
-            Fault::Latency(delay) => self.proxy.apply(Mode::Latency(delay)).await,
-        }
+        fault.inject(&self.proxy, Mode::Closed).await;
         true
     }
 
