@@ -23,6 +23,10 @@ const THREE_RELAY_TESTS: &str = "--relays 3 --run-ignored=all -E \
 /// A nextest filter for the tests of `outbox-pg`, without the model checks, which use no server.
 const STORE_TESTS: &str = "-E package(outbox-pg)&!test(/^(doorbell::state|reader::cursor|reader::watermark)::/)";
 
+/// A nextest filter for the extended tests, without the slowest ones. `--full` runs those too.
+const EXTENDED_TESTS: &str = "-E !default()&!test(/^(consumers::moving|chaos::fan_out)::|^outages::three_broker_kills\
+    |_third_of_the_seed_range$|^console_works_in_a_browser|^consumers::chaos::ledger_is_exact_on_(kafka|rabbitmq|redis)/)";
+
 /// Optional Cargo subcommands for `--full`, and what each one checks.
 const OPTIONAL_TOOLS: [(&str, &str); 4] = [
     ("deny", "dependency licences, bans and sources"),
@@ -77,7 +81,7 @@ impl Steps {
         let tests = format!("--pg {newest} {}", if full { "--full" } else { "" });
         self.step(&format!("tests on PostgreSQL {newest}"), || run_tests(&tests))?;
         if !full {
-            self.step("deployment, browser and slow tests", || run_tests(&format!("--pg {newest} -E !default()")))?;
+            self.step("deployment, browser and slow tests", || run_tests(&format!("--pg {newest} {EXTENDED_TESTS}")))?;
         }
         for broker in demos(full) {
             self.step(&format!("demo on {broker}"), || {
