@@ -43,6 +43,10 @@ const REFRESHED_PER_TOPIC: usize = 100;
 /// read without spilling. Once this many keys have spilled, the limit drops to [`EVENTS_PER_KEY`].
 const PREFETCH_KEYS: usize = 32;
 
+/// Replaces [`PREFETCH_KEYS`] as the divisor while batches hold several events per key. Keys then advance unevenly, and
+/// one that is spilled for lagging falls further behind. A long queue also drains in a few round trips.
+const RUN_PREFETCH_KEYS: usize = 8;
+
 /// A key may always add this many events to an order-preserving batch, however many other keys are ready.
 const MIN_BATCH_SHARE: usize = 16;
 
@@ -82,6 +86,8 @@ pub(super) struct Queue {
     /// back.
     returned: Vec<u64>,
     spill: Spill,
+    /// The last batch held several events of a key.
+    has_runs: bool,
     /// The memory limit for events that wait for a retry, a paused topic or isolation.
     budget: Load,
     /// The byte limit for one refill, and for the queued events of one key.
@@ -108,6 +114,7 @@ impl Queue {
             keys: Keys::default(),
             returned: Vec::new(),
             spill: Spill::new(config.ordering, config.batch_size).with_run_budget(config.queue_events / 2),
+            has_runs: false,
             budget: Load { events: config.queue_events, bytes: config.queue_bytes },
             refill_bytes: (config.max_batch_bytes / 4).max(1),
             evicted_parked: HashMap::new(),
@@ -197,10 +204,11 @@ impl Queue {
     /// Adds newly read events, spilling those that do not fit. `passed_over` has the last ID that the read skipped for
     /// each key in [`Self::unwanted`].
     pub(super) fn admit(&mut self, events: Vec<Claimed>, passed_over: &[(u64, i64)], now: Instant) {
+        let share = self.budget.events / if self.has_runs { RUN_PREFETCH_KEYS } else { PREFETCH_KEYS };
         for claimed in events {
             let (key, id) = (claimed.key, claimed.envelope.id);
             let follows_spilled = self.is_ordered && self.spill.is_ahead_of(key, id);
-            let prefetch = if self.spill.len() < PREFETCH_KEYS { self.budget.events / PREFETCH_KEYS } else { 0 };
+            let prefetch = if self.spill.len() < PREFETCH_KEYS { share } else { 0 };
             if follows_spilled || !self.insert(claimed, prefetch.max(EVENTS_PER_KEY), now) {
                 self.drop_event(key, id);
                 self.refill_if_low(key);
@@ -276,6 +284,9 @@ impl Queue {
             if alone {
                 break;
             }
+        }
+        if keys > 0 {
+            self.has_runs = batch.len() > keys;
         }
         batch
     }

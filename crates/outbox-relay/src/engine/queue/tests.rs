@@ -78,6 +78,21 @@ fn delayed_aggregate_does_not_delay_other_aggregates() {
     model.drain();
 }
 
+#[test]
+fn lagging_aggregate_is_not_spilled_while_batches_hold_several_of_its_events() {
+    for (several, spilled_keys) in [(true, 0), (false, 1)] {
+        let mut model = Model::new(Ordering::Aggregate, several, 10_000, 1_000);
+        for count in [10, 500] {
+            model.step(&Step::Insert { key: 1, count, delay: None });
+            model.step(&Step::Read { refill: false, most: 1_000 });
+            model.step(&Step::EndRead { lost: false });
+            model.step(&Step::Take { events: 5, kib: 1024 });
+        }
+        assert_eq!(model.queue.spilled_keys(), spilled_keys);
+        model.drain();
+    }
+}
+
 /// Two aggregates have spilled events. An open transaction writes two more for the first, with other IDs in between. A
 /// refill stops between those two IDs, and then the transaction commits.
 #[test]
