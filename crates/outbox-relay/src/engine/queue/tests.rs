@@ -82,6 +82,7 @@ fn delayed_aggregate_does_not_delay_other_aggregates() {
 fn lagging_aggregate_is_not_spilled_while_batches_hold_several_of_its_events() {
     for (several, spilled_keys) in [(true, 0), (false, 1)] {
         let mut model = Model::new(Ordering::Aggregate, several, 10_000, 1_000);
+        model.queue.refill_bytes = 1024 * 1024;
         for count in [10, 500] {
             model.step(&Step::Insert { key: 1, count, delay: None });
             model.step(&Step::Read { refill: false, most: 1_000 });
