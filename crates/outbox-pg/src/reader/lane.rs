@@ -78,8 +78,11 @@ pub(crate) struct PgLane {
     buckets: Buckets,
     cursor: Cursor,
     forward_range: ScanRange,
-    /// Replaces `forward_range` while the relay asks reads to skip events.
+    /// Replaces `forward_range` while reads skip events at the relay's request.
     skipping_range: ScanRange,
+    /// The last read scanned its whole range without skipping an event. Over a slow link `skipping_range` cannot grow,
+    /// so it would take very many reads to cross a large gap in the IDs.
+    is_in_gap: bool,
     /// A read failed and the lane has not caught up since; dead rows may be slowing the scan.
     is_recovering: bool,
     sweep_range: ScanRange,
@@ -116,6 +119,7 @@ impl PgLane {
             cursor: Cursor::default(),
             forward_range: ScanRange::default(),
             skipping_range: ScanRange::short(),
+            is_in_gap: false,
             is_recovering: false,
             sweep_range: ScanRange::default(),
             keys_range: ScanRange::default(),
@@ -242,7 +246,12 @@ impl PgLane {
 
     fn range_of(&mut self, params: ForwardParams<'_>) -> &mut ScanRange {
         let is_skipping = params.filter.is_some_and(|unwanted| !unwanted.keys.is_empty());
-        if is_skipping { &mut self.skipping_range } else { &mut self.forward_range }
+        if is_skipping && !self.is_in_gap { &mut self.skipping_range } else { &mut self.forward_range }
+    }
+
+    fn reset_forward_ranges(&mut self) {
+        self.forward_range.reset();
+        self.skipping_range.reset();
     }
 
     /// Adapts the ID range of later forward reads to the outcome of this one.
@@ -259,8 +268,10 @@ impl PgLane {
         match end {
             Some(ReadEnd::RangeLimit(_)) => self.range_of(params).adapt(started.elapsed()),
             Some(ReadEnd::PageLimit) => {}
-            _ => [&mut self.forward_range, &mut self.skipping_range].into_iter().for_each(ScanRange::reset),
+            _ => self.reset_forward_ranges(),
         }
+        let has_skipped = matches!(scan, Ok(Some(scan)) if !scan.passed_over.is_empty());
+        self.is_in_gap = matches!(end, Some(ReadEnd::RangeLimit(_))) && !has_skipped;
         let caught_up = matches!(end, Some(ReadEnd::NoMoreRows | ReadEnd::EndOfTable));
         self.is_recovering = scan.is_err() || (self.is_recovering && !caught_up);
     }
@@ -503,7 +514,7 @@ impl Lane for PgLane {
         self.buckets = buckets;
         if !gained.is_empty() {
             self.cursor.rewind();
-            self.forward_range.reset();
+            self.reset_forward_ranges();
         }
     }
 }

@@ -36,3 +36,26 @@ async fn skipping_reads_are_short_and_report_the_last_event_of_each_key() {
     assert_eq!(last, HashMap::from([(early, 4999), (busy, 30_000)]));
     assert!(reads > 1, "one read scanned the whole backlog, which delays refills");
 }
+
+#[tokio::test]
+async fn gap_behind_a_skipped_aggregate_is_crossed_with_the_normal_range() {
+    let Some(database) = Database::migrated("skipping_gap").await else { return };
+    let mut conn = database.connect().await;
+    let insert = |aggregate: &str| {
+        format!(
+            "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '{aggregate}', 'changed', '{{}}');"
+        )
+    };
+    let gap = "SELECT setval(pg_get_serial_sequence('outbox.events', 'id'), 100000);";
+    run(&mut conn, &[&insert("busy"), &insert("busy"), gap, &insert("quiet")].concat()).await.unwrap();
+    let mut reader = Reader::open(database.url()).await;
+    let unwanted = Unwanted { keys: vec![reader.read(1).await.events[0].key], above: 1 };
+
+    // Two short reads find the gap. A third short read would not reach its end.
+    let mut returned = Vec::new();
+    for _ in 0..3 {
+        let request = ReadRequest { unwanted: unwanted.clone(), ..forward(1000) };
+        returned.extend(ids(&reader.lane.read(request).await.unwrap().events));
+    }
+    assert_eq!(returned, [100_001]);
+}
