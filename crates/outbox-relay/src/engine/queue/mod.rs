@@ -44,7 +44,7 @@ const REFRESHED_PER_TOPIC: usize = 100;
 const PREFETCH_KEYS: usize = 32;
 
 /// Replaces [`PREFETCH_KEYS`] as the divisor while batches hold several events per key. Keys then advance unevenly, and
-/// one that is spilled for lagging falls further behind. A long queue also drains in a few round trips.
+/// one that is spilled for lagging falls further behind. If slow keys fill the queue, their excess is shed.
 const RUN_PREFETCH_KEYS: usize = 8;
 
 /// A key may always add this many events to an order-preserving batch, however many other keys are ready.
