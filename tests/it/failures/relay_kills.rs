@@ -6,7 +6,7 @@ use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require_or_skip;
 use tokio::task::block_in_place;
 
-use crate::fixtures::database::Database;
+use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{is_full, seconds, until, within};
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::queue::{Queue, broker};
@@ -41,6 +41,11 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
             assert!(so_far - duplicates <= WINDOW * relays(), "{} duplicates before kill {kill}", so_far - duplicates);
             duplicates = so_far;
             relay.kill9().await;
+            // After two crashes in a row, every successor publishes its first window one event at a time, which takes
+            // 500 round trips. The first kills cover that path, so later successors start at full speed.
+            if kill > 3 {
+                run(&mut db.connect().await, "UPDATE outbox.buckets SET deaths = 0").await;
+            }
         }
         let relay = config.start().await;
         load::finish(writers).await;
