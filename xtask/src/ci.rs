@@ -114,7 +114,11 @@ impl Steps {
         }
         self.step("documentation", || {
             let mut doc = cargo(&["doc", "--workspace", "--all-features", "--no-deps"]);
-            execute(doc.args((!full).then_some("--lib")).env("RUSTDOCFLAGS", "-D warnings"))
+            if !full {
+                // `--examples` enables the features of dev-dependencies, so Cargo reuses the crates that clippy checked.
+                doc.args(["--lib", "--examples"]);
+            }
+            execute(doc.env("RUSTDOCFLAGS", "-D warnings"))
         })?;
         if full { self.run_full() } else { Ok(()) }
     }
