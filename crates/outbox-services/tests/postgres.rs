@@ -1,5 +1,6 @@
 //! Tests the PostgreSQL launcher with a real server.
 
+use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
@@ -25,6 +26,20 @@ fn server_keeps_data_across_restarts_and_cleans_up_on_drop() {
     drop(server);
     assert!(!process.is_alive());
     assert!(!log.exists());
+}
+
+#[test]
+fn dropped_server_frees_its_shared_memory() {
+    let Some(server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
+    let pid = server.process().unwrap().pid.to_string();
+    // The fifth column is the PID of the segment's creator.
+    let segments = || {
+        let table = fs::read_to_string("/proc/sysvipc/shm").unwrap();
+        table.lines().filter(|line| line.split_whitespace().nth(4) == Some(pid.as_str())).count()
+    };
+    let before = segments();
+    drop(server);
+    assert_eq!(segments() + 1, before);
 }
 
 #[test]

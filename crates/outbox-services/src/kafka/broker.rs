@@ -18,6 +18,7 @@ const SPEC: Spec = Spec {
     stop_timeout: Duration::from_secs(60),
     rotate_log: false,
     retry_on: None,
+    drop_signal: "KILL",
 };
 
 const CONFIG_FILE: &str = "server.properties";

@@ -21,6 +21,7 @@ const SPEC: Spec = Spec {
     stop_timeout: Duration::from_secs(30),
     rotate_log: true,
     retry_on: None,
+    drop_signal: "KILL",
 };
 
 /// How long to wait for the server to log the result of a configuration reload. It normally takes milliseconds.

@@ -16,6 +16,7 @@ const SPEC: Spec = Spec {
     stop_timeout: Duration::from_secs(30),
     rotate_log: false,
     retry_on: None,
+    drop_signal: "KILL",
 };
 
 /// Server connections per database. The pool is small, so that clients have to share connections.

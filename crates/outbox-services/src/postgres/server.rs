@@ -23,6 +23,8 @@ const SPEC: Spec = Spec {
     rotate_log: true,
     // A restart right after a kill fails with this message until the old backends exit and release the shared memory.
     retry_on: Some("still in use"),
+    // After `SIGKILL`, the server's shared memory would stay allocated until a reboot. Linux allows 4,096 segments.
+    drop_signal: "QUIT",
 };
 
 /// Options for starting a server.
@@ -74,7 +76,7 @@ pub enum Mode {
     Immediate,
 }
 
-/// A server on a free loopback port with its own directory. `Drop` kills it and removes the directory.
+/// A server on a free loopback port with its own directory. `Drop` stops it and removes the directory.
 #[derive(Debug)]
 pub struct Postgres {
     pub(super) binaries: Binaries,

@@ -35,20 +35,28 @@ pub struct Guard {
     dir: PathBuf,
 }
 
-/// Reads `pid start-time` lines. At end-of-file, kills each process whose start time still matches and removes `$1`.
+/// Reads `pid start-time signal` lines. At end-of-file, signals each process whose start time still matches, kills it
+/// if it has not exited after 10 s, and removes `$1`.
 const GUARD_SCRIPT: &str = r#"
 trap '' HUP INT TERM
+state() {
+  stat=$(cat "/proc/$pid/stat" 2>/dev/null) || return 1
+  set -- ${stat##*) }
+  [ "${20}" = "$started" ] && state=$1
+}
 all=''
-while read -r pid started; do
+while read -r pid started signal; do
   [ "$pid" = release ] && exit 0
-  all="$all $pid:$started"
+  all="$all $pid:$signal:$started"
 done
 for one in $all; do
-  pid=${one%%:*}; started=${one##*:}
-  stat=$(cat "/proc/$pid/stat" 2>/dev/null) || continue
-  rest=${stat##*) }
-  set_started=$(echo "$rest" | cut -d' ' -f20)
-  [ "$set_started" = "$started" ] && kill -KILL "$pid" 2>/dev/null
+  pid=${one%%:*}; started=${one##*:}; signal=${one#*:}; signal=${signal%:*}
+  if [ "$signal" != KILL ] && state; then
+    kill "-$signal" "$pid"; kill -CONT "$pid"
+    tries=0
+    while state && [ "$state" != Z ] && [ $tries -lt 500 ]; do tries=$((tries+1)); sleep 0.02; done
+  fi
+  state && kill -KILL "$pid"
 done
 tries=0
 while ! rm -rf "$1" 2>/dev/null && [ $tries -lt 20 ]; do tries=$((tries+1)); sleep 0.1; done
@@ -78,7 +86,12 @@ impl Guard {
     /// # Errors
     /// Fails if the watchdog has exited.
     pub fn watch(&mut self, process: &Identity) -> Result<()> {
-        self.write(&format!("{} {}\n", process.pid, process.started))
+        self.watch_with_signal(process, "KILL")
+    }
+
+    /// Like [`Self::watch`], but the process first gets `signal` and time to exit.
+    pub(crate) fn watch_with_signal(&mut self, process: &Identity, signal: &str) -> Result<()> {
+        self.write(&format!("{} {} {signal}\n", process.pid, process.started))
     }
 
     /// Stops the watchdog without cleaning up, so that the servers outlive this process.

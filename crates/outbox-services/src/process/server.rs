@@ -26,6 +26,8 @@ pub(crate) struct Spec {
     /// Log text that marks a failed start as transient, so that it is retried until `start_timeout` has elapsed.
     /// Requires `rotate_log`, because the text from an earlier attempt would otherwise still match.
     pub(crate) retry_on: Option<&'static str>,
+    /// The signal that ends the server when it is dropped or its owner dies.
+    pub(crate) drop_signal: &'static str,
 }
 
 /// A server that keeps running after the process that started it has exited.
@@ -176,7 +178,7 @@ impl Server {
     fn spawn(&mut self, command: &mut Command, log: &Path) -> Result<Child> {
         let child = spawn_server(command, log)?;
         if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(child.id())) {
-            guard.watch(&process)?;
+            guard.watch_with_signal(&process, self.spec.drop_signal)?;
         }
         Ok(child)
     }
@@ -205,6 +207,7 @@ mod tests {
         stop_timeout: Duration::from_secs(60),
         rotate_log: true,
         retry_on: Some("busy"),
+        drop_signal: "KILL",
     };
 
     /// A shell script that runs in the server's directory.

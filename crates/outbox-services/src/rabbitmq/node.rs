@@ -23,6 +23,7 @@ const SPEC: Spec = Spec {
     rotate_log: true,
     // A restart right after a kill fails with this message until the port mapper (`epmd`) drops the old node's name.
     retry_on: Some("already running"),
+    drop_signal: "KILL",
 };
 
 /// The file with the cluster's shared secret, which Erlang generates when the first node starts.

@@ -17,6 +17,7 @@ const SPEC: Spec = Spec {
     stop_timeout: Duration::from_secs(30),
     rotate_log: true,
     retry_on: None,
+    drop_signal: "KILL",
 };
 
 /// The server logs this after loading its data. Unlike a `PING`, the check needs neither TLS nor a login.

@@ -18,6 +18,7 @@ const SPEC: Spec = Spec {
     stop_timeout: Duration::from_secs(30),
     rotate_log: false,
     retry_on: None,
+    drop_signal: "KILL",
 };
 
 /// An emulator on a free loopback port. `Drop` kills it and removes its directory.
