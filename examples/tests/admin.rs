@@ -8,9 +8,9 @@ use axum::extract::Request;
 use axum::middleware::map_request;
 use outbox_pg::{PgConfig, migrate};
 use outbox_relay::http::{AdminRouter, Auth, User};
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::process::{Identity, wait_until};
-use outbox_testkit::services::{browser, require_or_skip};
+use outbox_testkit::services::{browser, require};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
@@ -55,7 +55,7 @@ async fn request(address: &str, line: &str, headers: &str, body: &str) -> String
 
 #[tokio::test(flavor = "multi_thread")]
 async fn axum_example_publishes_order_events_and_requires_authentication_for_metrics() {
-    let Some(db) = test_database_or_skip("axum_service") else { return };
+    let db = require_database("axum_service");
     let scenario = async {
         let mut service = Service::start(&db.url).await;
         let address = service.address.clone();
@@ -79,10 +79,10 @@ async fn axum_example_publishes_order_events_and_requires_authentication_for_met
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standalone_console_publishes_no_events_while_the_service_restarts() {
-    let Some(db) = test_database_or_skip("axum_restart") else { return };
+    let db = require_database("axum_restart");
     let binary = std::env::var("OUTBOX_RELAY_BIN");
     let binary = binary.map_err(|_| outbox_testkit::services::ServiceError::new("run `cargo xtask test`"));
-    let Some(binary) = require_or_skip("relay", binary) else { return };
+    let binary = require("relay", binary);
     let scenario = async {
         let service = Service::start(&db.url).await;
         let mut console = Command::new(binary);
@@ -112,7 +112,7 @@ async fn standalone_console_publishes_no_events_while_the_service_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn application_middleware_grants_read_or_write_access_to_the_admin_router() {
-    let Some(db) = test_database_or_skip("own_authentication") else { return };
+    let db = require_database("own_authentication");
     let database = PgConfig::new(&db.url);
     migrate::up(&mut database.connect().await.unwrap(), &database.schema).await.unwrap();
     db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', '{}')").unwrap();
@@ -151,8 +151,8 @@ async fn application_middleware_grants_read_or_write_access_to_the_admin_router(
 #[tokio::test(flavor = "multi_thread")]
 async fn console_works_in_a_browser_under_a_prefix() {
     const MARKUP: &str = r#""><mark>&amp;</mark>"#;
-    let Some(db) = test_database_or_skip("axum_console") else { return };
-    let Some(mut node) = require_or_skip("browser", browser::playwright(&|line| eprintln!("{line}"))) else { return };
+    let db = require_database("axum_console");
+    let mut node = require("browser", browser::playwright(&|line| eprintln!("{line}")));
     let service = timeout(TIMEOUT, Service::start(&db.url)).await.unwrap();
     db.psql(&include_str!("../../crates/outbox-relay/tests/cli/console_dead_letters.sql").replace("{markup}", MARKUP))
         .unwrap();

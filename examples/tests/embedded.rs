@@ -8,7 +8,7 @@ use outbox_core::{Envelope, NewEvent, Payload};
 use outbox_pg::{Outbox, Partition, PgConfig, migrate};
 use outbox_relay::{HandlerPublisher, PgRelay, PgRelayBuilder, RouteConfig};
 use outbox_testkit::memory::MemoryPublisher;
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::process::wait_until;
 use tokio::time::timeout;
 
@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn builder_enables_notifications_scheduling_history_and_health() {
-    let Some(db) = test_database_or_skip("pg_relay") else { return };
+    let db = require_database("pg_relay");
     let database = PgConfig::new(&db.url);
     let mut conn = database.connect().await.unwrap();
     migrate::up(&mut conn, &database.schema).await.unwrap();

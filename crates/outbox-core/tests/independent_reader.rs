@@ -12,7 +12,7 @@ use outbox_core::{Envelope, Payload, rfc3339_micros};
 use outbox_testkit::golden;
 use serde_json::{Value, json};
 
-use sdk::{Received, read_or_skip};
+use sdk::{Received, read};
 
 /// Each protocol and the attribute prefix of its CloudEvents binding.
 const PROTOCOLS: [(&str, &str); 3] = [("http", "ce-"), ("kafka", "ce_"), ("amqp", "cloudEvents:")];
@@ -30,7 +30,7 @@ fn python_sdk_decodes_binary_and_structured_cloudevents_over_http_kafka_and_amqp
             expected.push((format!("{title}, {} over {protocol}", format.as_str()), expected_result(&format, &event)));
         }
     }
-    let Some(read) = read_or_skip(&sent) else { return };
+    let read = read(&sent);
     assert_eq!(read.len(), expected.len());
     for (mut read, (title, expected)) in read.into_iter().zip(expected) {
         if expected["attributes"].get("time").is_none() {

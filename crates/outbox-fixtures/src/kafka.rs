@@ -5,10 +5,15 @@
 use krafka::Kafka;
 use krafka::admin::{AdminClient, ConfigOp, ConfigResource};
 use krafka::consumer::{AutoOffsetReset, Consumer};
-use outbox_testkit::services::kafka::shared_or_skip;
+use outbox_testkit::services::kafka::{shared, shared_or_skip};
+use outbox_testkit::services::require;
 
-/// Returns the shared broker's `host:port`, or records that the test is skipped. Blocks, because it may start the
-/// broker.
+/// Returns the shared broker's `host:port`. Blocks, because it may start the broker.
+pub fn shared_address() -> String {
+    require("kafka", tokio::task::block_in_place(shared)).trim_start_matches("kafka://").to_owned()
+}
+
+/// Like [`shared_address`], but records that the test is skipped if the server is unavailable.
 pub fn address() -> Option<String> {
     let url = tokio::task::block_in_place(shared_or_skip)?;
     Some(url.trim_start_matches("kafka://").to_owned())

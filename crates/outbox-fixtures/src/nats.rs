@@ -4,21 +4,40 @@ use async_nats::jetstream::Context;
 use async_nats::jetstream::message::StreamMessage;
 use async_nats::jetstream::stream::Config;
 use futures_util::StreamExt as _;
-use outbox_testkit::services::nats::{Nats, Options, Version, shared_or_skip};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::nats::{Nats, Options, Version, shared, shared_or_skip};
+use outbox_testkit::services::{require, require_or_skip};
 use serde_json::Value;
 
-/// Returns the shared server's URL, or records that the test is skipped. Blocks, because it may start the server.
+fn service(version: Version) -> &'static str {
+    if version == Version::Old { "nats-2.9" } else { "nats" }
+}
+
+/// Returns the shared server's URL. Blocks, because it may start the server.
+pub fn shared_url(version: Version) -> String {
+    require(service(version), tokio::task::block_in_place(|| shared(version)))
+}
+
+/// Like [`shared_url`], but records that the test is skipped if the server is unavailable.
 pub fn url(version: Version) -> Option<String> {
     tokio::task::block_in_place(|| shared_or_skip(version))
 }
 
-/// Starts a dedicated server, or records that the test is skipped.
+/// Starts a dedicated server.
+pub fn private_server(version: Version, options: Options) -> Nats {
+    require(service(version), tokio::task::block_in_place(|| Nats::start_with(version, options)))
+}
+
+/// Like [`private_server`], but records that the test is skipped if the server is unavailable.
 pub fn own_server(version: Version, options: Options) -> Option<Nats> {
     tokio::task::block_in_place(|| require_or_skip("nats", Nats::start_with(version, options)))
 }
 
 /// Starts a dedicated server with `extra` appended to its configuration.
+pub fn private_server_with(version: Version, extra: &str) -> Nats {
+    private_server(version, Options { extra: extra.to_owned(), ..Options::default() })
+}
+
+/// Like [`private_server_with`], but records that the test is skipped if the server is unavailable.
 pub fn own_server_with(version: Version, extra: &str) -> Option<Nats> {
     own_server(version, Options { extra: extra.to_owned(), ..Options::default() })
 }

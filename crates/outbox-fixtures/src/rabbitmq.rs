@@ -4,12 +4,18 @@ use lapin::message::Delivery;
 use lapin::options::{BasicGetOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, ConnectionProperties, ExchangeKind};
-use outbox_testkit::services::rabbitmq::shared_or_skip;
+use outbox_testkit::services::rabbitmq::{shared, shared_or_skip};
+use outbox_testkit::services::require;
 
 /// Queues left behind by a failed test expire after this time.
 const EXPIRES_MS: i32 = 10 * 60 * 1000;
 
-/// Returns the shared broker's URL, or records that the test is skipped. Blocks, because it may start a node.
+/// Returns the shared server's URL. Blocks, because it may start the server.
+pub fn shared_url() -> String {
+    require("amqp", tokio::task::block_in_place(shared))
+}
+
+/// Like [`shared_url`], but records that the test is skipped if the server is unavailable.
 pub fn url() -> Option<String> {
     tokio::task::block_in_place(shared_or_skip)
 }

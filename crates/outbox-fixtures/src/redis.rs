@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outbox_testkit::services::redis::{Options, Redis, shared_or_skip};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::redis::{Options, Redis, shared, shared_or_skip};
+use outbox_testkit::services::{require, require_or_skip};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, FromRedisValue, Value};
 use uuid::Uuid;
@@ -21,17 +21,32 @@ pub struct Entry {
     pub fields: BTreeMap<String, Vec<u8>>,
 }
 
-/// Returns the shared server's URL, or records that the test is skipped. Blocks, because it may start the server.
+/// Returns the shared server's URL. Blocks, because it may start the server.
+pub fn shared_url() -> String {
+    require("redis", tokio::task::block_in_place(shared))
+}
+
+/// Like [`shared_url`], but records that the test is skipped if the server is unavailable.
 pub fn url() -> Option<String> {
     tokio::task::block_in_place(shared_or_skip)
 }
 
-/// Starts a dedicated server, or records that the test is skipped.
+/// Starts a dedicated server.
+pub fn private_server(options: Options) -> Redis {
+    require("redis", tokio::task::block_in_place(|| Redis::start_with(options)))
+}
+
+/// Like [`private_server`], but records that the test is skipped if the server is unavailable.
 pub fn own_server(options: Options) -> Option<Redis> {
     tokio::task::block_in_place(|| require_or_skip("redis", Redis::start_with(options)))
 }
 
 /// Starts a dedicated server with extra command-line arguments.
+pub fn private_server_with(arguments: &[&str]) -> Redis {
+    private_server(Options { tls: None, arguments: arguments.iter().copied().map(str::to_owned).collect() })
+}
+
+/// Like [`private_server_with`], but records that the test is skipped if the server is unavailable.
 pub fn own_server_with(arguments: &[&str]) -> Option<Redis> {
     own_server(Options { tls: None, arguments: arguments.iter().copied().map(str::to_owned).collect() })
 }

@@ -3,7 +3,8 @@
 use aws_sdk_sns::Client;
 use aws_sdk_sns::config::{BehaviorVersion, Config, Credentials, Region};
 use aws_sdk_sqs::types::QueueAttributeName;
-use outbox_testkit::services::sqs::shared_ministack_or_skip;
+use outbox_testkit::services::require;
+use outbox_testkit::services::sqs::{shared_ministack, shared_ministack_or_skip};
 
 use crate::sqs;
 pub use crate::sqs::{KEY, Kind, REGION, SECRET, unique_name};
@@ -11,8 +12,12 @@ pub use crate::sqs::{KEY, Kind, REGION, SECRET, unique_name};
 /// The subscription attribute that delivers messages without the JSON envelope.
 pub const RAW: (&str, &str) = ("RawMessageDelivery", "true");
 
-/// Returns the emulator's endpoint, which serves SNS and SQS, or records that the test is skipped. Blocks, because it
-/// may start the emulator.
+/// Returns the shared server's URL. Blocks, because it may start the server.
+pub fn shared_url() -> String {
+    require("sns", tokio::task::block_in_place(shared_ministack))
+}
+
+/// Like [`shared_url`], but records that the test is skipped if the server is unavailable.
 pub fn url() -> Option<String> {
     tokio::task::block_in_place(shared_ministack_or_skip)
 }

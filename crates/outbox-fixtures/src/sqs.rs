@@ -3,7 +3,8 @@
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::{BehaviorVersion, Config, Credentials, Region};
 use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, Message, MessageSystemAttributeName, QueueAttributeName};
-use outbox_testkit::services::sqs::shared_or_skip;
+use outbox_testkit::services::require;
+use outbox_testkit::services::sqs::{shared, shared_or_skip};
 use uuid::Uuid;
 
 /// The region of all test queues.
@@ -27,8 +28,12 @@ impl Kind {
     pub const ALL: [Self; 2] = [Self::Standard, Self::Fifo];
 }
 
-/// Returns the shared emulator's endpoint, or records that the test is skipped. Blocks, because it may start the
-/// emulator.
+/// Returns the shared server's URL. Blocks, because it may start the server.
+pub fn shared_url() -> String {
+    require("sqs", tokio::task::block_in_place(shared))
+}
+
+/// Like [`shared_url`], but records that the test is skipped if the server is unavailable.
 pub fn url() -> Option<String> {
     tokio::task::block_in_place(shared_or_skip)
 }

@@ -29,7 +29,7 @@ mod require;
 pub mod sqs;
 
 pub use ledger::{CHECK, LEDGER_VARIABLE, note_check};
-pub use require::{REQUIRE_VARIABLE, SKIP_VARIABLE, require_or_skip};
+pub use require::{REQUIRE_VARIABLE, SKIP_VARIABLE, require, require_or_skip};
 
 /// A failure to install, start or control a service. The message includes the fix where one is known.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Skips or fails a test whose service is unavailable, and records the outcome for the summary of `cargo xtask test`.
+//! Fails a test whose service is unavailable, and records which services a test uses for `cargo xtask test`.
 
 use crate::ledger::append;
 use crate::{Result, ServiceError};
@@ -10,7 +10,39 @@ pub const REQUIRE_VARIABLE: &str = "OUTBOX_TEST_REQUIRE";
 /// downloaded server needs a runtime that is not installed.
 pub const SKIP_VARIABLE: &str = "OUTBOX_TEST_SKIP";
 
+/// Returns a server or tool that the test needs. `service` is its key in `xtask/src/test/needs.rs`.
+///
+/// ```no_run
+/// # use outbox_services::{redis, require};
+/// let url = require("redis", redis::shared());
+/// ```
+///
+/// # Panics
+/// Panics with the command to run if the service is unavailable.
+#[track_caller]
+pub fn require<T>(service: &str, outcome: Result<T>) -> T {
+    match outcome {
+        Ok(value) => {
+            record(service, "used");
+            value
+        }
+        Err(error) => panic!(
+            "this test needs `{service}`: {error}\n\
+             Run `cargo xtask test`, which installs what it can and lists the tests that cannot run."
+        ),
+    }
+}
+
+fn record(service: &str, outcome: &str) {
+    // nextest names the test in the environment, and libtest names the thread after it.
+    let thread = |_| std::thread::current().name().unwrap_or("unnamed").to_owned();
+    let test = std::env::var("NEXTEST_TEST_NAME").unwrap_or_else(thread);
+    append(&[service, outcome, &test, &std::env::var("NEXTEST_BINARY_ID").unwrap_or_default()]);
+}
+
 /// Returns the service. If it is unavailable, prints a skip message and returns `None`.
+///
+/// Prefer [`require()`]: a test that returns early is counted as passed.
 ///
 /// ```no_run
 /// # use outbox_services::{postgres, require_or_skip};
@@ -23,9 +55,7 @@ pub fn require_or_skip<T>(service: &str, outcome: Result<T>) -> Option<T> {
     let is_skipped = std::env::var(SKIP_VARIABLE).is_ok_and(|skipped| skipped.split(',').any(|name| name == service));
     let outcome =
         if is_skipped { Err(ServiceError::new(format!("{SKIP_VARIABLE} names `{service}`"))) } else { outcome };
-    // Both libtest and nextest name the thread after the test.
-    let test = std::thread::current().name().unwrap_or("unnamed").to_owned();
-    append(&[service, if outcome.is_ok() { "used" } else { "skipped" }, &test]);
+    record(service, if outcome.is_ok() { "used" } else { "skipped" });
     decide(service, outcome, &std::env::var(REQUIRE_VARIABLE).unwrap_or_default())
 }
 
@@ -43,8 +73,14 @@ fn decide<T>(service: &str, outcome: Result<T>, required: &str) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::decide;
+    use super::{decide, require};
     use crate::ServiceError;
+
+    #[test]
+    #[should_panic(expected = "this test needs `example`: set X\nRun `cargo xtask test`")]
+    fn missing_service_fails_the_test_and_names_the_command() {
+        require::<()>("example", Err(ServiceError::new("set X")));
+    }
 
     #[test]
     fn test_is_skipped_if_an_optional_service_is_missing() {

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use outbox_services::kafka::{Kafka, Options, record_count};
-use outbox_services::require_or_skip;
+use outbox_services::require;
 
 /// Whether the broker responds to an `ApiVersions` request in time.
 fn responds(address: &str, within: Duration) -> bool {
@@ -22,7 +22,7 @@ fn responds(address: &str, within: Duration) -> bool {
 #[test]
 #[ignore = "slow; runs with --full"]
 fn broker_supports_pause_kill_and_restart_and_cleans_up_on_drop() {
-    let Some(mut broker) = require_or_skip("kafka", Kafka::start(Options::default())) else { return };
+    let mut broker = require("kafka", Kafka::start(Options::default()));
     let (address, long) = (broker.address(), Duration::from_secs(20));
     assert!(responds(&address, long));
     broker.create_topic("orders", 3).unwrap();

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use outbox_services::nats::{Nats, Options, Version};
-use outbox_services::require_or_skip;
+use outbox_services::require;
 
 /// Sends `CONNECT` and `PING` and returns the first response line, or `None` on failure or timeout. `login` holds extra
 /// `CONNECT` fields for a server that requires authentication.
@@ -31,7 +31,7 @@ fn ping(port: u16, login: &str, within: Duration) -> Option<String> {
 #[test]
 fn server_supports_pause_kill_and_reload_and_cleans_up_on_drop() {
     for line in [Version::New, Version::Old] {
-        let Some(mut server) = require_or_skip("nats", Nats::start(line)) else { return };
+        let mut server = require("nats", Nats::start(line));
         let (port, long, pong) = (server.port(), Duration::from_secs(20), Some("PONG".to_owned()));
         assert_eq!(ping(port, "", long), pong);
         server.pause().unwrap();
@@ -61,7 +61,7 @@ fn server_supports_pause_kill_and_reload_and_cleans_up_on_drop() {
 fn invalid_configuration_is_reported_in_start_error() {
     let options = Options { extra: "no_such_key: 1\n".to_owned(), ..Options::default() };
     let started = Nats::start_with(Version::New, options);
-    let Some(_) = require_or_skip("nats", outbox_services::nats::Binary::find(Version::New)) else { return };
+    require("nats", outbox_services::nats::Binary::find(Version::New));
     let text = started.unwrap_err().to_string();
     assert!(text.contains("no_such_key"), "{text}");
 }

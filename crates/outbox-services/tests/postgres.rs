@@ -4,13 +4,13 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use outbox_services::postgres::{Mode, Options, Pooler, Postgres, test_database_or_skip};
+use outbox_services::postgres::{Mode, Options, Pooler, Postgres, require_database};
 use outbox_services::process::wait_until;
-use outbox_services::require_or_skip;
+use outbox_services::require;
 
 #[test]
 fn server_keeps_data_across_restarts_and_cleans_up_on_drop() {
-    let Some(mut server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
+    let mut server = require("pg", Postgres::start(Options::default()));
     server.psql("CREATE TABLE t (n int); INSERT INTO t VALUES (1)").unwrap();
     server.restart(Mode::Fast).unwrap();
     server.psql("INSERT INTO t VALUES (2)").unwrap();
@@ -30,7 +30,7 @@ fn server_keeps_data_across_restarts_and_cleans_up_on_drop() {
 
 #[test]
 fn dropped_server_frees_its_shared_memory() {
-    let Some(server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
+    let server = require("pg", Postgres::start(Options::default()));
     let pid = server.process().unwrap().pid.to_string();
     // The fifth column is the PID of the segment's creator.
     let segments = || {
@@ -44,7 +44,7 @@ fn dropped_server_frees_its_shared_memory() {
 
 #[test]
 fn durable_server_enables_fsync() {
-    let Some(server) = require_or_skip("pg", Postgres::start(Options::default().durable())) else { return };
+    let server = require("pg", Postgres::start(Options::default().durable()));
     assert_eq!(server.psql("SHOW fsync").unwrap(), "on");
     assert_eq!(server.psql("SHOW full_page_writes").unwrap(), "on");
 }
@@ -52,7 +52,7 @@ fn durable_server_enables_fsync() {
 #[test]
 fn settings_are_applied_and_unknown_settings_are_reported() {
     let options = Options::default().with_setting("max_connections", "17");
-    let Some(server) = require_or_skip("pg", Postgres::start(options)) else { return };
+    let server = require("pg", Postgres::start(options));
     assert_eq!(server.psql("SHOW max_connections").unwrap(), "17");
     let error = Postgres::start(Options::default().with_setting("no_such_setting", "1")).unwrap_err().to_string();
     assert!(error.contains("no_such_setting"), "{error}");
@@ -60,7 +60,7 @@ fn settings_are_applied_and_unknown_settings_are_reported() {
 
 #[test]
 fn test_servers_have_the_same_postgres_system_identifier_by_default() {
-    let Some(first) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
+    let first = require("pg", Postgres::start(Options::default()));
     let second = Postgres::start(Options::default()).unwrap();
     let other = Postgres::start(Options::default().with_own_identity()).unwrap();
     let identifier = |server: &Postgres| server.psql("SELECT system_identifier FROM pg_control_system()").unwrap();
@@ -70,7 +70,7 @@ fn test_servers_have_the_same_postgres_system_identifier_by_default() {
 
 #[test]
 fn standby_replicates_and_can_be_promoted() {
-    let Some(mut primary) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
+    let mut primary = require("pg", Postgres::start(Options::default()));
     primary.psql("CREATE TABLE t (n int); INSERT INTO t VALUES (1)").unwrap();
     let standby = primary.start_standby(&format!("127.0.0.1:{}", primary.port())).unwrap();
     primary.psql("INSERT INTO t VALUES (2)").unwrap();
@@ -86,8 +86,8 @@ fn standby_replicates_and_can_be_promoted() {
 
 #[test]
 fn test_databases_are_isolated_and_dropped() {
-    let Some(first) = test_database_or_skip("A Test, with a name") else { return };
-    let Some(second) = test_database_or_skip("A Test, with a name") else { return };
+    let first = require_database("A Test, with a name");
+    let second = require_database("A Test, with a name");
     assert_ne!(first.name, second.name);
     first.psql("CREATE TABLE t (n int)").unwrap();
     assert!(second.psql("SELECT * FROM t").is_err());
@@ -98,9 +98,9 @@ fn test_databases_are_isolated_and_dropped() {
 
 #[test]
 fn pooler_runs_consecutive_transactions_on_different_backends() {
-    let Some(server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
+    let server = require("pg", Postgres::start(Options::default()));
     let pooler = Pooler::start(&format!("127.0.0.1:{}", server.port()), &|line| println!("{line}"));
-    let Some(pooler) = require_or_skip("pgbouncer", pooler) else { return };
+    let pooler = require("pgbouncer", pooler);
     let url = pooler.url_of("postgres");
     let (psql, query) = (server.binaries().path("psql"), "SELECT pg_backend_pid()");
     let mut pids = String::new();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outbox_services::process::wait_until;
 use outbox_services::rabbitmq::RabbitMq;
-use outbox_services::require_or_skip;
+use outbox_services::require;
 
 /// Whether the broker responds to the AMQP protocol header in time.
 fn responds(port: u16, within: Duration) -> bool {
@@ -43,7 +43,7 @@ fn api(broker: &RabbitMq, request: &str) -> String {
 #[test]
 #[ignore = "slow; runs with --full"]
 fn node_supports_pause_memory_alarm_and_kill_and_cleans_up_on_drop() {
-    let Some(mut broker) = require_or_skip("amqp", RabbitMq::start()) else { return };
+    let mut broker = require("amqp", RabbitMq::start());
     let (port, long) = (broker.port(), Duration::from_secs(20));
     assert!(responds(port, long));
     broker.pause().unwrap();

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use outbox_services::redis::{Binary, Options, Redis};
-use outbox_services::require_or_skip;
+use outbox_services::require;
 
 /// Sends an inline command and returns the first line of the response, or `None` on failure.
 fn send(port: u16, command: &str) -> Option<String> {
@@ -17,7 +17,7 @@ fn send(port: u16, command: &str) -> Option<String> {
 
 #[test]
 fn server_keeps_its_data_across_restarts_and_cleans_up_on_drop() {
-    let Some(mut server) = require_or_skip("redis", Redis::start()) else { return };
+    let mut server = require("redis", Redis::start());
     let port = server.port();
     assert_eq!(send(port, "INCR starts").as_deref(), Some(":1"));
     server.kill9().unwrap();
@@ -36,7 +36,7 @@ fn server_keeps_its_data_across_restarts_and_cleans_up_on_drop() {
 
 #[test]
 fn invalid_argument_is_reported_in_start_error() {
-    let Some(_) = require_or_skip("redis", Binary::find()) else { return };
+    require("redis", Binary::find());
     let options = Options { tls: None, arguments: vec!["--no-such-key".to_owned(), "1".to_owned()] };
     let text = Redis::start_with(options).unwrap_err().to_string();
     assert!(text.contains("no-such-key"), "{text}");

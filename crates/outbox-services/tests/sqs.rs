@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use outbox_services::require_or_skip;
+use outbox_services::require;
 use outbox_services::sqs::{Emulator, Sqs};
 
 /// Sends a request with the SQS JSON protocol. The emulators do not verify the signature.
@@ -47,7 +47,7 @@ fn listens_beyond_loopback(port: u16) -> bool {
 }
 
 fn run(emulator: Emulator, keeps_queues: bool) {
-    let Some(mut server) = require_or_skip("sqs", Sqs::start(emulator)) else { return };
+    let mut server = require("sqs", Sqs::start(emulator));
     let (port, long, create) = (server.port(), Duration::from_secs(20), r#"{"QueueName":"kept"}"#);
     let lists = |port| request(port, "ListQueues", "{}", long).unwrap().contains("/kept");
     assert!(!listens_beyond_loopback(port));

@@ -88,8 +88,8 @@ fn insert(id: &str, column: &str, value: &str) -> String {
 }
 
 /// Returns the events that capture and the trigger store for `inserts`.
-async fn both_ways(inserts: &str) -> Option<[Vec<Stored>; 2]> {
-    let (capture, trigger) = (Fixture::own().await?, Fixture::shared("adopt_awkward").await?);
+async fn both_ways(inserts: &str) -> [Vec<Stored>; 2] {
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_awkward").await);
     let (create, inserts) = (CREATE.replace("$table", TABLE), format!("{SESSION}\n{inserts}"));
     capture.apply(&create);
     trigger.apply(&create);
@@ -97,14 +97,14 @@ async fn both_ways(inserts: &str) -> Option<[Vec<Stored>; 2]> {
     let mapping = trigger.adopt(TABLE, MAPPING, &[]);
     trigger.apply(&trigger.adopt(TABLE, &mapping, &["--sql", "--published", "done=true"]));
     trigger.apply(&inserts);
-    Some([capture.capture(MAPPING, &inserts).await, trigger.stored().await])
+    [capture.capture(MAPPING, &inserts).await, trigger.stored().await]
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn awkward_names_and_values_give_identical_events() {
     let mut inserts = vec![insert("other listener", "listener", "'other'"), insert("no listener", "listener", "NULL")];
     inserts.extend(FITTING.iter().map(|(id, column, value, _)| insert(id, column, value)));
-    let Some([captured, forwarded]) = both_ways(&inserts.concat()).await else { return };
+    let [captured, forwarded] = both_ways(&inserts.concat()).await;
     assert_identical(&captured, &forwarded);
     assert_eq!(captured.len(), FITTING.len(), "{captured:?}");
     for ((id, _, _, holds), event) in FITTING.iter().zip(&captured) {
@@ -116,7 +116,7 @@ async fn awkward_names_and_values_give_identical_events() {
 async fn rows_that_do_not_fit_are_inserted_and_become_defects_that_name_the_field() {
     let inserts: Vec<_> = UNFIT.iter().map(|[column, value, field]| insert(field, column, value)).collect();
     let without_id = format!("INSERT INTO {TABLE} DEFAULT VALUES;");
-    let Some([captured, forwarded]) = both_ways(&(inserts.concat() + &without_id)).await else { return };
+    let [captured, forwarded] = both_ways(&(inserts.concat() + &without_id)).await;
     for events in [&captured, &forwarded] {
         assert_eq!(events.len(), UNFIT.len() + 1, "{events:?}");
         for (field, event) in UNFIT.iter().map(|case| case[2]).chain(["event_id"]).zip(events) {

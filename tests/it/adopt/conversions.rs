@@ -166,18 +166,18 @@ impl<'a> Migration<'a> {
 }
 
 /// Starts a dedicated server, because roles are cluster-wide.
-async fn server() -> Option<Fixture> {
-    let fixture = Fixture::own().await?;
+async fn server() -> Fixture {
+    let fixture = Fixture::own().await;
     let mut conn = fixture.db.connect().await;
     run(&mut conn, &outbox_pg::migrate::roles_sql(&outbox_pg::SchemaName::default())).await;
     run(&mut conn, ROLES).await;
     run(&mut conn, "SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')").await;
-    Some(fixture)
+    fixture
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_over_rollback_and_requeue_scripts_convert_column_types() {
-    let Some(fixture) = server().await else { return };
+    let fixture = server().await;
     within(seconds(200), async {
         for &old in ALL {
             for &[column, kind, value, expected] in CONVERSIONS {
@@ -210,7 +210,7 @@ async fn cut_over_rollback_and_requeue_scripts_convert_column_types() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_over_script_rejects_unsupported_tables_and_leaves_inserts_working() {
-    let Some(fixture) = server().await else { return };
+    let fixture = server().await;
     within(seconds(100), async {
         for &(relays, change, expected) in REFUSALS {
             for &old in relays {
@@ -232,7 +232,7 @@ async fn cut_over_script_rejects_unsupported_tables_and_leaves_inserts_working()
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_over_that_maps_created_at_names_the_privilege_that_it_needs() {
     const PRIVILEGE: &str = "GRANT INSERT (created_at) ON outbox.events TO table_owner";
-    let Some(fixture) = server().await else { return };
+    let fixture = server().await;
     let mut migration =
         Migration::prepare(&fixture, STATUS, "ALTER TABLE $table ALTER created_at SET DEFAULT 'epoch'").await;
     let script = migration.try_script(&format!("{MAPPING}\ncreated_at = 'created_at'"), "cutover").unwrap();
@@ -243,7 +243,7 @@ async fn cut_over_that_maps_created_at_names_the_privilege_that_it_needs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn application_role_can_still_insert_after_the_cut_over() {
-    let Some(fixture) = server().await else { return };
+    let fixture = server().await;
     within(seconds(100), async {
         for &old in ALL {
             for &grant in PRIVILEGES {
@@ -259,7 +259,7 @@ async fn application_role_can_still_insert_after_the_cut_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn row_with_an_invalid_name_becomes_a_dead_letter() {
-    let Some(fixture) = server().await else { return };
+    let fixture = server().await;
     let mut migration = Migration::prepare(&fixture, STATUS, GRANT).await;
     let cut_over = migration.script("cutover");
     let insert = "SET ROLE service; INSERT INTO $table (aggregateid) VALUES (NULL), (''), ('1')";

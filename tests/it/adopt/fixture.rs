@@ -107,17 +107,17 @@ pub(super) struct Fixture {
 }
 
 impl Fixture {
-    pub(super) async fn shared(name: &str) -> Option<Self> {
-        Self::new(Database::shared(name).await?)
+    pub(super) async fn shared(name: &str) -> Self {
+        Self::new(Database::shared(name).await)
     }
 
     /// Starts a dedicated server, which supports logical replication and has its own roles.
-    pub(super) async fn own() -> Option<Self> {
-        Self::new(Database::own_with(Options::default().with_setting("wal_level", "logical")).await?)
+    pub(super) async fn own() -> Self {
+        Self::new(Database::own_with(Options::default().with_setting("wal_level", "logical")).await)
     }
 
-    fn new(db: Database) -> Option<Self> {
-        Some(Self { relay: RelayConfig::new(&db.url())?, db })
+    fn new(db: Database) -> Self {
+        Self { relay: RelayConfig::new(&db.url()), db }
     }
 
     /// Runs `adopt` and returns its output. An empty `mapping` selects the proposal.

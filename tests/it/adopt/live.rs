@@ -220,7 +220,7 @@ fn written(output: &str) -> Vec<EventId> {
 
 /// Cuts over from `legacy` to this outbox and rolls back under load, using the proposed mapping.
 async fn cut_over_and_roll_back(legacy: &'static Legacy) {
-    let Some(fixture) = Fixture::own().await else { return };
+    let fixture = Fixture::own().await;
     let db = &fixture.db;
     within(seconds(100), async {
         let mut conn = db.connect().await;

@@ -34,8 +34,8 @@ fn edited(proposal: &str, edits: &[&str]) -> String {
 }
 
 /// Adopts the table by trigger in one database and by capture in another, and returns the events.
-async fn adopt(shape: Shape<'_>) -> Option<Vec<Stored>> {
-    let (capture, trigger) = (Fixture::own().await?, Fixture::shared("adopt_shape").await?);
+async fn adopt(shape: Shape<'_>) -> Vec<Stored> {
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_shape").await);
     let values = [("$a", A), ("$b", B), ("$c", C), ("$time", TIME)];
     let insert = values.iter().fold(shape.insert.to_owned(), |sql, (name, value)| sql.replace(name, value));
     let insert = format!("SET TimeZone = 'UTC'; {insert}");
@@ -71,7 +71,7 @@ async fn adopt(shape: Shape<'_>) -> Option<Vec<Stored>> {
         assert_eq!(String::from_utf8_lossy(&event.payload), *payload);
         assert!(preview.contains(&event.event_id.to_string()), "no sample shows {event:?}: {preview}");
     }
-    Some(events)
+    events
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,7 +86,7 @@ async fn debezium_table_is_adopted() {
         events: &[["order", "42", "OrderCreated", r#"{"id": 42}"#], ["customer", "7", "CustomerDeleted", "null"]],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[0].event_id.to_string(), A);
 }
 
@@ -105,7 +105,7 @@ async fn quarkus_table_is_adopted() {
         events: &[["order", "42", "OrderCreated", r#"{"id":42}"#], ["order", "42", "OrderPaid", "{}"]],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[0].header("traceparent"), Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"));
     assert_eq!(events[0].created_at.as_deref(), Some(TIME));
 }
@@ -123,7 +123,7 @@ async fn prisma_table_is_adopted() {
         events: &[["User", "u1", "UserCreated", r#"{"name": "Zoë"}"#], ["User", "u1", "UserDeleted", "{}"]],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[0].header("outbox-id"), Some("clvum0x1a000008l4"));
     assert_eq!(events[0].created_at.as_deref(), Some(TIME));
 }
@@ -142,7 +142,7 @@ async fn table_with_a_processed_at_column_is_adopted() {
         events: &[["order", "42", "order.placed", "[1]"], ["order", "42", "order.paid", "[2]"]],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[0].event_id.to_string(), A);
     assert_eq!(events[0].created_at.as_deref(), Some(TIME));
 }
@@ -162,7 +162,7 @@ async fn table_with_a_status_column_is_adopted() {
         events: &[["order", "42", "order.placed", "[1]"], ["order", "42", "order.paid", "[2]"]],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[1].header("outbox-id"), Some("2"));
     assert!(events.iter().all(|event| event.due_at.is_none()), "{events:?}");
 }
@@ -187,7 +187,7 @@ async fn eventuate_tram_table_is_adopted() {
         ],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[0].created_at.as_deref(), Some(TIME));
     assert_eq!(events[0].header("event-aggregate-id"), Some("42"));
 }
@@ -216,7 +216,7 @@ async fn masstransit_table_is_adopted() {
         ],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[0].event_id.to_string(), A);
     assert_eq!(events[0].content_type.as_deref(), Some("application/vnd.masstransit+json"));
 }
@@ -241,7 +241,7 @@ async fn cap_table_is_adopted() {
         ],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[0].header("cap-corr-seq"), Some("0"));
 }
 
@@ -267,7 +267,7 @@ async fn spring_modulith_table_is_adopted() {
             ["event_publication", "43", "shop.OrderPaid", r#"{"orderId":43}"#],
         ],
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[1].event_id.to_string(), C);
 }
 
@@ -286,7 +286,7 @@ async fn watermill_table_is_adopted() {
         events: &[["orders", "all", "OrderPlaced", r#"{"id":42}"#], ["orders", "all", "OrderPaid", r#"{"id":43}"#]],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[0].event_id.to_string(), A);
     assert_eq!(events[0].header("correlation_id"), Some("c1"));
 }
@@ -306,7 +306,7 @@ async fn symfony_messenger_table_is_adopted() {
         events: &[["messenger_messages", "all", r"App\OrderPlaced", r#"{"id":42}"#], ["messenger_messages", "all", r"App\Reminder", r#"{"id":43}"#]],
         ..Shape::default()
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!([events[0].due_at.as_deref(), events[1].due_at.as_deref()], [None, Some("2999-01-02 03:04:05")]);
 }
 
@@ -328,6 +328,6 @@ async fn wolverine_table_is_adopted() {
             ["wolverine_outgoing_envelopes", B, "Shop.OrderPaid", "\0\x02{}"],
         ],
     };
-    let Some(events) = adopt(shape).await else { return };
+    let events = adopt(shape).await;
     assert_eq!(events[1].due_at, None, "deliver_by is an expiry time");
 }

@@ -31,7 +31,7 @@ type Bad = (fn(&mut Draft), &'static [&'static str]);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_events_invalid_for_rabbitmq_are_dead_lettered() {
-    let Some(queue) = RabbitMqQueue::shared().await else { return };
+    let queue = RabbitMqQueue::shared().await;
     let kinds: [Bad; 4] = [
         (oversize, &["70000 bytes", "65536"]),
         (|event| set(event, &"n".repeat(300), "v"), &["header name", "300 bytes"]),
@@ -43,7 +43,7 @@ async fn only_events_invalid_for_rabbitmq_are_dead_lettered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_events_invalid_for_nats_are_dead_lettered() {
-    let Some(stream) = NatsStream::shared().await else { return };
+    let stream = NatsStream::shared().await;
     let kinds: [Bad; 5] = [
         (oversize, &["70000 bytes", "65536"]),
         (|event| set(event, "bad name", "v"), &["header name `bad name`", "8 bytes"]),
@@ -57,7 +57,7 @@ async fn only_events_invalid_for_nats_are_dead_lettered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_events_invalid_for_kafka_are_dead_lettered() {
-    let Some(topic) = KafkaTopic::shared() else { return };
+    let topic = KafkaTopic::shared();
     let kinds: [Bad; 4] = [
         (oversize, &["70000 bytes", "65536"]),
         (|event| set(event, "padding", &"p".repeat(70_000)), &["with key and headers", "65536"]),
@@ -74,21 +74,21 @@ async fn only_events_invalid_for_kafka_are_dead_lettered() {
 async fn only_events_invalid_for_sqs_are_dead_lettered() {
     let kinds: [Bad; 2] = [(oversize, &["70000", "65536"]), (|event| event.payload = bytes(0), &["empty"])];
     for kind in [SqsKind::Fifo, SqsKind::Standard] {
-        let Some(queue) = SqsQueue::shared(kind) else { return };
+        let queue = SqsQueue::shared(kind);
         assert_only_bad_events_are_dead_lettered(queue, &[], &kinds).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_events_invalid_for_sns_are_dead_lettered() {
-    let Some(topic) = SnsTopic::shared(SqsKind::Fifo) else { return };
+    let topic = SnsTopic::shared(SqsKind::Fifo);
     let kinds: [Bad; 2] = [(oversize, &["70000", "65536"]), (|event| event.payload = bytes(0), &["empty"])];
     assert_only_bad_events_are_dead_lettered(topic, &[], &kinds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_events_invalid_for_redis_are_dead_lettered() {
-    let Some(stream) = RedisStream::shared() else { return };
+    let stream = RedisStream::shared();
     let kinds: [Bad; 3] = [
         (oversize, &["70000 body bytes", "65536"]),
         (|event| set(event, PART.0, &"s".repeat(1_100)), &["the topic has", "1024"]),
@@ -134,8 +134,8 @@ async fn assert_only_bad_events_are_dead_lettered(
     keys: &[(&str, &str)],
     kinds: &[Bad],
 ) {
-    let Some(db) = Database::shared(&format!("bad_{}", destination.kind())).await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared(&format!("bad_{}", destination.kind())).await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         destination.provision().await;
         let config = config.with("relay.lease", "15s");

@@ -11,7 +11,7 @@ use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::destination::{Destination as _, KafkaTopic, WebhookEndpoint, header};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
-use crate::fixtures::sdk::{Received, read_or_skip};
+use crate::fixtures::sdk::{Received, read};
 
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
@@ -39,9 +39,9 @@ const EXPECTED: &str = r#"
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cloudevents_sdk_decodes_events_delivered_over_http_and_amqp() {
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("cloudevents").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("cloudevents").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(120), async {
         let mut endpoint = WebhookEndpoint::own().await;
         endpoint.provision().await;
@@ -75,7 +75,7 @@ async fn cloudevents_sdk_decodes_events_delivered_over_http_and_amqp() {
             body: message.body,
         });
         let received: Vec<Received> = over_http.chain(over_amqp).collect();
-        let Some(read) = block_in_place(|| read_or_skip(&received)) else { return };
+        let read = block_in_place(|| read(&received));
         assert_eq!(read.len(), 4);
         let id = |event: &Value| event["attributes"]["id"].as_str().unwrap().to_owned();
         let read: BTreeMap<String, Value> = read.into_iter().map(|event| (id(&event), event)).collect();
@@ -91,9 +91,9 @@ async fn cloudevents_sdk_decodes_events_delivered_over_http_and_amqp() {
 async fn debezium_format_matches_outbox_event_router() {
     let aggregate_type = format!("order-{}", Uuid::now_v7().simple());
     let topic = format!("outbox.event.{aggregate_type}");
-    let Some(mut topic) = KafkaTopic::shared_as(&topic) else { return };
-    let Some(db) = Database::shared("debezium").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut topic = KafkaTopic::shared_as(&topic);
+    let db = Database::shared("debezium").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         topic.provision().await;
         let id = db.psql(&format!(

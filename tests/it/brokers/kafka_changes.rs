@@ -24,7 +24,7 @@ async fn consume(topic: &mut KafkaTopic, consumed: &mut Vec<EventId>) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn added_partitions_quotas_and_password_rotation_cause_no_reordering_or_duplicates() {
-    let (Some(mut db), Some(mut topic)) = (Database::own().await, KafkaTopic::shared()) else { return };
+    let (mut db, mut topic) = (Database::own().await, KafkaTopic::shared());
     topic.provision().await;
     db.psql("CREATE ROLE relay LOGIN SUPERUSER PASSWORD 'first'");
     let rules = "local all all trust\nhost all relay 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";
@@ -33,7 +33,7 @@ async fn added_partitions_quotas_and_password_rotation_cause_no_reordering_or_du
     load::prepare(&db).await;
     let password = tempfile::NamedTempFile::new().unwrap();
     fs::write(&password, "first").unwrap();
-    let Some(config) = RelayConfig::new(&format!("postgres://relay@{}/postgres", db.authority())) else { return };
+    let config = RelayConfig::new(&format!("postgres://relay@{}/postgres", db.authority()));
     let client_id = topic.name_when_missing().to_owned();
     let config = topic
         .configure(config)

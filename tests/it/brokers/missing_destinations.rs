@@ -15,47 +15,42 @@ const OBSERVED: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_rabbitmq_exchange_pauses_delivery_until_created() {
-    if let Some(queue) = RabbitMqQueue::shared().await {
-        assert_pauses_until_created(queue).await;
-    }
+    let queue = RabbitMqQueue::shared().await;
+    assert_pauses_until_created(queue).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_nats_stream_pauses_delivery_until_created() {
-    if let Some(stream) = NatsStream::shared().await {
-        assert_pauses_until_created(stream).await;
-    }
+    let stream = NatsStream::shared().await;
+    assert_pauses_until_created(stream).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_nats_stream_pauses_delivery_despite_a_core_nats_subscriber() {
-    if let Some(stream) = NatsStream::shared().await {
-        assert_pauses_until_created(stream.with_plain_subscriber().await).await;
-    }
+    let stream = NatsStream::shared().await;
+    assert_pauses_until_created(stream.with_plain_subscriber().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_kafka_topic_pauses_delivery_until_created() {
-    if let Some(topic) = KafkaTopic::shared() {
-        assert_pauses_until_created(topic).await;
-    }
+    let topic = KafkaTopic::shared();
+    assert_pauses_until_created(topic).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_sqs_queue_pauses_delivery_until_created() {
     for kind in [SqsKind::Standard, SqsKind::Fifo] {
-        if let Some(queue) = SqsQueue::shared(kind) {
-            assert_pauses_until_created(queue.with_predicted_url().await).await;
-        }
+        let queue = SqsQueue::shared(kind);
+        assert_pauses_until_created(queue.with_predicted_url().await).await;
     }
 }
 
 /// SNS discards events between the creation of a topic and its first subscription, so the relay is stopped meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_sns_topic_pauses_delivery_without_using_attempts() {
-    let Some(mut topic) = SnsTopic::shared(SqsKind::Fifo) else { return };
-    let Some(db) = Database::shared("missing_sns").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut topic = SnsTopic::shared(SqsKind::Fifo);
+    let db = Database::shared("missing_sns").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         load::prepare(&db).await;
         load::fill(&db, 100, 20).await;
@@ -81,9 +76,8 @@ async fn missing_sns_topic_pauses_delivery_without_using_attempts() {
 /// Redis creates a missing stream, unless its key holds another type.
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_key_of_another_type_pauses_delivery_until_deleted() {
-    if let Some(stream) = RedisStream::shared() {
-        assert_pauses_until_created(stream.with_occupied_key().await).await;
-    }
+    let stream = RedisStream::shared();
+    assert_pauses_until_created(stream.with_occupied_key().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,8 +86,8 @@ async fn missing_webhook_path_pauses_delivery_until_created() {
 }
 
 async fn assert_pauses_until_created(mut destination: impl Destination) {
-    let Some(db) = Database::shared(&format!("missing_{}", destination.kind())).await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared(&format!("missing_{}", destination.kind())).await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         load::prepare(&db).await;
         load::fill(&db, 500, 20).await;

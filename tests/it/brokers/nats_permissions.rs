@@ -27,9 +27,9 @@ fn users(publish: &str) -> String {
 async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() {
     // How many seconds the subject stays denied: five minutes with `--full`, otherwise enough for a few probes.
     let length = if is_full() { 300 } else { 5 };
-    let Some(mut stream) = NatsStream::own_with(Version::New, &users("\"*.orders.>\"")).await else { return };
-    let Some(db) = Database::shared("permissions").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut stream = NatsStream::own_with(Version::New, &users("\"*.orders.>\"")).await;
+    let db = Database::shared("permissions").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(length + 150), async {
         stream.provision().await;
         load::prepare(&db).await;

@@ -7,7 +7,7 @@ use async_nats::{ConnectOptions, jetstream};
 use outbox_core::EventId;
 use outbox_fixtures::nats::stream_config;
 use outbox_testkit::services::nats::{Binary, Nats, Options, Version};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
@@ -37,10 +37,10 @@ fn nats_users(generation: u32) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_secrets() {
-    let Some(mut db) = Database::own().await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut db = Database::own().await;
+    let config = RelayConfig::new(&db.url());
     let options = Options { extra: nats_users(1), ..Options::default() };
-    let Some(mut nats) = require_or_skip("nats", Nats::start_with(Version::New, options)) else { return };
+    let mut nats = require("nats", Nats::start_with(Version::New, options));
     let admin = ConnectOptions::with_user_and_password("admin".into(), "admin".into());
     let admin = jetstream::new(admin.connect(nats.url()).await.unwrap());
     let full = admin.create_stream(stream("full", 1)).await.unwrap();
@@ -117,13 +117,9 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11() {
-    let Some(db) = Database::shared("nats_2_11").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
-    let Some(nodes) =
-        require_or_skip("nats-2.11", Binary::pinned("2.11.11").and_then(|binary| Nats::start_cluster(&binary)))
-    else {
-        return;
-    };
+    let db = Database::shared("nats_2_11").await;
+    let config = RelayConfig::new(&db.url());
+    let nodes = require("nats-2.11", Binary::pinned("2.11.11").and_then(|binary| Nats::start_cluster(&binary)));
     let admin = jetstream::new(async_nats::connect(nodes[0].url()).await.unwrap());
     let limited = Config { num_replicas: 3, duplicate_window: seconds(600), ..stream("order", 10) };
     until(seconds(90), "the cluster is ready", async || admin.create_stream(limited.clone()).await.is_ok()).await;
@@ -141,9 +137,9 @@ async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_for_one_route_differ() {
-    let Some(db) = Database::shared("oversized_row").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
-    let Some(nats) = require_or_skip("nats", Nats::start(Version::New)) else { return };
+    let db = Database::shared("oversized_row").await;
+    let config = RelayConfig::new(&db.url());
+    let nats = require("nats", Nats::start(Version::New));
     let admin = jetstream::new(async_nats::connect(nats.url()).await.unwrap());
     let orders = admin.create_stream(stream("order", -1)).await.unwrap();
     db.psql("SELECT outbox.enqueue('order', '1', 'x', to_json(repeat('x', size))) FROM unnest('{20000000,1}'::int[]) AS size");
@@ -163,9 +159,9 @@ async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_warns_of_an_interest_stream_without_consumers() {
-    let Some(db) = Database::shared("interest").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
-    let Some(nats) = require_or_skip("nats", Nats::start(Version::New)) else { return };
+    let db = Database::shared("interest").await;
+    let config = RelayConfig::new(&db.url());
+    let nats = require("nats", Nats::start(Version::New));
     let admin = jetstream::new(async_nats::connect(nats.url()).await.unwrap());
     let retention = jetstream::stream::RetentionPolicy::Interest;
     let orders = admin.create_stream(Config { retention, ..stream("order", -1) }).await.unwrap();

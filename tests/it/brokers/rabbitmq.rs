@@ -21,9 +21,9 @@ async fn unusual_events_arrive_unchanged_or_are_dead_lettered() {
             .collect();
     json.insert("nested 200", nested(200));
     json.insert("nested 5000", nested(5000));
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("odd_events").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("odd_events").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
@@ -83,9 +83,9 @@ async fn unusual_events_arrive_unchanged_or_are_dead_lettered() {
 /// A producer in any language needs only an `INSERT`.
 #[tokio::test(flavor = "multi_thread")]
 async fn events_inserted_by_psql_arrive_byte_for_byte() {
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("psql").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("psql").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
@@ -117,10 +117,10 @@ async fn events_inserted_by_psql_arrive_byte_for_byte() {
 /// A full queue with `reject-publish` responds with negative acknowledgements.
 #[tokio::test(flavor = "multi_thread")]
 async fn delivery_pauses_while_the_queue_is_full_and_events_use_no_attempts() {
-    let Some(url) = broker() else { return };
+    let url = broker();
     for kind in ["classic", "quorum"] {
-        let Some(db) = Database::shared("full_queue").await else { return };
-        let Some(config) = RelayConfig::new(&db.url()) else { return };
+        let db = Database::shared("full_queue").await;
+        let config = RelayConfig::new(&db.url());
         within(seconds(90), async {
             let queue = Queue::bare(&url).await;
             queue.declare_exchange().await;

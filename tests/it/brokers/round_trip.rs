@@ -23,11 +23,11 @@ fn sent() -> [NewEvent; 2] {
 }
 
 /// Publishes the same events in each decodable format, using a new destination each time, and compares the results.
-async fn assert_round_trip<D: Destination>(name: &str, fresh: impl AsyncFn() -> Option<D>) {
-    let Some(db) = Database::shared(name).await else { return };
+async fn assert_round_trip<D: Destination>(name: &str, fresh: impl AsyncFn() -> D) {
+    let db = Database::shared(name).await;
     for format in ["plain", "cloudevents", "cloudevents-structured"] {
-        let Some(mut destination) = fresh().await else { return };
-        let Some(config) = RelayConfig::new(&db.url()) else { return };
+        let mut destination = fresh().await;
+        let config = RelayConfig::new(&db.url());
         within(seconds(90), async {
             destination.provision().await;
             let (mut conn, events) = (db.connect().await, sent());
@@ -87,5 +87,5 @@ async fn events_round_trip_through_redis() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_round_trip_through_webhook() {
-    assert_round_trip("consuming_webhook", async || Some(WebhookEndpoint::own().await)).await;
+    assert_round_trip("consuming_webhook", WebhookEndpoint::own).await;
 }

@@ -104,10 +104,10 @@ async fn wait_healthy(db: &Database, relay: &Relay) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_brokers_receive_everything_in_order_when_each_is_cut_off_in_turn() {
-    let Some(mut queue) = RabbitMqQueue::shared().await else { return };
-    let Some(mut topic) = KafkaTopic::shared() else { return };
-    let Some(db) = Database::shared("chaos_fan_out").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut queue = RabbitMqQueue::shared().await;
+    let mut topic = KafkaTopic::shared();
+    let db = Database::shared("chaos_fan_out").await;
+    let config = RelayConfig::new(&db.url());
     let rounds = if is_full() { 5 } else { 1 };
     within(seconds(180) * rounds, async {
         load::prepare(&db).await;

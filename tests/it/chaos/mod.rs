@@ -69,19 +69,16 @@ async fn delivery_guarantees_hold_under_random_faults() {
     let params = Params::from_env();
     match params.broker.as_str() {
         "rabbitmq" => {
-            if let Some(destination) = RabbitMqQueue::own().await {
-                run(params, destination).await;
-            }
+            let destination = RabbitMqQueue::own().await;
+            run(params, destination).await;
         }
         "nats" => {
-            if let Some(destination) = NatsStream::own(Version::New).await {
-                run(params, destination.batching()).await;
-            }
+            let destination = NatsStream::own(Version::New).await;
+            run(params, destination.batching()).await;
         }
         "kafka" => {
-            if let Some(destination) = KafkaTopic::own() {
-                run(params, destination).await;
-            }
+            let destination = KafkaTopic::own();
+            run(params, destination).await;
         }
         other => panic!("OUTBOX_CHAOS_BROKER must be rabbitmq, nats or kafka, got `{other}`"),
     }
@@ -99,10 +96,10 @@ struct Member {
 }
 
 impl Member {
-    async fn new(database: &str, destination: &impl Proxyable) -> Option<Self> {
+    async fn new(database: &str, destination: &impl Proxyable) -> Self {
         let to_database = FaultProxy::start(authority(database)).await.unwrap();
         let to_broker = FaultProxy::start(authority(&destination.url())).await.unwrap();
-        let config = destination.configure(RelayConfig::new(&to_database.url_for(database))?);
+        let config = destination.configure(RelayConfig::new(&to_database.url_for(database)));
         let (config, gateway) = if destination.kind() == "kafka" {
             let proxy = to_broker.addr().to_string();
             let gateway = Gateway::start(authority(&destination.url()), &proxy).await.unwrap();
@@ -114,7 +111,7 @@ impl Member {
         };
         let config = config.with_short_lease().with("relay.window", &WINDOW.to_string());
         let relay = Some(config.start().await);
-        Some(Self { config, to_database, to_broker, _gateway: gateway, relay })
+        Self { config, to_database, to_broker, _gateway: gateway, relay }
     }
 
     fn proxy(&self, side: Side) -> &FaultProxy {
@@ -148,10 +145,10 @@ async fn run<D: Proxyable>(params: Params, destination: D) {
     let Params { seed, length, broker } = params;
     let schedule = Schedule::new(seed, length, RELAYS);
     println!("seed {seed}, {length:?}, {broker}, {RELAYS} relays:\n{schedule}");
-    let Some(db) = Database::own_with(postgres::Options::default().durable()).await else { return };
+    let db = Database::own_with(postgres::Options::default().durable()).await;
     // Relay starts and server restarts take time in addition to the schedule.
     within(length * 4 + seconds(200), async {
-        let Some(mut scenario) = Scenario::new(db, destination, |url| url).await else { return };
+        let mut scenario = Scenario::new(db, destination, |url| url).await;
         scenario.play(&schedule).await;
         scenario.judge(&schedule).await;
     })
@@ -162,13 +159,11 @@ async fn run<D: Proxyable>(params: Params, destination: D) {
 /// restart would find the skipped events.
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_relays_that_miss_late_commits() {
-    let Some(destination) = NatsStream::own(Version::New).await else { return };
-    let Some(db) = Database::own().await else { return };
+    let destination = NatsStream::own(Version::New).await;
+    let db = Database::own().await;
     within(seconds(200), async {
         run_sql(&mut db.connect().await, BLIND).await;
-        let Some(mut scenario) = Scenario::new(db, destination, |url| url.replace("postgres@", "blind@")).await else {
-            return;
-        };
+        let mut scenario = Scenario::new(db, destination, |url| url.replace("postgres@", "blind@")).await;
         scenario.wait_balanced().await;
         let faults = [Fault::Cut(0, Side::Broker), Fault::LateCommit(seconds(1)), Fault::LateCommit(seconds(2))];
         scenario.play(&Schedule::of(&faults)).await;
@@ -202,14 +197,14 @@ impl Loads {
 
 impl<D: Proxyable> Scenario<D> {
     /// Starts the relays. `as_role` rewrites the database URL that they use.
-    async fn new(db: Database, mut destination: D, as_role: impl Fn(String) -> String) -> Option<Self> {
+    async fn new(db: Database, mut destination: D, as_role: impl Fn(String) -> String) -> Self {
         load::prepare(&db).await;
         destination.provision().await;
         let mut members = Vec::new();
         for _ in 0..RELAYS {
-            members.push(Member::new(&as_role(db.url()), &destination).await?);
+            members.push(Member::new(&as_role(db.url()), &destination).await);
         }
-        Some(Self { db, destination, members })
+        Self { db, destination, members }
     }
 
     async fn play(&mut self, schedule: &Schedule) {

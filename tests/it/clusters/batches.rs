@@ -67,17 +67,17 @@ pub(super) trait Batching {
 
 pub(super) async fn nothing_passes_a_failed_event(cluster: &impl Batching, obstacles: &[Obstacle]) {
     for &obstacle in obstacles {
-        let Some(passed) = events_that_passed(cluster, obstacle, false).await else { return };
+        let passed = events_that_passed(cluster, obstacle, false).await;
         assert_eq!(passed, 0, "{obstacle:?}, ordered batches");
-        let Some(passed) = events_that_passed(cluster, obstacle, true).await else { return };
+        let passed = events_that_passed(cluster, obstacle, true).await;
         assert!(passed > 0, "{obstacle:?}: plain pipelining kept the order, so the case proves nothing");
         println!("{obstacle:?}: no event passed with ordered batches, {passed} with plain pipelining");
     }
 }
 
 /// Returns how many events were stored although an earlier event of their aggregate was not.
-async fn events_that_passed(cluster: &impl Batching, obstacle: Obstacle, pipelines: bool) -> Option<usize> {
-    let db = Database::shared("cluster_batches").await?;
+async fn events_that_passed(cluster: &impl Batching, obstacle: Obstacle, pipelines: bool) -> usize {
+    let db = Database::shared("cluster_batches").await;
     let name = format!("{obstacle:?}{pipelines}").to_lowercase();
     let inner = cluster.create(&name).await;
     if obstacle == Obstacle::SizeLimit {
@@ -107,7 +107,7 @@ async fn events_that_passed(cluster: &impl Batching, obstacle: Obstacle, pipelin
     let is_in_order = stored.starts_with(&written[..failing]);
     assert!(is_in_order || pipelines, "{obstacle:?}: the earlier events did not arrive once and in order");
     assert!(!stored.contains(&written[failing]), "{obstacle:?}: the failing event was stored");
-    Some(written[failing..].iter().filter(|event| stored.contains(event)).count())
+    written[failing..].iter().filter(|event| stored.contains(event)).count()
 }
 
 /// Commits `count` events. The one at position `failing` has `bytes` bytes, or no topic header if that is 0.

@@ -4,7 +4,7 @@ use outbox_core::{EventId, Publisher};
 use outbox_fixtures::kafka::{client, has_topic_config, set_topic_config};
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_testkit::services::kafka::{Kafka, describe_topic};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
 use super::batches::{self, Batching, Obstacle};
@@ -21,12 +21,12 @@ pub(super) struct KafkaCluster {
 }
 
 impl Cluster for KafkaCluster {
-    async fn start() -> Option<Self> {
-        let nodes = block_in_place(|| require_or_skip("kafka", Kafka::start_cluster()))?;
+    async fn start() -> Self {
+        let nodes = block_in_place(|| require("kafka", Kafka::start_cluster()));
         let brokers: Vec<String> = nodes.iter().map(Kafka::address).collect();
         let mut topic = KafkaTopic::on_cluster(brokers.join(","), TOPIC);
         topic.provision().await;
-        Some(Self { nodes, topic })
+        Self { nodes, topic }
     }
 
     fn configure(&self, config: RelayConfig) -> RelayConfig {

@@ -44,7 +44,7 @@ async fn rabbitmq_survives_node_failures() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn later_events_of_an_ordered_kafka_batch_do_not_overtake_a_failed_event() {
-    let Some(cluster) = kafka::KafkaCluster::start().await else { return };
+    let cluster = kafka::KafkaCluster::start().await;
     let obstacles = [Obstacle::Invalid, Obstacle::SizeLimit, Obstacle::LoweredSizeLimit];
     within(seconds(540), Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles))).await;
 }
@@ -52,7 +52,7 @@ async fn later_events_of_an_ordered_kafka_batch_do_not_overtake_a_failed_event()
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn later_events_of_an_ordered_nats_batch_do_not_overtake_a_failed_event() {
-    let Some(cluster) = nats::NatsCluster::start().await else { return };
+    let cluster = nats::NatsCluster::start().await;
     let obstacles = [Obstacle::Invalid, Obstacle::SizeLimit, Obstacle::LoweredSizeLimit, Obstacle::Full];
     within(seconds(540), Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles))).await;
 }
@@ -68,8 +68,7 @@ enum Action {
 
 /// Three nodes and a destination that is replicated to all of them.
 trait Cluster: Sized {
-    /// Returns `None` if the broker is neither installed nor required.
-    async fn start() -> Option<Self>;
+    async fn start() -> Self;
 
     /// Adds a route that lists every node.
     fn configure(&self, config: RelayConfig) -> RelayConfig;
@@ -86,9 +85,9 @@ trait Cluster: Sized {
 
 async fn survives_node_failures<C: Cluster>() {
     let started = Instant::now();
-    let Some(db) = Database::shared("clusters").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
-    let Some(cluster) = C::start().await else { return };
+    let db = Database::shared("clusters").await;
+    let config = RelayConfig::new(&db.url());
+    let cluster = C::start().await;
     load::prepare(&db).await;
     // With `max_attempts = 1`, any failure that used an attempt would leave a dead letter, which makes it detectable.
     let relay = cluster.configure(config).with("relay.max_attempts", "1").with("relay.lease", "30s").start().await;

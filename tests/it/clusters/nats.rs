@@ -4,7 +4,7 @@ use async_nats::jetstream;
 use outbox_core::{EventId, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::services::nats::{Binary, Nats, Version};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
@@ -22,12 +22,12 @@ pub(super) struct NatsCluster {
 }
 
 impl Cluster for NatsCluster {
-    async fn start() -> Option<Self> {
+    async fn start() -> Self {
         let started = block_in_place(|| Nats::start_cluster(&Binary::find(Version::New)?));
-        let nodes = require_or_skip("nats", started)?;
+        let nodes = require("nats", started);
         let cluster = Self { nodes };
         cluster.set_stream("CREATE", json!({ "name": STREAM })).await;
-        Some(cluster)
+        cluster
     }
 
     fn configure(&self, config: RelayConfig) -> RelayConfig {

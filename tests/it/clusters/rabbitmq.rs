@@ -3,7 +3,7 @@
 use lapin::types::AMQPValue;
 use outbox_core::EventId;
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
 use super::{Action, CONFIRM_TIMEOUT, Cluster};
@@ -16,12 +16,12 @@ pub(super) struct RabbitMqCluster {
 }
 
 impl Cluster for RabbitMqCluster {
-    async fn start() -> Option<Self> {
-        let nodes = block_in_place(|| require_or_skip("amqp", RabbitMq::start_cluster()))?;
+    async fn start() -> Self {
+        let nodes = block_in_place(|| require("amqp", RabbitMq::start_cluster()));
         let queue = Queue::bare(&nodes[0].url()).await;
         queue.declare_exchange().await;
         queue.declare_queue(&[("x-queue-type", AMQPValue::LongString("quorum".into()))]).await;
-        Some(Self { nodes, queue })
+        Self { nodes, queue }
     }
 
     fn configure(&self, config: RelayConfig) -> RelayConfig {

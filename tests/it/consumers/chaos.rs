@@ -25,10 +25,10 @@ pub(super) const MISPLACED: &str =
                                                 FROM ledger) AS placed WHERE version <> n";
 
 async fn ledger_is_exact(broker: &str) {
-    let Some(direct) = Subscription::create(broker).await else { return };
-    let Some(source) = Database::shared("chaos_source").await else { return };
-    let Some(sink) = Database::shared("chaos_sink").await else { return };
-    let Some(config) = RelayConfig::new(&source.url()) else { return };
+    let direct = Subscription::provision(broker).await;
+    let source = Database::shared("chaos_source").await;
+    let sink = Database::shared("chaos_sink").await;
+    let config = RelayConfig::new(&source.url());
     source.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
     sink.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let proxy = FaultProxy::start(authority(&direct.url)).await.unwrap();

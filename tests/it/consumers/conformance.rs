@@ -6,9 +6,9 @@ use outbox_testkit::subscriber_suite as suite;
 
 use crate::fixtures::deadline::{seconds, until};
 
-async fn connected(broker: &str) -> Option<Connected> {
-    let subscription = Subscription::create(broker).await?;
-    Some(Connected(subscription.clone(), subscription.publisher()))
+async fn connected(broker: &str) -> Connected {
+    let subscription = Subscription::provision(broker).await;
+    Connected(subscription.clone(), subscription.publisher())
 }
 
 macro_rules! conformance {
@@ -23,13 +23,13 @@ macro_rules! conformance {
         #[tokio::test(flavor = "multi_thread")]
         async fn $check() {
             use super::*;
-            let Some(subscription) = $subscription else { return };
+            let subscription = $subscription;
             Box::pin(suite::$check(&subscription)).await;
         }
     };
 }
 
-conformance!(memory, Some(MemoryQueue::new()));
+conformance!(memory, MemoryQueue::new());
 conformance!(rabbitmq, connected("rabbitmq").await);
 conformance!(rabbitmq_quorum, connected("rabbitmq-quorum").await);
 conformance!(nats, connected("nats").await);
@@ -40,7 +40,7 @@ conformance!(sqs, connected("sqs").await);
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_destination_is_an_error_that_names_it() {
     for broker in ["rabbitmq", "nats", "kafka", "redis", "sqs"] {
-        let Some(existing) = Subscription::create(broker).await else { continue };
+        let existing = Subscription::provision(broker).await;
         let mut subscriber = Subscription { name: format!("absent{}", existing.name), ..existing }.subscriber();
         until(seconds(60), broker, async || {
             let error = subscriber.receive(1).await.err();

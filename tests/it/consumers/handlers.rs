@@ -51,10 +51,10 @@ struct Case {
 }
 
 impl Case {
-    async fn new(name: &str) -> Option<Self> {
-        let db = Database::shared(name).await?;
+    async fn new(name: &str) -> Self {
+        let db = Database::shared(name).await;
         db.psql("CREATE TABLE ledger (place serial, step text)");
-        Some(Self { db, queue: MemoryQueue::new(), fixed: Fixed::default() })
+        Self { db, queue: MemoryQueue::new(), fixed: Fixed::default() }
     }
 
     fn start(
@@ -85,7 +85,7 @@ impl Case {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn duplicates_and_unhandled_types_are_skipped_and_new_events_continue_the_trace() {
-    let Some(case) = Case::new("consumer_once").await else { return };
+    let case = Case::new("consumer_once").await;
     let traced = NewEvent::copy_of(&changed(1, "emit")).unwrap().with_header("traceparent", "00-ab-cd-01");
     let first = case.queue.send(&traced);
     case.queue.send_envelope(&first);
@@ -109,8 +109,8 @@ async fn duplicates_and_unhandled_types_are_skipped_and_new_events_continue_the_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_events_roll_back_become_dead_letters_and_can_be_redriven() {
-    let Some(case) = Case::new("consumer_failures").await else { return };
-    let Some(cli) = RelayConfig::new(&case.db.url()) else { return };
+    let case = Case::new("consumer_failures").await;
+    let cli = RelayConfig::new(&case.db.url());
     for step in ["fail", "panic", "hang", "ignore"] {
         case.queue.send(&changed(1, step));
     }
@@ -138,7 +138,7 @@ async fn failing_events_roll_back_become_dead_letters_and_can_be_redriven() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_stays_in_the_broker_while_the_local_queue_is_full() {
-    let Some(case) = Case::new("consumer_backpressure").await else { return };
+    let case = Case::new("consumer_backpressure").await;
     (0..30).for_each(|_| drop(case.queue.send(&changed(1, "fail"))));
     let retrying = |builder: ConsumerBuilder<Fixed>| {
         builder
@@ -155,7 +155,7 @@ async fn backlog_stays_in_the_broker_while_the_local_queue_is_full() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outages_are_reported_and_nothing_is_acknowledged_before_it_is_stored() {
-    let Some(case) = Case::new("consumer_outages").await else { return };
+    let case = Case::new("consumer_outages").await;
     let proxy = FaultProxy::start(case.db.authority()).await.unwrap();
     proxy.set_mode(Mode::Refuse);
     let (health, _running) = case.start(&proxy.url_for(&case.db.url()), |builder| builder);

@@ -92,11 +92,11 @@ impl System {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
-    let Some(rabbitmq) = Subscription::create("rabbitmq").await else { return };
-    let Some(kafka) = Subscription::create("kafka").await else { return };
-    let Some(source) = Database::shared("moving_source").await else { return };
-    let Some(sink) = Database::shared("moving_sink").await else { return };
-    let Some(config) = RelayConfig::new(&source.url()) else { return };
+    let rabbitmq = Subscription::provision("rabbitmq").await;
+    let kafka = Subscription::provision("kafka").await;
+    let source = Database::shared("moving_source").await;
+    let sink = Database::shared("moving_sink").await;
+    let config = RelayConfig::new(&source.url());
     source.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
     sink.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let system = System { source, sink, rabbitmq, kafka };

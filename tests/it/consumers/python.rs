@@ -2,7 +2,7 @@
 
 use outbox_core::{Envelope, EventId, NewEvent, Payload};
 use outbox_fixtures::subscription::{Connected, Subscription};
-use outbox_testkit::services::{drivers, require_or_skip};
+use outbox_testkit::services::{drivers, require};
 use outbox_testkit::subscriber_suite::Subscription as _;
 use tokio::process::Command;
 use tokio::task::block_in_place;
@@ -14,10 +14,10 @@ use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
 #[tokio::test(flavor = "multi_thread")]
 async fn python_consumer_bills_each_order_once() {
     let packages = block_in_place(|| Ok([drivers::psycopg(&|_| {})?, drivers::pika(&|_| {})?]));
-    let Some(packages) = require_or_skip("python", packages) else { return };
-    let Some(queue) = Subscription::create("rabbitmq").await else { return };
-    let Some(db) = Database::shared("python_consumer").await else { return };
-    let Some(cli) = RelayConfig::new(&db.url()) else { return };
+    let packages = require("python", packages);
+    let queue = Subscription::provision("rabbitmq").await;
+    let db = Database::shared("python_consumer").await;
+    let cli = RelayConfig::new(&db.url());
     db.psql(&String::from_utf8(cli.call(&["inbox", "sql"]).stdout).unwrap());
     db.psql("CREATE TABLE invoices (order_id bigint, cents bigint)");
     let event = |order: i64| {

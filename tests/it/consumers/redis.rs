@@ -28,7 +28,7 @@ async fn receive(subscriber: &mut dyn Subscriber) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn entry_trimmed_while_pending_is_reported_once() {
-    let Some(stream) = Subscription::create("redis").await else { return };
+    let stream = Subscription::provision("redis").await;
     add(&stream, &["a", "b"]).await;
     assert_eq!(receive(&mut *stream.subscriber()).await, ["a", "b"]);
     command::<()>(&stream.url, &["XTRIM", &stream.name, "MAXLEN", "1"]).await;
@@ -43,7 +43,7 @@ async fn entry_trimmed_while_pending_is_reported_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_group_and_stream_are_read_from_the_beginning() {
-    let Some(stream) = Subscription::create("redis").await else { return };
+    let stream = Subscription::provision("redis").await;
     let mut subscriber = stream.subscriber();
     add(&stream, &["a"]).await;
     assert_eq!(receive(&mut *subscriber).await, ["a"]);
@@ -60,7 +60,7 @@ async fn deleted_group_and_stream_are_read_from_the_beginning() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_pending_with_another_client_are_not_overtaken() {
-    let Some(stream) = Subscription::create("redis").await else { return };
+    let stream = Subscription::provision("redis").await;
     let (url, name) = (stream.url.as_str(), stream.name.as_str());
     add(&stream, &["a", "b"]).await;
     command::<()>(url, &["XGROUP", "CREATE", name, "test", "0"]).await;
@@ -75,7 +75,7 @@ async fn entries_pending_with_another_client_are_not_overtaken() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn subscriber_that_waited_behind_another_starts_at_its_entry() {
-    let Some(server) = outbox_fixtures::redis::own_server_with(&[]) else { return };
+    let server = outbox_fixtures::redis::private_server_with(&[]);
     let stream = Subscription { broker: "redis".to_owned(), url: server.url(), name: "orders".to_owned() };
     create_stream(&stream.url, &stream.name).await;
     let first_batch = async || {
@@ -102,7 +102,7 @@ async fn subscriber_that_waited_behind_another_starts_at_its_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_read_may_block_for_longer_than_the_timeout() {
-    let Some(stream) = Subscription::create("redis").await else { return };
+    let stream = Subscription::provision("redis").await;
     let connection = RedisConfig::new(&stream.url, "").with_timeout(Duration::from_millis(800));
     let config = RedisSubscriberConfig::new("", &stream.name, "test").with_connection(connection);
     let mut subscriber = RedisSubscriber::connect(config).unwrap();

@@ -182,7 +182,7 @@ async fn settle(store: &PgStore, confirmed: &[Confirmed]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
-    let Some(db) = Database::shared("deadlocks").await else { return };
+    let db = Database::shared("deadlocks").await;
     let length = if is_full() { seconds(600) } else { seconds(10) };
     within(length + seconds(120), async {
         load::prepare(&db).await;

@@ -26,16 +26,16 @@ struct Scenario {
 }
 
 impl Scenario {
-    async fn start() -> Option<Self> {
-        let url = broker()?;
-        let db = Database::own().await?;
+    async fn start() -> Self {
+        let url = broker();
+        let db = Database::own().await;
         let address = FaultProxy::start(db.authority()).await.unwrap();
         let queue = Queue::declared(&url).await;
-        let config = RelayConfig::new(&address.url_for(&db.url()))?.with_rabbitmq(&url, &queue.name);
+        let config = RelayConfig::new(&address.url_for(&db.url())).with_rabbitmq(&url, &queue.name);
         let config = config.with_short_lease().with("relay.window", &WINDOW.to_string());
         let consumer = queue.consume().await;
         load::prepare(&db).await;
-        Some(Self { db, address, config, consumer, _queue: queue })
+        Self { db, address, config, consumer, _queue: queue }
     }
 
     async fn relay(&self) -> Relay {
@@ -80,7 +80,7 @@ async fn wait_for_reason(relay: &Relay, reason: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_to_up_to_date_replica_loses_no_events() {
     within(seconds(200), async {
-        let Some(mut scenario) = Scenario::start().await else { return };
+        let mut scenario = Scenario::start().await;
         let upstream = scenario.db.authority();
         let standby = scenario.standby(&upstream);
         let relay = scenario.relay().await;
@@ -136,7 +136,7 @@ async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_replica_th
 /// has in flight or has delivered.
 async fn fail_over_with_reused_ids(owner: Owner) {
     within(seconds(200), async {
-        let Some(mut scenario) = Scenario::start().await else { return };
+        let mut scenario = Scenario::start().await;
         let link = FaultProxy::start(scenario.db.authority()).await.unwrap();
         let standby = scenario.standby(&link.addr().to_string());
         load::fill(&scenario.db, 500, 50).await;
@@ -216,7 +216,7 @@ async fn fail_over_with_reused_ids(owner: Owner) {
 #[ignore = "slow; runs with --full"]
 async fn read_only_database_pauses_delivery_until_writable() {
     within(seconds(150), async {
-        let Some(scenario) = Scenario::start().await else { return };
+        let scenario = Scenario::start().await;
         let relay = scenario.relay().await;
         let mut conn = scenario.db.connect().await;
         let url = scenario.address.url_for(&scenario.db.url());
@@ -264,7 +264,7 @@ async fn read_only_database_pauses_delivery_until_writable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_started_on_replica_delivers_after_promotion() {
     within(seconds(100), async {
-        let Some(mut scenario) = Scenario::start().await else { return };
+        let mut scenario = Scenario::start().await;
         load::fill(&scenario.db, 100, 10).await;
         let upstream = scenario.db.authority();
         let standby = scenario.standby(&upstream);

@@ -17,7 +17,7 @@ use crate::fixtures::recorder::Recorder;
 /// Writes 10,000 events while two rows are locked. Only the locked rows stay in the table.
 async fn deliver_past_locked_rows(name: &str, keeps_history: bool) {
     const ROUNDS: usize = 5;
-    let Some(db) = Database::shared(name).await else { return };
+    let db = Database::shared(name).await;
     within(seconds(60), async {
         let fill = |events: usize| {
             format!(
@@ -72,7 +72,7 @@ async fn locked_events_are_copied_to_history_once() {
 /// An operator's uncommitted `UPDATE` locks all retry rows. The relay can still record the failures of other events.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_retry_rows_delay_only_their_events() {
-    let Some(db) = Database::shared("locked_retries").await else { return };
+    let db = Database::shared("locked_retries").await;
     within(seconds(60), async {
         let fill = |aggregate: &str, events: usize| {
             format!(

@@ -23,7 +23,7 @@ async fn assert_recovers(
     load::prepare(db).await;
     let proxy = FaultProxy::start(db.authority()).await.unwrap();
     let url = proxy.url_for(&db.url()).replace("postgres@", &format!("{role}@"));
-    let Some(config) = RelayConfig::new(&url) else { return };
+    let config = RelayConfig::new(&url);
     // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would exceed
     // the limit on connection attempts that is asserted below.
     let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
@@ -65,7 +65,7 @@ async fn assert_recovers(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_recovers_after_dropped_schema_is_recreated() {
-    let Some(db) = Database::shared("no_tables").await else { return };
+    let db = Database::shared("no_tables").await;
     within(seconds(250), async {
         let restore = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
         assert_recovers(&db, "postgres", &[&drop_live_schema("outbox")], ("migrate up", "migrate up"), restore).await;
@@ -76,7 +76,7 @@ async fn relay_recovers_after_dropped_schema_is_recreated() {
 /// The role has only the privileges granted by `migrate roles`.
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_recovers_after_connect_privilege_is_restored() {
-    let Some(db) = Database::own().await else { return };
+    let db = Database::own().await;
     within(seconds(250), async {
         let mut conn = db.connect().await;
         run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;

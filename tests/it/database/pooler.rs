@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use outbox_core::EventId;
 use outbox_pg::{Doorbell, Outbox, PgConfig, SchemaName, migrate};
 use outbox_testkit::services::postgres::Pooler;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgConnection};
 use tokio::task::{JoinSet, block_in_place};
@@ -28,12 +28,12 @@ struct Pooled {
 }
 
 impl Pooled {
-    async fn start(name: &str) -> Option<Self> {
-        let db = Database::shared(name).await?;
+    async fn start(name: &str) -> Self {
+        let db = Database::shared(name).await;
         let pooler = block_in_place(|| Pooler::start(&db.authority(), &|line| println!("{line}")));
-        let pooler = require_or_skip("pgbouncer", pooler)?;
+        let pooler = require("pgbouncer", pooler);
         let url = pooler.url_of(db.url().rsplit('/').next().unwrap());
-        Some(Self { db, url, _pooler: pooler })
+        Self { db, url, _pooler: pooler }
     }
 
     /// Connects as an application would. PgBouncer rejects the `extra_float_digits` startup parameter.
@@ -84,8 +84,8 @@ async fn delivered(relays: &[&str], relay: &Relay, events: &[EventId]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_and_commands_work_through_transaction_pooler() {
-    let Some(pooled) = Pooled::start("pooler").await else { return };
-    let Some(config) = RelayConfig::new(&pooled.url) else { return };
+    let pooled = Pooled::start("pooler").await;
+    let config = RelayConfig::new(&pooled.url);
     let config = config.with_short_lease().with("route.0.stdout", "{}");
     within(seconds(150), async {
         migrate::down(&mut pooled.connect().await, &SchemaName::default(), 0).await.unwrap();

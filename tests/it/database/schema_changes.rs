@@ -52,8 +52,8 @@ fn assert_no_warnings(relay: &Relay) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn online_schema_changes_do_not_disrupt_delivery() {
-    let Some(db) = Database::shared("schema_changes").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("schema_changes").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(120), async {
         let mut conn = db.connect().await;
         Inbox::default().create(&mut conn).await.unwrap();

@@ -5,6 +5,7 @@ use outbox_pg::check::Severity;
 use outbox_pg::dead_letters::{self, Redriven};
 use outbox_pg::operator::{Operator, Selector};
 use outbox_pg::{SchemaName, check, migrate, status};
+use outbox_testkit::services::postgres::require_major;
 use sqlx::{Connection as _, PgConnection};
 
 use crate::fixtures::database::{Database, run};
@@ -90,21 +91,21 @@ async fn exercise(db: Database, name: &str) {
     second.stop().await;
 }
 
-async fn database_with(name: &str, settings: &[&str]) -> Option<Database> {
-    let db = Database::shared(&format!("settings_{name}")).await?;
+async fn database_with(name: &str, settings: &[&str]) -> Database {
+    let db = Database::shared(&format!("settings_{name}")).await;
     let mut conn = db.connect().await;
     for setting in settings {
         let alter = format!("ALTER DATABASE %I SET {}", setting.replace('\'', "''"));
         run(&mut conn, &format!("DO $$ BEGIN EXECUTE format('{alter}', current_database()); END $$")).await;
     }
-    Some(db)
+    db
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn non_default_server_settings_do_not_affect_delivery() {
     let mut working = Vec::new();
     for (name, settings) in SETTINGS {
-        let Some(db) = database_with(name, settings).await else { return };
+        let db = database_with(name, settings).await;
         working.push(exercise(db, name));
     }
     within(seconds(120), join_all(working)).await;
@@ -114,15 +115,15 @@ async fn non_default_server_settings_do_not_affect_delivery() {
 /// transaction for longer than its short timeouts allow.
 #[tokio::test(flavor = "multi_thread")]
 async fn short_server_timeouts_do_not_affect_delivery() {
-    let Some(db) = database_with("timeouts", &SHORT_TIMEOUTS).await else { return };
+    let db = database_with("timeouts", &SHORT_TIMEOUTS).await;
     within(seconds(120), exercise(db, "timeouts")).await;
 }
 
 /// Runs the scenario in a database with the given collation, such as byte order or a language's rules for case and
 /// numbers. `probe` verifies that the collation is in effect.
 async fn exercise_with_collation(collation: &str, name: &str, probe: &str) {
-    let Some(db) = Database::shared(&format!("collation_{name}")).await else { return };
-    let Some(other) = Database::shared(&format!("collation_{name}_beside")).await else { return };
+    let db = Database::shared(&format!("collation_{name}")).await;
+    let other = Database::shared(&format!("collation_{name}_beside")).await;
     let own = db.url().rsplit('/').next().unwrap().to_owned();
     other.psql(&format!("DROP DATABASE \"{own}\" WITH (FORCE)"));
     other.psql(&format!("CREATE DATABASE \"{own}\" TEMPLATE template0 {collation}"));
@@ -138,13 +139,8 @@ async fn c_collation_does_not_affect_delivery() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn icu_collation_does_not_affect_delivery() {
-    let Some(db) = Database::shared("collation_asked").await else { return };
-    let can = "SELECT (current_setting('server_version_num')::int >= 150000
-                       AND EXISTS (SELECT FROM pg_collation WHERE collname = 'de-x-icu'))::int::bigint";
-    if db.number(can).await == 0 {
-        println!("SKIPPED: ICU database collations require PostgreSQL 15 or later, built with ICU");
-        return;
-    }
+    let db = Database::shared("collation_asked").await;
+    require_major(&db.url(), 15);
     let german = "LOCALE 'C' LOCALE_PROVIDER icu ICU_LOCALE 'de-u-kn-true-kf-lower'";
     exercise_with_collation(german, "icu", "'a10' > 'a9' AND 'a' < 'B' AND 'a' < 'A'").await;
 }
@@ -153,8 +149,8 @@ async fn icu_collation_does_not_affect_delivery() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn idle_session_timeout_is_not_reported_as_outage() {
-    let Some(db) = Database::shared("settings_rest").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("settings_rest").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60), async {
         // While idle, the relay only renews its lease, every five seconds, so the 4 s timeout closes its sessions in
         // between. The relay pings a session before use only if it was idle for a second, so the timeout must be well

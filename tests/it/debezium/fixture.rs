@@ -36,15 +36,15 @@ pub(super) struct Published {
 
 impl Fixture {
     /// Runs `schema` and creates the relay's publication. `tables` has the `[[capture.table]]` sections.
-    pub(super) async fn new(schema: &str, tables: &str) -> Option<Self> {
-        let brokers = outbox_fixtures::kafka::address()?;
+    pub(super) async fn new(schema: &str, tables: &str) -> Self {
+        let brokers = outbox_fixtures::kafka::shared_address();
         let aggregate_type = format!("Shop.order_{}", Uuid::now_v7());
         let mut topic = KafkaTopic::on_cluster(brokers.clone(), &format!("outbox.event.{aggregate_type}"));
         topic.provision().await;
-        let db = Database::own_with(Options::default().with_setting("wal_level", "logical")).await?;
+        let db = Database::own_with(Options::default().with_setting("wal_level", "logical")).await;
         let config = NamedTempFile::new().unwrap();
         std::fs::write(&config, format!("[capture]\nslot = 'relay'\nidle_checkpoint = '1s'\n{tables}")).unwrap();
-        let relay = RelayConfig::new(&db.url())?
+        let relay = RelayConfig::new(&db.url())
             .with_config_file(config.path())
             .with("relay.lease", "60s")
             .with("route.0.format", "debezium")
@@ -52,7 +52,7 @@ impl Fixture {
         let fixture = Self { db, relay, aggregate_type, topic, brokers, _config: config };
         fixture.db.psql(schema);
         fixture.db.psql(&fixture.wal("sql"));
-        Some(fixture)
+        fixture
     }
 
     /// Runs a `wal` subcommand and returns its output.

@@ -46,9 +46,7 @@ fn event(record: &ConsumerRecord) -> [i32; 2] {
 }
 
 async fn hand_over(crash: bool) {
-    let Some(mut fixture) = Fixture::new(SCHEMA, "[[capture.table]]\nname = 'public.outboxevent'").await else {
-        return;
-    };
+    let mut fixture = Fixture::new(SCHEMA, "[[capture.table]]\nname = 'public.outboxevent'").await;
     let connector = fixture.connector("outboxevent");
     let debezium = fixture.start_debezium(&[connector]);
     let (stop, mut writers) = (CancellationToken::new(), JoinSet::new());

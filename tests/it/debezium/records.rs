@@ -111,7 +111,7 @@ fn by_id(records: &[ConsumerRecord]) -> BTreeMap<String, Content> {
 
 async fn compare(converter: &str, connect_class: &str, schemas: &str) {
     let (schema, mappings) = (TABLES.map(|table| table.create()), TABLES.map(|table| table.mapping()));
-    let Some(mut fixture) = Fixture::new(&schema.concat(), &mappings.concat()).await else { return };
+    let mut fixture = Fixture::new(&schema.concat(), &mappings.concat()).await;
     let connectors = TABLES.map(|table| {
         // Binary payloads need `BinaryDataConverter`, because `StringConverter` would print the Java object instead of
         // its bytes.

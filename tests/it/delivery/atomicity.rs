@@ -57,7 +57,7 @@ impl Producer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn event_and_business_row_stay_atomic_when_producer_is_killed_around_commit() {
-    let Some(db) = Database::shared("producer_kill").await else { return };
+    let db = Database::shared("producer_kill").await;
     within(seconds(60), async {
         load::prepare(&db).await;
         let recorder = Recorder::new();

@@ -59,8 +59,8 @@ fn affected(config: &RelayConfig, arguments: &[&str]) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn published_events_are_kept_in_history_until_they_expire_and_can_be_replayed() {
-    let Some(db) = Database::shared("history").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("history").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         let mut conn = db.connect().await;
         run(&mut conn, OLD).await;
@@ -115,8 +115,8 @@ async fn published_events_are_kept_in_history_until_they_expire_and_can_be_repla
 /// Two relays delete 2,001 expired dead letters, one more than fits in two batches.
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_are_deleted_after_retention_period() {
-    let Some(db) = Database::shared("old_letters").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("old_letters").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60), async {
         let mut conn = db.connect().await;
         let letters = "
@@ -167,8 +167,8 @@ async fn dead_letters_are_deleted_after_retention_period() {
 /// The history table rejects some events and then all of them. Each is still delivered once and eventually deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_history_insert_does_not_block_or_duplicate_delivery() {
-    let Some(db) = Database::shared("history_refuses").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("history_refuses").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         let mut conn = db.connect().await;
         run(&mut conn, "ALTER TABLE outbox.history ADD CONSTRAINT picky CHECK (aggregate_id <> '7')").await;
@@ -196,8 +196,8 @@ async fn rejected_history_insert_does_not_block_or_duplicate_delivery() {
 /// A long-running query on an expired partition or the whole history delays only the removal of partitions.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_history_query_does_not_delay_delivery() {
-    let Some(db) = Database::shared("history_read").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("history_read").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60), async {
         let mut conn = db.connect().await;
         run(&mut conn, OLD).await;
@@ -243,8 +243,8 @@ const BLOCK_AFTER_FIRST_BATCH: &str = "
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_kill_leaves_one_history_row_per_event() {
     const EVENTS: i64 = 20_000;
-    let Some(db) = Database::shared("history_killed").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("history_killed").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         let fill = format!(
             "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \

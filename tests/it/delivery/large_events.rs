@@ -20,9 +20,9 @@ const MAX_RESIDENT: u64 = 400 * 1024 * 1024;
 #[tokio::test(flavor = "multi_thread")]
 async fn large_events_arrive_intact_with_bounded_memory() {
     let count: u32 = if is_full() { 100 } else { 12 };
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("large_events").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("large_events").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(250), async {
         let queue = Queue::declared(&url).await;
         let (mut conn, outbox, mut large) =

@@ -25,11 +25,11 @@ struct Scenario {
 }
 
 impl Scenario {
-    async fn start() -> Option<Self> {
-        let db = Database::own().await?;
+    async fn start() -> Self {
+        let db = Database::own().await;
         let recorder = Recorder::new();
         let relay = Embedded::start(&db.url(), config(), &recorder).await;
-        Some(Self { db, recorder, relay, outbox: Outbox::default() })
+        Self { db, recorder, relay, outbox: Outbox::default() }
     }
 
     async fn enqueue(&self, conn: &mut PgConnection, aggregate: &str) -> EventId {
@@ -70,7 +70,7 @@ impl Scenario {
 
 /// Delivers ID n + 1, then commits ID n after a further delay of `open`.
 async fn committed_late(open: Duration) {
-    let Some(scenario) = Scenario::start().await else { return };
+    let scenario = Scenario::start().await;
     let mut conn = scenario.db.connect().await;
     let mut tx = conn.begin().await.unwrap();
     let late = scenario.enqueue(&mut tx, "late").await;
@@ -93,7 +93,7 @@ async fn event_of_a_transaction_open_for_three_seconds_is_delivered() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_commit_is_delivered_after_thousands_of_later_events() {
     within(seconds(60), async {
-        let Some(scenario) = Scenario::start().await else { return };
+        let scenario = Scenario::start().await;
         let mut conn = scenario.db.connect().await;
         let mut tx = conn.begin().await.unwrap();
         let late = scenario.enqueue(&mut tx, "late").await;
@@ -122,7 +122,7 @@ async fn event_whose_insert_is_paused_in_a_before_insert_trigger_is_delivered() 
         END $$;
         CREATE TRIGGER pause BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION pause();";
     within(seconds(60), async {
-        let Some(scenario) = Scenario::start().await else { return };
+        let scenario = Scenario::start().await;
         run(&mut scenario.db.connect().await, TRIGGER).await;
         let mut gate = scenario.db.connect().await;
         run(&mut gate, "SELECT pg_advisory_lock(1)").await;
@@ -145,7 +145,7 @@ async fn event_whose_insert_is_paused_in_a_before_insert_trigger_is_delivered() 
 /// event, and T2 writes its event and commits. T1, with the higher transaction ID but the lower row ID, commits after a
 /// delay of `open`.
 async fn overtaken_by_an_older_transaction(open: Duration) {
-    let Some(scenario) = Scenario::start().await else { return };
+    let scenario = Scenario::start().await;
     run(&mut scenario.db.connect().await, "CREATE TABLE business (row integer)").await;
     let (mut one, mut two) = (scenario.db.connect().await, scenario.db.connect().await);
     let (mut t1, mut t2) = (one.begin().await.unwrap(), two.begin().await.unwrap());

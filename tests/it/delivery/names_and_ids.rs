@@ -12,9 +12,9 @@ async fn row_ids_up_to_i64_max_are_delivered() {
         INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
         SELECT 'order', (n % 7)::text, 'placed', to_json(repeat('x', CASE n WHEN 50 THEN 70000 ELSE 1 END))
           FROM generate_series(1, 100) AS n";
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("large_ids").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("large_ids").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
@@ -57,8 +57,8 @@ async fn row_ids_up_to_i64_max_are_delivered() {
 /// Every operation goes through the binary, including the migration.
 #[tokio::test(flavor = "multi_thread")]
 async fn schema_names_with_special_characters_work() {
-    let Some(db) = Database::shared("schema_names").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("schema_names").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(120), async {
         run(&mut db.connect().await, "CREATE TABLE victim (alive boolean)").await;
         for schema in ["My-Schema", "a\"b", "o'brien $$ ż", "x; drop table victim; --", "select"] {
@@ -107,7 +107,7 @@ async fn invalid_config_is_rejected_before_connecting_and_misspelled_keys_get_a_
     let database = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     database.set_nonblocking(true).unwrap();
     let url = format!("postgres://{}/app", database.local_addr().unwrap());
-    let Some(config) = RelayConfig::new(&url) else { return };
+    let config = RelayConfig::new(&url);
     let check = |key: &str, value: &str, parts: &[&str]| {
         let bad = config.clone().with("route.0.stdout", "{}").with(key, value);
         let done = bad.call(&["run"]);

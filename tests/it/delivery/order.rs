@@ -36,7 +36,7 @@ async fn judge(db: &Database, recorder: &Recorder, relay: Embedded) {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_and_long_running_writers_keep_order() {
     let (events, open) = if is_full() { (100_000, seconds(30)) } else { (4_000, seconds(5)) };
-    let Some(db) = Database::own().await else { return };
+    let db = Database::own().await;
     within(limit(), async {
         load::prepare(&db).await;
         let recorder = Recorder::new();
@@ -61,7 +61,7 @@ async fn concurrent_and_long_running_writers_keep_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_and_new_events_are_delivered_once_and_in_order() {
     let half = if is_full() { 500_000 } else { 25_000 };
-    let Some(db) = Database::own().await else { return };
+    let db = Database::own().await;
     within(limit(), async {
         load::prepare(&db).await;
         load::fill(&db, i64::try_from(half).unwrap(), 5_000).await;
@@ -80,7 +80,7 @@ async fn backlog_and_new_events_are_delivered_once_and_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hot_aggregate_does_not_starve_others() {
     let hot = if is_full() { 1_000_000 } else { 20_000 };
-    let Some(db) = Database::own().await else { return };
+    let db = Database::own().await;
     within(limit(), async {
         load::prepare(&db).await;
         load::fill(&db, hot, 1).await;
@@ -102,7 +102,7 @@ async fn hot_aggregate_does_not_starve_others() {
 /// `created_at` is the transaction's start time, so it does not determine the order.
 #[tokio::test(flavor = "multi_thread")]
 async fn events_are_delivered_in_the_order_that_writers_locked_the_aggregate_and_not_by_created_at() {
-    let Some(db) = Database::shared("order_b02").await else { return };
+    let db = Database::shared("order_b02").await;
     within(seconds(60), async {
         load::prepare(&db).await;
         let outbox = Outbox::default();

@@ -18,7 +18,7 @@ use crate::fixtures::embedded::{Embedded, config};
 /// With `on_dead = "continue"`, later events overtake a dead letter. A redrive appends it to the end of its aggregate.
 #[tokio::test(flavor = "multi_thread")]
 async fn redriven_dead_letter_is_delivered_after_events_enqueued_before_the_redrive() {
-    let Some(db) = Database::shared("redriven").await else { return };
+    let db = Database::shared("redriven").await;
     within(seconds(60), async {
         let new = |name: &str| NewEvent::new("order", "a", name, Payload::raw_json("1"));
         let mut conn = db.connect().await;
@@ -53,7 +53,7 @@ async fn redriven_dead_letter_is_delivered_after_events_enqueued_before_the_redr
 /// event.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
-    let Some(db) = Database::shared("blocked").await else { return };
+    let db = Database::shared("blocked").await;
     within(seconds(100), async {
         let new = |aggregate: &str, name: &str| NewEvent::new("order", aggregate, name, Payload::raw_json("1"));
         let events = [new("a", "a1"), new("a", "a2"), new("b", "b1"), new("c", "c1"), new("c", "c2")];

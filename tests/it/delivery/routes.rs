@@ -84,10 +84,10 @@ fn both(consumers: [&Consumer; 2]) -> Vec<outbox_core::EventId> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_exchange_on_one_route_does_not_block_another() {
-    let Some(url) = broker() else { return };
-    let Some(mut stream) = NatsStream::shared().await else { return };
-    let Some(db) = Database::shared("routes_missing").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let mut stream = NatsStream::shared().await;
+    let db = Database::shared("routes_missing").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(if is_full() { 900 } else { 200 }), async {
         let missing = Queue::bare(&url).await;
         stream.provision().await;
@@ -127,10 +127,10 @@ async fn missing_exchange_on_one_route_does_not_block_another() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn unresponsive_broker_on_one_route_does_not_block_another() {
-    let Some(url) = broker() else { return };
-    let Some(mut stream) = NatsStream::shared().await else { return };
-    let Some(db) = Database::shared("routes_silent").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let mut stream = NatsStream::shared().await;
+    let db = Database::shared("routes_silent").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(if is_full() { 900 } else { 200 }), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
@@ -173,9 +173,9 @@ async fn unresponsive_broker_on_one_route_does_not_block_another() {
 /// Changes the routes in a rolling update under load. The new relay is a ready standby until the old one stops.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_route_change_causes_no_loss_or_duplicates() {
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("routes_changed").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("routes_changed").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(150), async {
         let (first, second) = (Queue::declared(&url).await, Queue::declared(&url).await);
         let (first_consumer, second_consumer) = (first.consume().await, second.consume().await);
@@ -223,8 +223,8 @@ async fn rolling_route_change_causes_no_loss_or_duplicates() {
 /// Unrouted events stay in the outbox, are logged once per minute, and are delivered once a route matches them.
 #[tokio::test(flavor = "multi_thread")]
 async fn unrouted_events_wait_until_a_route_matches() {
-    let Some(db) = Database::shared("routes_unrouted").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("routes_unrouted").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         load::prepare(&db).await;
         load::fill_types(&db, 1_000, &["cart", "order"]).await;

@@ -24,7 +24,7 @@ fn store(db: &Database) -> Arc<PgStore> {
 /// Follows the example in `docs/testing.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn memory_publisher_records_committed_and_due_events() {
-    let Some(db) = Database::shared("idle_service").await else { return };
+    let db = Database::shared("idle_service").await;
     within(seconds(60), async {
         let (mut conn, outbox) = (db.connect().await, Outbox::default());
         let mut tx = conn.begin().await.unwrap();
@@ -55,7 +55,7 @@ async fn memory_publisher_records_committed_and_due_events() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn run_until_idle_publishes_all_events_committed_before_the_call_despite_concurrent_writes() {
-    let Some(db) = Database::shared("idle_load").await else { return };
+    let db = Database::shared("idle_load").await;
     within(seconds(120), async {
         load::prepare(&db).await;
         let recorder = Recorder::new();

@@ -22,7 +22,7 @@ async fn is_printed(relay: &Relay, id: EventId) {
 /// The producer and the relay start with the privileges from `migrate roles`. One of the relay's is then revoked.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_privilege_on_the_scheduled_table_delays_scheduled_events_but_not_ordinary_ones() {
-    let Some(db) = Database::shared("scheduled_rights").await else { return };
+    let db = Database::shared("scheduled_rights").await;
     let mut admin = db.connect().await;
     run(&mut admin, &migrate::roles_sql(&SchemaName::default())).await;
     // Roles are cluster-wide, so their names must be unique.
@@ -31,7 +31,7 @@ async fn missing_privilege_on_the_scheduled_table_delays_scheduled_events_but_no
     run(&mut admin, &format!("CREATE ROLE {producer} LOGIN IN ROLE outbox_producer")).await;
     run(&mut admin, &format!("CREATE ROLE {relay} LOGIN IN ROLE outbox_relay")).await;
     let url = |role: &str| db.url().replacen("postgres://postgres", &format!("postgres://{role}"), 1);
-    let Some(config) = RelayConfig::new(&url(relay)) else { return };
+    let config = RelayConfig::new(&url(relay));
     within(seconds(100), async {
         let config = config.with("relay.poll_interval", "500ms").with("relay.lease", "15s");
         let mut conn = PgConnection::connect(&url(producer)).await.unwrap();
@@ -78,8 +78,8 @@ async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_events_are_promoted_once_and_in_order_despite_frozen_and_killed_relays() {
     const EVENTS: i64 = 20_000;
-    let Some(db) = Database::shared("scheduled_kills").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("scheduled_kills").await;
+    let config = RelayConfig::new(&db.url());
     // No route matches the promoted events, so they stay in `events` and can be counted.
     let config = config.with("route.0.stdout", "{}").with("route.0.match.aggregate_type", "none");
     let config = config.with_short_lease().with("relay.poll_interval", "20ms");
@@ -110,8 +110,8 @@ async fn scheduled_events_are_promoted_once_and_in_order_despite_frozen_and_kill
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_racing_with_promotion_has_one_winner() {
-    let Some(db) = Database::shared("scheduled_race").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("scheduled_race").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(100), async {
         let relay = config.with("route.0.stdout", "{}").with("relay.poll_interval", "10ms").start().await;
         relay.wait_owner(seconds(20)).await;

@@ -63,7 +63,7 @@ const SESSIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = cu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn aborted_embedded_relay_restarts_without_losing_events() {
-    let Some(db) = Database::shared("embedding").await else { return };
+    let db = Database::shared("embedding").await;
     within(seconds(280), async {
         load::prepare(&db).await;
         let recorder = Recorder::new();

@@ -51,7 +51,7 @@ const CRASH_STATE: &str = "SELECT (SELECT count(*) FROM outbox.retries) + (SELEC
 
 #[tokio::test(flavor = "multi_thread")]
 async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
-    let Some(db) = Database::shared("killing_event").await else { return };
+    let db = Database::shared("killing_event").await;
     let mut killable = Killable::new(&db, "killer", 50);
     within(seconds(200), async {
         let mut conn = db.connect().await;
@@ -104,7 +104,7 @@ async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_dead_lettered_when_the_relay_is_repeatedly_killed_from_outside() {
     let (events, kills) = (8_000, 10);
-    let Some(db) = Database::shared("ordinary_kills").await else { return };
+    let db = Database::shared("ordinary_kills").await;
     let mut killable = Killable::new(&db, "nobody", 200);
     within(seconds(280), async {
         load::prepare(&db).await;

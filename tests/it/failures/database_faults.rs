@@ -26,12 +26,12 @@ struct Scenario {
 }
 
 impl Scenario {
-    async fn start() -> Option<Self> {
-        let url = broker()?;
-        let db = Database::own().await?;
+    async fn start() -> Self {
+        let url = broker();
+        let db = Database::own().await;
         let port = db.url().rsplit_once(':').map(|(_, rest)| rest.split('/').next().unwrap().to_owned()).unwrap();
         let proxy = FaultProxy::start(format!("127.0.0.1:{port}")).await.unwrap();
-        let config = RelayConfig::new(&proxy.url_for(&db.url()))?;
+        let config = RelayConfig::new(&proxy.url_for(&db.url()));
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         load::prepare(&db).await;
@@ -44,7 +44,7 @@ impl Scenario {
             .await;
         relay.wait_owner(seconds(20)).await;
         let writers = Background::start(&db.url(), 6);
-        Some(Self { db, proxy, relay, _queue: queue, consumer, writers })
+        Self { db, proxy, relay, _queue: queue, consumer, writers }
     }
 
     async fn wait_for_more(&self, messages: usize) {
@@ -75,7 +75,7 @@ impl Scenario {
 #[tokio::test(flavor = "multi_thread")]
 async fn database_restart_under_load_loses_no_events() {
     within(seconds(150), async {
-        let Some(mut scenario) = Scenario::start().await else { return };
+        let mut scenario = Scenario::start().await;
         for _ in 0..2 {
             scenario.wait_for_more(400).await;
             block_in_place(|| scenario.db.server().restart(postgres::Mode::Immediate)).unwrap();
@@ -90,7 +90,7 @@ async fn database_restart_under_load_loses_no_events() {
 async fn repeated_database_connection_resets_lose_no_events() {
     const CUTS: usize = 8;
     within(seconds(150), async {
-        let Some(scenario) = Scenario::start().await else { return };
+        let scenario = Scenario::start().await;
         for _ in 0..CUTS {
             scenario.wait_for_more(150).await;
             let before = scenario.proxy.accepted();
@@ -107,7 +107,7 @@ async fn repeated_database_connection_resets_lose_no_events() {
 #[ignore = "slow; runs with --full"]
 async fn unresponsive_database_times_out_and_delivery_resumes() {
     within(seconds(200), async {
-        let Some(scenario) = Scenario::start().await else { return };
+        let scenario = Scenario::start().await;
         scenario.wait_for_more(500).await;
         scenario.proxy.set_mode(Mode::Blackhole);
         until(seconds(45), "the relay reports why it is not ready", || async {
@@ -126,9 +126,9 @@ async fn unresponsive_database_times_out_and_delivery_resumes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_waits_for_database_at_startup() {
-    let Some(url) = broker() else { return };
-    let Some(mut db) = Database::own().await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let mut db = Database::own().await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         load::prepare(&db).await;
         load::fill(&db, 100, 10).await;

@@ -16,14 +16,14 @@ const WINDOW: usize = 200;
 /// Blackholes the broker, the database and then both. `/livez` must report the relay as live during each blackhole.
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_broker_and_database_calls_time_out() {
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("silence").await else { return };
+    let url = broker();
+    let db = Database::shared("silence").await;
     within(seconds(280), async {
         let to_database = FaultProxy::start(db.authority()).await.unwrap();
         let to_broker = FaultProxy::start(authority(&url)).await.unwrap();
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
-        let Some(config) = RelayConfig::new(&to_database.url_for(&db.url())) else { return };
+        let config = RelayConfig::new(&to_database.url_for(&db.url()));
         let config = config.with_rabbitmq(&to_broker.url_for(&url), &queue.name);
         load::prepare(&db).await;
         let relay = config.with_short_lease().with("relay.window", &WINDOW.to_string()).start().await;
@@ -86,10 +86,10 @@ async fn hung_broker_and_database_calls_time_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn half_open_listener_connection_is_replaced() {
     let length = if is_full() { 600 } else { 0 };
-    let Some(db) = Database::shared("half_dead").await else { return };
+    let db = Database::shared("half_dead").await;
     within(seconds(length + 200), async {
         let listener_proxy = FaultProxy::start(db.authority()).await.unwrap();
-        let Some(config) = RelayConfig::new(&db.url()) else { return };
+        let config = RelayConfig::new(&db.url());
         let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "2s");
         let relay = config.with("database.listen_url", &listener_proxy.url_for(&db.url())).start().await;
         let doorbell_locks =

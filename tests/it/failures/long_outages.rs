@@ -23,23 +23,21 @@ const MAX_LINES_PER_MINUTE: u64 = 20;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn events_use_no_attempts_during_a_long_rabbitmq_outage_on_private_broker() {
-    if let Some(queue) = RabbitMqQueue::own().await {
-        survives_long_outage(queue).await;
-    }
+    let queue = RabbitMqQueue::own().await;
+    survives_long_outage(queue).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn events_use_no_attempts_during_a_long_nats_outage() {
-    if let Some(stream) = NatsStream::own(Version::New).await {
-        survives_long_outage(stream).await;
-    }
+    let stream = NatsStream::own(Version::New).await;
+    survives_long_outage(stream).await;
 }
 
 async fn survives_long_outage(mut destination: impl Restartable) {
     let minutes = if is_full() { 10 } else { 1 };
-    let Some(db) = Database::shared(&format!("long_{}", destination.kind())).await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared(&format!("long_{}", destination.kind())).await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(minutes * 60 + 200), async {
         load::prepare(&db).await;
         destination.provision().await;
@@ -97,11 +95,11 @@ async fn survives_long_outage(mut destination: impl Restartable) {
 #[ignore = "runs with --full"]
 async fn relay_limits_reconnects_and_logging_during_a_long_database_outage() {
     let length = if is_full() { seconds(90) } else { seconds(20) };
-    let Some(url) = broker() else { return };
-    let Some(mut db) = Database::own().await else { return };
+    let url = broker();
+    let mut db = Database::own().await;
     within(seconds(250), async {
         let proxy = FaultProxy::start(db.authority()).await.unwrap();
-        let Some(config) = RelayConfig::new(&proxy.url_for(&db.url())) else { return };
+        let config = RelayConfig::new(&proxy.url_for(&db.url()));
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         load::prepare(&db).await;

@@ -18,68 +18,60 @@ const WINDOW: usize = 500;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_lost_when_rabbitmq_is_repeatedly_killed_on_private_broker() {
-    if let Some(queue) = RabbitMqQueue::own().await {
-        survives_repeated_kills(queue).await;
-    }
+    let queue = RabbitMqQueue::own().await;
+    survives_repeated_kills(queue).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_event_is_lost_when_a_current_nats_server_is_repeatedly_killed() {
-    if let Some(stream) = NatsStream::own(Version::New).await {
-        survives_repeated_kills(stream).await;
-    }
+    let stream = NatsStream::own(Version::New).await;
+    survives_repeated_kills(stream).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_lost_when_an_old_nats_server_is_repeatedly_killed() {
-    if let Some(stream) = NatsStream::own(Version::Old).await {
-        survives_repeated_kills(stream).await;
-    }
+    let stream = NatsStream::own(Version::Old).await;
+    survives_repeated_kills(stream).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_lost_when_the_kafka_broker_is_repeatedly_killed() {
-    if let Some(topic) = KafkaTopic::own() {
-        survives_repeated_kills(topic).await;
-    }
+    let topic = KafkaTopic::own();
+    survives_repeated_kills(topic).await;
 }
 
 /// The emulator is stopped gracefully, because it loses its data when killed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_lost_when_the_server_of_an_sqs_fifo_queue_restarts_repeatedly() {
-    if let Some(queue) = SqsQueue::own(SqsKind::Fifo) {
-        survives_repeated_kills(queue).await;
-    }
+    let queue = SqsQueue::own(SqsKind::Fifo);
+    survives_repeated_kills(queue).await;
 }
 
 /// The emulator is stopped gracefully. Order is not checked, because standard queues do not guarantee it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_lost_when_the_server_of_an_sqs_standard_queue_restarts_repeatedly() {
-    if let Some(queue) = SqsQueue::own(SqsKind::Standard) {
-        survives_repeated_kills(queue).await;
-    }
+    let queue = SqsQueue::own(SqsKind::Standard);
+    survives_repeated_kills(queue).await;
 }
 
 /// The emulator is stopped gracefully, because it loses its data when killed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_lost_when_the_server_of_an_sns_fifo_topic_restarts_repeatedly() {
-    if let Some(topic) = SnsTopic::own(SqsKind::Fifo) {
-        survives_repeated_kills(topic).await;
-    }
+    let topic = SnsTopic::own(SqsKind::Fifo);
+    survives_repeated_kills(topic).await;
 }
 
 /// The server syncs its append-only file before each reply.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_lost_when_redis_is_repeatedly_killed() {
-    if let Some(stream) = RedisStream::own() {
-        survives_repeated_kills(stream).await;
-    }
+    let stream = RedisStream::own();
+    survives_repeated_kills(stream).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,8 +83,8 @@ async fn no_event_is_lost_when_the_webhook_endpoint_is_repeatedly_killed() {
 async fn survives_repeated_kills(mut destination: impl Restartable) {
     // The number of events written around each of the three kills, and once more after them.
     let part = if is_full() { 5_000 } else { 1_250 };
-    let Some(db) = Database::shared(&format!("outage_{}", destination.kind())).await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared(&format!("outage_{}", destination.kind())).await;
+    let config = RelayConfig::new(&db.url());
     // The timeout is generous, because on a busy machine an SQS emulator accepts only tens of events per second.
     let limit = seconds(if is_full() { 240 } else { 60 });
     within(limit * 4 + seconds(40), async {

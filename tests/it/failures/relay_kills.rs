@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
@@ -17,9 +17,9 @@ const WINDOW: usize = 500;
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
     let (events, written, kills) = if is_full() { (60_000, 6_000, 20) } else { (14_000, 1_500, 3) };
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("kills").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("kills").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(280), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
@@ -70,9 +70,9 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn relay_waits_for_stopped_private_broker_at_startup() {
-    let Some(mut node) = block_in_place(|| require_or_skip("amqp", RabbitMq::start())) else { return };
-    let Some(db) = Database::shared("broker_late").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut node = block_in_place(|| require("amqp", RabbitMq::start()));
+    let db = Database::shared("broker_late").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(150), async {
         let mut queue = Queue::declared(&node.url()).await;
         block_in_place(|| node.stop()).unwrap();

@@ -52,9 +52,9 @@ async fn published(db: &Database, events: i64) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() {
-    let Some(url) = broker() else { return };
-    let Some(mut db) = Database::own().await else { return };
-    let Some(config) = RelayConfig::new(&as_relay(&db)) else { return };
+    let url = broker();
+    let mut db = Database::own().await;
+    let config = RelayConfig::new(&as_relay(&db));
     let page = page("operations/backup.md");
     let [move_all] = below(&page, "## Dump and restore", "sh");
     let [dump_outbox, restore_outbox] = below(&page, "## Restoring only the outbox", "sh");
@@ -130,7 +130,7 @@ async fn roles_script_revokes_public_function_access_after_a_restore_without_pri
         SELECT count(*) FROM pg_proc
          WHERE pronamespace = 'outbox'::regnamespace AND prosecdef
            AND has_function_privilege('outbox_reader', oid, 'EXECUTE')";
-    let Some(mut db) = Database::own().await else { return };
+    let mut db = Database::own().await;
     let (directory, url, schema) = (tempfile::tempdir().unwrap(), db.url(), SchemaName::default());
     shell(RESTORE, db.server(), directory.path(), &[("DATABASE", url.as_str())]);
     let mut conn = db.connect().await;

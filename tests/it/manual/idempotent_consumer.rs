@@ -31,9 +31,9 @@ fn placed(order: i64) -> Envelope {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idempotent_consumer_bills_each_order_once() {
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("idempotent_consumer").await else { return };
-    let Some(program) = binary().map(|relay| relay.with_file_name("idempotent-consumer")) else { return };
+    let url = broker();
+    let db = Database::shared("idempotent_consumer").await;
+    let program = binary().with_file_name("idempotent-consumer");
     within(seconds(90), async {
         db.psql("CREATE TABLE invoices (order_id bigint NOT NULL, cents bigint NOT NULL)");
         let queue = Queue::declared(&url).await;

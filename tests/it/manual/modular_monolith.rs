@@ -19,8 +19,8 @@ async fn order(program: &mut Child, rounds: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn modular_monolith_bills_each_change_once_and_in_order() {
-    let Some(db) = Database::shared("monolith").await else { return };
-    let Some(path) = binary().map(|relay| relay.with_file_name("modular-monolith")) else { return };
+    let db = Database::shared("monolith").await;
+    let path = binary().with_file_name("modular-monolith");
     within(seconds(90), async {
         let start = || -> Child {
             let mut command = Command::new(&path);

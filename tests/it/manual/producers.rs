@@ -8,7 +8,7 @@ use std::process::Command;
 use outbox_core::{EventId, NewEvent, Payload};
 use outbox_pg::Outbox;
 use outbox_testkit::services::postgres::Binaries;
-use outbox_testkit::services::{drivers, require_or_skip};
+use outbox_testkit::services::{drivers, require};
 use serde_json::Value;
 use sqlx::PgConnection;
 use tokio::task::block_in_place;
@@ -58,9 +58,9 @@ async fn assert_identical_rows(conn: &mut PgConnection, sql: &'static str) {
 
 /// Runs a producer, then writes the same events with `Outbox`. The rows and the delivered messages must be equivalent.
 async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str) -> EventId) {
-    let Some(db) = Database::shared(name).await else { return };
-    let Some(url) = broker() else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared(name).await;
+    let url = broker();
+    let config = RelayConfig::new(&db.url());
     within(seconds(100), async {
         let mut conn = db.connect().await;
         run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, state text NOT NULL)").await;
@@ -101,7 +101,7 @@ async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str) -> Even
 #[tokio::test(flavor = "multi_thread")]
 async fn python_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::psycopg(&|line| println!("{line}")));
-    let Some(driver) = require_or_skip("python", driver) else { return };
+    let driver = require("python", driver);
     assert_matches_rust("producers_python", async |url| {
         let mut python = Command::new("python3");
         enqueued_id(&printed(python.arg(file("producer.py")).env("PYTHONPATH", driver).env("DATABASE_URL", url)))
@@ -112,7 +112,7 @@ async fn python_producer_matches_rust_enqueue() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::node_pg(&|line| println!("{line}")));
-    let Some(driver) = require_or_skip("node", driver) else { return };
+    let driver = require("node", driver);
     assert_matches_rust("producers_node", async |url| {
         let mut node = Command::new("node");
         enqueued_id(&printed(node.arg(file("producer.js")).env("NODE_PATH", driver).env("DATABASE_URL", url)))
@@ -132,7 +132,7 @@ fn jdbc_url(url: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn java_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::jdbc(&|line| println!("{line}")));
-    let Some(driver) = require_or_skip("java", driver) else { return };
+    let driver = require("java", driver);
     assert_matches_rust("producers_java", async |url| {
         let mut java = Command::new("java");
         enqueued_id(&printed(java.arg("-cp").arg(driver).arg(file("Producer.java")).env("JDBC_URL", jdbc_url(url))))

@@ -13,11 +13,11 @@ use crate::fixtures::relay::binary;
 const ORDERS: i64 = 200;
 
 async fn saga_keeps_balance_and_stock_consistent(broker: &str) {
-    let Some(to_payments) = Subscription::create(broker).await else { return };
-    let Some(to_orders) = Subscription::create(broker).await else { return };
-    let Some(orders) = Database::shared("saga_orders").await else { return };
-    let Some(payments) = Database::shared("saga_payments").await else { return };
-    let Some(program) = binary().map(|relay| relay.with_file_name("saga")) else { return };
+    let to_payments = Subscription::provision(broker).await;
+    let to_orders = Subscription::provision(broker).await;
+    let orders = Database::shared("saga_orders").await;
+    let payments = Database::shared("saga_payments").await;
+    let program = binary().with_file_name("saga");
     let start = |service: &str, db: &Database, to: &Subscription, from: &Subscription| -> Child {
         let mut command = Command::new(&program);
         command.args([service, &db.url(), broker, &to.url, &to.name, &from.name]).env_clear();

@@ -10,7 +10,7 @@ use outbox_core::EventId;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{Options, Postgres};
 use outbox_testkit::services::process::{Guard, Identity, free_port, private_dir};
-use outbox_testkit::services::{ServiceError, require_or_skip};
+use outbox_testkit::services::{ServiceError, require};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::authority;
@@ -167,13 +167,13 @@ fn assert_arrived(consumer: &Consumer, written: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn walkthrough_commands_print_documented_output() {
-    let Some(relay) = binary() else { return };
-    let Some(url) = broker() else { return };
+    let relay = binary();
+    let url = broker();
     let curl = Command::new("curl").arg("--version").output();
     let curl = curl.map_err(|error| ServiceError::new(format!("the walkthrough needs `curl`: {error}")));
-    let Some(_) = require_or_skip("curl", curl) else { return };
+    require("curl", curl);
     // Use a dedicated server, because the walkthrough creates cluster-wide roles.
-    let Some(server) = block_in_place(|| require_or_skip("pg", Postgres::start(Options::default()))) else { return };
+    let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
     let page = page("operations/walkthrough.md");
     let steps = steps(&page);
     within(seconds(250), async {
@@ -207,8 +207,8 @@ async fn walkthrough_commands_print_documented_output() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn getting_started_commands_print_documented_output() {
-    let Some(relay) = binary() else { return };
-    let Some(server) = block_in_place(|| require_or_skip("pg", Postgres::start(Options::default()))) else { return };
+    let relay = binary();
+    let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
     let page = page("getting-started.md");
     let steps = steps(&page);
     within(seconds(60), async {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use outbox_testkit::services::{install, postgres, require_or_skip};
+use outbox_testkit::services::{install, postgres, require};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
@@ -103,8 +103,8 @@ const EVENTS: &str = "
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_report_relay_activity_and_are_still_served_while_the_database_is_down() {
-    let Some(mut db) = Database::own().await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut db = Database::own().await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(150), async {
         let mut endpoint = WebhookEndpoint::own().await;
         endpoint.provision().await;
@@ -172,8 +172,8 @@ async fn metrics_report_relay_activity_and_are_still_served_while_the_database_i
 /// One unrouted event is an hour old, and the transaction that inserts another stays open.
 #[tokio::test(flavor = "multi_thread")]
 async fn gauges_report_age_of_unrouted_event_and_of_open_transaction() {
-    let Some(db) = Database::shared("metrics_gauges").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("metrics_gauges").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         let mut endpoint = WebhookEndpoint::own().await;
         endpoint.provision().await;
@@ -199,14 +199,14 @@ async fn gauges_report_age_of_unrouted_event_and_of_open_transaction() {
     .await;
 }
 
-fn promtool() -> Option<Command> {
+fn promtool() -> Command {
     let found = block_in_place(|| install::promtool(&|line| println!("{line}")));
-    require_or_skip("promtool", found).map(Command::new)
+    Command::new(require("promtool", found))
 }
 
 /// Validates the output with Prometheus's own parser, in addition to [`parse`].
 fn checked_by_promtool(text: &str) {
-    let Some(mut tool) = promtool() else { return };
+    let mut tool = promtool();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), text).unwrap();
     let input = Stdio::from(std::fs::File::open(file.path()).unwrap());
@@ -216,7 +216,7 @@ fn checked_by_promtool(text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn alert_rules_pass_promtool_tests() {
-    let Some(mut tool) = promtool() else { return };
+    let mut tool = promtool();
     let rules = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/prometheus");
     let output = tool.args(["test", "rules", "alerts_test.yml"]).current_dir(&rules).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -226,7 +226,7 @@ async fn alert_rules_pass_promtool_tests() {
 /// The test substitutes Grafana's variables, as Grafana does before a query reaches Prometheus.
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_queries_are_valid_promql() {
-    let Some(mut tool) = promtool() else { return };
+    let mut tool = promtool();
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/grafana/outbox.json");
     let dashboard: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();

@@ -27,13 +27,13 @@ struct Scenario {
 }
 
 impl Scenario {
-    async fn start(name: &str) -> Option<Self> {
-        let url = broker()?;
-        let db = Database::shared(name).await?;
+    async fn start(name: &str) -> Self {
+        let url = broker();
+        let db = Database::shared(name).await;
         let to_database = FaultProxy::start(db.authority()).await.unwrap();
         let to_broker = FaultProxy::start(authority(&url)).await.unwrap();
         let queue = Queue::declared(&url).await;
-        let config = RelayConfig::new(&to_database.url_for(&db.url()))?;
+        let config = RelayConfig::new(&to_database.url_for(&db.url()));
         let config = config.with_rabbitmq(&to_broker.url_for(&url), &queue.name);
         let config = config.with("relay.window", &WINDOW.to_string()).with("relay.shutdown_grace", "3s");
         // These tests count the events in one relay's window, so they ignore `--relays`: they start a single relay and
@@ -41,7 +41,7 @@ impl Scenario {
         let config = config.with("relay.lease", "15s");
         let consumer = queue.consume().await;
         load::prepare(&db).await;
-        Some(Self { db, to_database, to_broker, config, consumer, _queue: queue })
+        Self { db, to_database, to_broker, config, consumer, _queue: queue }
     }
 
     /// Starts a relay and delivers one event, so that its connections and channels are open.
@@ -105,7 +105,7 @@ async fn begin_shutdown(relay: &Relay) {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_for_slow_acknowledgements() {
     within(seconds(120), async {
-        let Some(scenario) = Scenario::start("stop_slow").await else { return };
+        let scenario = Scenario::start("stop_slow").await;
         let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
         let mut relay = scenario.relay_awaiting_confirms().await;
         begin_shutdown(&relay).await;
@@ -126,7 +126,7 @@ async fn shutdown_waits_for_slow_acknowledgements() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_does_not_wait_for_unavailable_broker() {
     within(seconds(120), async {
-        let Some(scenario) = Scenario::start("stop_away").await else { return };
+        let scenario = Scenario::start("stop_away").await;
         let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
         let relay = scenario.relay(&scenario.config).await;
         scenario.to_broker.apply(Mode::Closed).await;
@@ -146,7 +146,7 @@ async fn shutdown_does_not_wait_for_unavailable_broker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_grace_period_for_unresponsive_broker() {
     within(seconds(120), async {
-        let Some(scenario) = Scenario::start("stop_silent").await else { return };
+        let scenario = Scenario::start("stop_silent").await;
         let relay = scenario.relay_awaiting_confirms().await;
         let (code, took) = scenario.stop(relay, "unresponsive broker").await;
         assert_eq!(code, Some(0));
@@ -162,7 +162,7 @@ async fn shutdown_waits_grace_period_for_unresponsive_broker() {
 async fn shutdown_waits_grace_period_for_unavailable_database() {
     within(seconds(150), async {
         for mode in [Mode::Closed, Mode::Blackhole] {
-            let Some(scenario) = Scenario::start("stop_database").await else { return };
+            let scenario = Scenario::start("stop_database").await;
             let relay = scenario.relay_awaiting_confirms().await;
             scenario.to_database.apply(mode).await;
             scenario.to_broker.release_replies();
@@ -183,7 +183,7 @@ async fn shutdown_interrupts_hanging_connect() {
         for (database, to_broker) in
             [(Mode::Blackhole, Mode::Pass), (Mode::Pass, Mode::Blackhole), (Mode::Blackhole, Mode::Blackhole)]
         {
-            let Some(scenario) = Scenario::start("stop_connect").await else { return };
+            let scenario = Scenario::start("stop_connect").await;
             load::fill(&scenario.db, EVENTS, EVENTS).await;
             scenario.to_database.set_mode(database);
             scenario.to_broker.set_mode(to_broker);
@@ -207,7 +207,7 @@ async fn shutdown_interrupts_hanging_connect() {
 #[tokio::test(flavor = "multi_thread")]
 async fn second_signal_exits_despite_unresponsive_database() {
     within(seconds(120), async {
-        let Some(scenario) = Scenario::start("stop_twice").await else { return };
+        let scenario = Scenario::start("stop_twice").await;
         let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
         let mut relay = scenario.relay_awaiting_confirms().await;
         scenario.to_database.set_mode(Mode::Blackhole);

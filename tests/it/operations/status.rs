@@ -26,9 +26,9 @@ fn entry(status: &Value, route: &str, relay: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_explains_why_events_wait() {
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("why").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("why").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         load::prepare(&db).await;
         load::fill_types(&db, 20, &["order", "cart"]).await;
@@ -123,8 +123,8 @@ async fn assert_backlog_is_estimated(db: &Database, config: &RelayConfig, when: 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_estimates_large_backlog_with_bounded_reads() {
-    let Some(db) = Database::own().await else { return };
-    let Some(config) = RelayConfig::new(&db.url().replace("postgres@", "measured@")) else { return };
+    let db = Database::own().await;
+    let config = RelayConfig::new(&db.url().replace("postgres@", "measured@"));
     within(seconds(150), async {
         let events = if is_full() { 2_000_000 } else { 300_000 };
         let mut conn = db.connect().await;

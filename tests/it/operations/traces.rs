@@ -104,8 +104,8 @@ fn insert(db: &Database, numbers: std::ops::Range<usize>, traceparent: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_publish_attempt_of_sampled_event_exports_a_span() {
-    let Some(db) = Database::shared("traces").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("traces").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60), async {
         let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
         let mut endpoint = WebhookEndpoint::own().await;
@@ -163,8 +163,8 @@ async fn each_publish_attempt_of_sampled_event_exports_a_span() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unresponsive_collector_blocks_neither_delivery_nor_shutdown() {
     const EVENTS: usize = 20_000;
-    let Some(db) = Database::shared("traces_into_nothing").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("traces_into_nothing").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         // The kernel accepts connections on this socket, but the test never reads from them.
         let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -183,8 +183,8 @@ async fn unresponsive_collector_blocks_neither_delivery_nor_shutdown() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn buffered_spans_are_exported_over_tls_once_the_collector_starts() {
-    let Some(db) = Database::shared("traces_late").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("traces_late").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60), async {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
         let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
@@ -210,8 +210,8 @@ async fn buffered_spans_are_exported_over_tls_once_the_collector_starts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn otel_variables_configure_the_export() {
-    let Some(db) = Database::shared("traces_otel").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("traces_otel").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60), async {
         let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
         let endpoint = format!("http://{}", collector.address);

@@ -19,8 +19,8 @@ fn expect((code, text): (i32, String), expected: i32, parts: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_cover_all_outboxes_or_the_selected_one() {
-    let Some(db) = Database::shared("outboxes_cli").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("outboxes_cli").await;
+    let config = RelayConfig::new(&db.url());
     db.psql("CREATE SCHEMA t_a; CREATE SCHEMA t_clash; CREATE TABLE t_clash.events (); CREATE SCHEMA other");
     let config = config
         .with("route.0.stdout", "{}")

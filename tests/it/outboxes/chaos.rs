@@ -45,11 +45,9 @@ async fn write(
 #[tokio::test(flavor = "multi_thread")]
 async fn two_processes_lose_and_reorder_nothing_within_their_budgets() {
     let (schemas, databases, length) = if is_full() { (300, 20, seconds(45)) } else { (30, 8, seconds(10)) };
-    let Some(mut db) = Database::own_with(Options::default().with_setting("max_connections", "200")).await else {
-        return;
-    };
-    let Some(mut stream) = NatsStream::shared().await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut db = Database::own_with(Options::default().with_setting("max_connections", "200")).await;
+    let mut stream = NatsStream::shared().await;
+    let config = RelayConfig::new(&db.url());
     stream.provision().await;
     let (port, mut conn, mut shards) = (db.server().port(), db.connect().await, Vec::new());
     let live = RwLock::new(Vec::new());

@@ -25,14 +25,14 @@ struct Running {
     _task: AbortOnDropHandle<()>,
 }
 
-async fn tenants(test: &str, count: usize) -> Option<(Database, PgOutboxesBuilder)> {
-    let db = Database::shared(test).await?;
+async fn tenants(test: &str, count: usize) -> (Database, PgOutboxesBuilder) {
+    let db = Database::shared(test).await;
     let mut conn = db.connect().await;
     for tenant in 0..count {
         create_outbox(&mut conn, &format!("t{tenant}")).await;
     }
     let discovery = Discovery::schemas(PgConfig::new(db.url()), [Pattern::new("t*").unwrap()]);
-    Some((db, PgOutboxes::builder().discover(discovery).with_discovery_interval(Duration::from_millis(100))))
+    (db, PgOutboxes::builder().discover(discovery).with_discovery_interval(Duration::from_millis(100)))
 }
 
 impl Running {
@@ -60,7 +60,7 @@ impl Running {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commit_wakes_a_sleeping_outbox_whose_name_cannot_be_forged() {
-    let Some((db, builder)) = tenants("outboxes_wake", 3).await else { return };
+    let (db, builder) = tenants("outboxes_wake", 3).await;
     // Polling would take an hour, so only a notification can deliver the events.
     let relay = Running::start(builder.with_poll_interval(Duration::from_secs(3_600)), RouteConfig::new("all"));
     let mut conn = db.connect().await;
@@ -76,7 +76,7 @@ async fn commit_wakes_a_sleeping_outbox_whose_name_cannot_be_forged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sleeping_outbox_still_gets_scheduled_events_retries_and_retention() {
-    let Some((db, builder)) = tenants("outboxes_timers", 2).await else { return };
+    let (db, builder) = tenants("outboxes_timers", 2).await;
     let builder = builder.with_history(Duration::from_secs(3_600), Partition::Day);
     let relay = Running::start(builder, RouteConfig::new("all").with_on_dead(OnDead::Block));
     relay.publisher.set_script(|_, _| Scripted::fail(ErrorKind::Rejected));
@@ -103,7 +103,7 @@ async fn sleeping_outbox_still_gets_scheduled_events_retries_and_retention() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_outboxes_are_named_and_do_not_starve_the_others() {
-    let Some((db, builder)) = tenants("outboxes_isolation", 8).await else { return };
+    let (db, builder) = tenants("outboxes_isolation", 8).await;
     let proxy = FaultProxy::start(db.authority()).await.unwrap();
     proxy.set_mode(Mode::Blackhole);
     let far = PgConfig::new(proxy.url_for(&db.url()));
@@ -145,7 +145,7 @@ async fn failing_outboxes_are_named_and_do_not_starve_the_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_discovery_keeps_the_previous_outboxes() {
-    let Some(db) = Database::shared("outboxes_discovery").await else { return };
+    let db = Database::shared("outboxes_discovery").await;
     let listed = Arc::new(Mutex::new(Ok(vec![("main", PgConfig::new(db.url()))])));
     let source = Arc::clone(&listed);
     let builder =

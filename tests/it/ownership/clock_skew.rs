@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use outbox_testkit::services::{install, require_or_skip};
+use outbox_testkit::services::{install, require};
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{is_full, seconds, until, within};
@@ -16,8 +16,8 @@ use crate::fixtures::relay::RelayConfig;
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_skew_does_not_affect_leases_or_delivery() {
     let library = tokio::task::block_in_place(|| install::faketime(&|line| println!("{line}")));
-    let Some(library) = require_or_skip("faketime", library) else { return };
-    let Some(url) = broker() else { return };
+    let library = require("faketime", library);
+    let url = broker();
     let with = |offset, later| run_with_skew(&library, &url, offset, later);
     with("+2h", "-2h").await;
     if is_full() {
@@ -28,8 +28,8 @@ async fn clock_skew_does_not_affect_leases_or_delivery() {
 
 /// Runs two relays. The clock of one is off by `offset` at startup, and jumps to `later` during delivery.
 async fn run_with_skew(library: &Path, url: &str, offset: &str, later: &str) {
-    let Some(db) = Database::shared("clocks").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("clocks").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(90), async {
         let queue = Queue::declared(url).await;
         let consumer = queue.consume().await;
@@ -99,10 +99,10 @@ const RECORD_RETRIES: &str = "
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_skew_does_not_affect_retry_delay() {
     let library = tokio::task::block_in_place(|| install::faketime(&|line| println!("{line}")));
-    let Some(library) = require_or_skip("faketime", library) else { return };
+    let library = require("faketime", library);
     for offset in ["+2h", "-2h"] {
-        let Some(db) = Database::shared("clocks_retry").await else { return };
-        let Some(config) = RelayConfig::new(&db.url()) else { return };
+        let db = Database::shared("clocks_retry").await;
+        let config = RelayConfig::new(&db.url());
         within(seconds(90), async {
             let mut endpoint = WebhookEndpoint::own().await;
             endpoint.provision().await;

@@ -15,7 +15,7 @@ use outbox_relay::Route;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{self, Pooler};
 use outbox_testkit::services::process::Identity;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use sqlx::{Connection as _, PgConnection};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
@@ -92,8 +92,8 @@ async fn assert_no_member_is_evicted(db: &Database, url: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn successor_of_a_killed_relay_resumes_delivery_without_waiting_for_the_lease_to_expire() {
-    let Some(db) = Database::shared("crash_kill").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("crash_kill").await;
+    let config = RelayConfig::new(&db.url());
     let config = config.with("route.0.stdout", "{}").with("relay.lease", "1h");
     let mut relay = config.start_with(&[]).await;
     // Replace the killed relay twice. The second replacement has a different route configuration, so it starts on
@@ -111,8 +111,8 @@ async fn successor_of_a_killed_relay_resumes_delivery_without_waiting_for_the_le
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_relay_with_crash_detection_disabled_keeps_its_lease() {
-    let Some(db) = Database::shared("crash_disabled").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("crash_disabled").await;
+    let config = RelayConfig::new(&db.url());
     let config = config.with("route.0.stdout", "{}").with("route.0.name", "orders").with("relay.lease", "1h");
     let relay = config.with("relay.crash_detection", "false").start_with(&[]).await;
     wait_for(&db, "SELECT count(renewed_at) FROM outbox.relays", 1).await;
@@ -122,7 +122,7 @@ async fn killed_relay_with_crash_detection_disabled_keeps_its_lease() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_is_not_evicted_if_it_regains_its_liveness_lock_or_renews_its_lease() {
-    let Some(db) = Database::shared("crash_reconnect").await else { return };
+    let db = Database::shared("crash_reconnect").await;
     let _reconnecting = Member::with_marker(&db, &PgConfig::new(db.url())).await;
     let backend = db.number(&format!("SELECT pid::bigint FROM {LOCKS}")).await;
     db.psql(&format!("SELECT pg_terminate_backend({backend})"));
@@ -139,7 +139,7 @@ async fn relay_is_not_evicted_if_it_regains_its_liveness_lock_or_renews_its_leas
 #[tokio::test(flavor = "multi_thread")]
 async fn database_restart_is_not_mistaken_for_a_relay_crash() {
     let options = postgres::Options::default().with_setting("synchronous_commit", "on");
-    let Some(mut db) = Database::own_with(options).await else { return };
+    let mut db = Database::own_with(options).await;
     run(&mut db.connect().await, &migrate::roles_sql(&SchemaName::default())).await;
     db.psql("CREATE ROLE unprivileged LOGIN IN ROLE outbox_relay");
     let url = db.url().replace("postgres@", "unprivileged@");
@@ -164,11 +164,11 @@ async fn database_restart_is_not_mistaken_for_a_relay_crash() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_detection_falls_back_to_lease_expiry_behind_a_transaction_pooler() {
-    let Some(db) = Database::shared("crash_pooler").await else { return };
+    let db = Database::shared("crash_pooler").await;
     let pooler = block_in_place(|| Pooler::start(&db.authority(), &|line| println!("{line}")));
-    let Some(pooler) = require_or_skip("pgbouncer", pooler) else { return };
+    let pooler = require("pgbouncer", pooler);
     let url = pooler.url_of(db.url().rsplit('/').next().unwrap());
-    let Some(config) = RelayConfig::new(&url) else { return };
+    let config = RelayConfig::new(&url);
     let config = config.with("route.0.stdout", "{}").with("route.0.name", "orders").with("relay.lease", "1h");
     let relay = config.start_with(&[]).await;
     until(TIMEOUT, "the pooler is detected", async || relay.logged("crash detection is unavailable") == 1).await;
@@ -212,7 +212,7 @@ impl Publisher for Gate {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
-    let Some(db) = Database::shared("crash_overlap").await else { return };
+    let db = Database::shared("crash_overlap").await;
     load::prepare(&db).await;
     load::fill(&db, 3_000, 10).await;
     let (recorder, mut running) = (Recorder::new(), JoinSet::new());

@@ -43,9 +43,9 @@ async fn assert_drained(db: &Database, consumer: &Consumer, duplicates: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn buckets_rebalance_when_relays_join_leave_and_crash() {
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("shares").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("shares").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(200), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
@@ -86,8 +86,8 @@ async fn buckets_rebalance_when_relays_join_leave_and_crash() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn crash_looping_relay_receives_no_buckets() {
-    let Some(db) = Database::shared("dying").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("dying").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(100), async {
         let config = config.with("route.0.stdout", "{}").with("relay.lease", "15s");
         let healthy = config.start().await;
@@ -116,9 +116,9 @@ async fn crash_looping_relay_receives_no_buckets() {
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_relay_resumes_without_losing_or_reordering_events() {
     let rounds = if is_full() { 20 } else { 1 };
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("frozen").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("frozen").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(60 + 25 * rounds), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
@@ -158,9 +158,9 @@ async fn frozen_relay_resumes_without_losing_or_reordering_events() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn relay_that_takes_over_buckets_starts_publishing_before_it_has_read_their_whole_backlog() {
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("taken_backlog").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let url = broker();
+    let db = Database::shared("taken_backlog").await;
+    let config = RelayConfig::new(&db.url());
     within(seconds(150), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;

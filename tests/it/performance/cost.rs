@@ -37,7 +37,7 @@ async fn write(conn: &mut PgConnection, events: usize) {
 }
 
 /// Starts a server with autovacuum disabled, because vacuum also writes WAL.
-async fn database() -> Option<Database> {
+async fn database() -> Database {
     Database::own_with(Options::default().with_setting("autovacuum", "off")).await
 }
 
@@ -71,7 +71,7 @@ async fn assert_nothing_was_updated(conn: &mut PgConnection) {
 
 #[allow(clippy::cast_precision_loss, reason = "small numbers")]
 async fn drains_a_backlog(ordering: Ordering) {
-    let Some(db) = database().await else { return };
+    let db = database().await;
     within(seconds(60), async {
         let mut conn = db.connect().await;
         write(&mut conn, EVENTS).await;

@@ -31,10 +31,8 @@ async fn rate(db: &Database, watched: Duration) -> f64 {
 #[ignore = "slow; runs with --full"]
 async fn idle_relays_keep_transaction_rate_low() {
     let (count, watched) = if is_full() { (50, seconds(60)) } else { (10, seconds(15)) };
-    let Some(db) = Database::own_with(postgres::Options::default().with_setting("max_connections", "600")).await else {
-        return;
-    };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::own_with(postgres::Options::default().with_setting("max_connections", "600")).await;
+    let config = RelayConfig::new(&db.url());
     let config =
         config.with("route.0.stdout", "{}").with("relay.lease", "15s").with("relay.full_sweep_interval", "60s");
     within(seconds(280), async {

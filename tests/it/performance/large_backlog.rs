@@ -19,7 +19,7 @@ const LOWEST: &str = "SELECT coalesce(min(id), 0) FROM outbox.events";
 #[ignore = "slow; runs with --full"]
 async fn startup_on_large_backlog_delivers_promptly_with_bounded_memory() {
     let events: u64 = if is_full() { 10_000_000 } else { 500_000 };
-    let Some(mut db) = Database::own().await else { return };
+    let mut db = Database::own().await;
     within(seconds(if is_full() { 800 } else { 200 }), async {
         let mut conn = db.connect().await;
         run(&mut conn, "CREATE ROLE hurried LOGIN SUPERUSER; ALTER ROLE hurried SET statement_timeout = '2s'").await;
@@ -31,7 +31,7 @@ async fn startup_on_large_backlog_delivers_promptly_with_bounded_memory() {
         run(&mut conn, &fill).await;
         // Restart the server so that its buffer cache is cold. The table has no statistics either.
         block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
-        let Some(config) = RelayConfig::new(&db.url().replace("postgres@", "hurried@")) else { return };
+        let config = RelayConfig::new(&db.url().replace("postgres@", "hurried@"));
         let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
         until(seconds(30), "the first event is delivered", || async { db.number(LOWEST).await != 1 }).await;
 

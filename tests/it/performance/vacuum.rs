@@ -41,10 +41,8 @@ async fn events_table_stays_small_under_load() {
 }
 
 async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> String {
-    let Some(db) = Database::own_with(Options::default().with_setting("autovacuum_naptime", naptime)).await else {
-        return format!("{state}: no server");
-    };
-    let Some(config) = RelayConfig::new(&db.url()) else { return format!("{state}: no relay") };
+    let db = Database::own_with(Options::default().with_setting("autovacuum_naptime", naptime)).await;
+    let config = RelayConfig::new(&db.url());
     run(&mut db.connect().await, options).await;
     let relay = config.with("route.0.stdout", "{}").start().await;
     relay.wait_owner(seconds(20)).await;

@@ -26,26 +26,26 @@ fn succeeds(config: &RelayConfig, arguments: &[&str]) -> String {
     text(&output)
 }
 
-fn to_stdout(url: &str) -> Option<RelayConfig> {
-    Some(RelayConfig::new(url)?.with("route.0.stdout", "{}"))
+fn to_stdout(url: &str) -> RelayConfig {
+    RelayConfig::new(url).with("route.0.stdout", "{}")
 }
 
 /// A server and a configuration that are ready for `wal init`.
-async fn with_capture() -> Option<(Database, RelayConfig)> {
-    let db = Database::own_with(Options::default().with_setting("wal_level", "logical")).await?;
-    let config = to_stdout(&db.url())?.with("capture.slot", "app");
+async fn with_capture() -> (Database, RelayConfig) {
+    let db = Database::own_with(Options::default().with_setting("wal_level", "logical")).await;
+    let config = to_stdout(&db.url()).with("capture.slot", "app");
     let config = config.with("capture.table", r#"[{"name": "public.outboxevent"}]"#);
     db.psql(
         "CREATE TABLE outboxevent
          (id serial, aggregatetype text DEFAULT 'order', aggregateid int, type text, payload json)",
     );
     db.psql(&String::from_utf8(config.call(&["wal", "sql"]).stdout).unwrap());
-    Some((db, config))
+    (db, config)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_connection_uses_the_rotated_password_from_the_password_command() {
-    let Some((mut db, config)) = with_capture().await else { return };
+    let (mut db, config) = with_capture().await;
     db.psql("CREATE ROLE app LOGIN SUPERUSER REPLICATION PASSWORD 'planted-first'");
     let rules = "local all all trust\nhost all app 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";
     fs::write(db.psql("SHOW hba_file").trim(), rules).unwrap();
@@ -80,7 +80,7 @@ async fn every_connection_uses_the_rotated_password_from_the_password_command() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_password_command_is_reported_without_its_output() {
-    let Some(config) = to_stdout("postgres://relay@127.0.0.1:1/app") else { return };
+    let config = to_stdout("postgres://relay@127.0.0.1:1/app");
     let config =
         config.with("database.password_command", r#"["/bin/sh", "-c", "echo planted; echo planted >&2; exit 3"]"#);
     let cause = "no password from database.password_command: failed (exit status: 3)";
@@ -108,7 +108,7 @@ async fn message(client: &mut TcpStream) -> String {
 async fn rds_iam_token_is_sent_as_the_password() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap();
-    let Some(config) = to_stdout(&format!("postgres://relay@{address}/app?sslmode=disable")) else { return };
+    let config = to_stdout(&format!("postgres://relay@{address}/app?sslmode=disable"));
     let home = tempfile::tempdir().unwrap();
     let mut command = config.with("database.rds_iam_region", "eu-west-1").command(&["status"], home.path());
     command.env("HOME", home.path()).env("AWS_EC2_METADATA_DISABLED", "true");
@@ -130,7 +130,7 @@ async fn rds_iam_token_is_sent_as_the_password() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sslmode_verify_ca_logs_a_warning_and_replication_trusts_only_the_ca_file() {
-    let Some((mut db, config)) = with_capture().await else { return };
+    let (mut db, config) = with_capture().await;
     let (private, public, dir) = (Authority::new(), Authority::new(), tempfile::tempdir().unwrap());
     let (ca_file, system_store) = (dir.path().join("private.pem"), dir.path().join("system.pem"));
     fs::write(&ca_file, private.pem()).unwrap();

@@ -153,11 +153,11 @@ async fn reasons(relay: &Relay) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_commands_and_api_do_not_leak_secrets() {
-    let Some(amqp) = broker() else { return };
-    let Some(db) = Database::shared("secrets").await else { return };
+    let amqp = broker();
+    let db = Database::shared("secrets").await;
     let address = FaultProxy::start(db.authority()).await.unwrap();
     let url = |of: &str| address.url_for(&db.url()).replacen("postgres@", &format!("postgres:planted-secret-{of}@"), 1);
-    let Some(config) = RelayConfig::new(&url("relay")) else { return };
+    let config = RelayConfig::new(&url("relay"));
     let config =
         config.with_short_lease().with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
     let files = tempfile::tempdir().unwrap();
@@ -265,7 +265,7 @@ const KEYS: [BrokerKeys; 8] = [
 /// A configuration error in or near a secret is reported without the secret's value.
 #[tokio::test(flavor = "multi_thread")]
 async fn config_errors_do_not_leak_secrets() {
-    let Some(config) = RelayConfig::new("postgres://relay:planted@127.0.0.1:1/app") else { return };
+    let config = RelayConfig::new("postgres://relay:planted@127.0.0.1:1/app");
     let (mut captured, mut refused) = (Captured::default(), 0);
     for (needed, keys) in KEYS {
         let whole = needed.iter().fold(config.clone(), |config, (key, value)| config.with(key, value));

@@ -20,7 +20,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Commits bursts of one to four concurrent transactions. Each burst starts after the previous one was delivered, so a
 /// later notification cannot mask a missed one.
 async fn assert_no_missed_wakeup(relays: usize) {
-    let Some(db) = Database::shared(&format!("doorbell_{relays}")).await else { return };
+    let db = Database::shared(&format!("doorbell_{relays}")).await;
     let recorder = Recorder::new();
     let relays: Vec<DoorbellRelay> =
         (0..relays).map(|_| DoorbellRelay::start(&PgConfig::new(db.url()), &recorder)).collect();
@@ -79,8 +79,8 @@ async fn no_commit_is_missed_by_three_sleeping_relays() {
 /// other routes must still poll.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_route_does_not_stop_other_routes_from_polling() {
-    let Some(db) = Database::shared("doorbell_held_up").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let db = Database::shared("doorbell_held_up").await;
+    let config = RelayConfig::new(&db.url());
     let config = config.with("route.0.name", "away").with("route.0.match.aggregate_type", "away");
     let config = config.with("route.0.rabbitmq.url", "amqp://127.0.0.1:1").with("route.0.batch_size", "10");
     let config = config.with("route.0.rabbitmq.exchange", "away");
@@ -108,7 +108,7 @@ async fn stalled_route_does_not_stop_other_routes_from_polling() {
 /// Producers notify only while a relay holds the doorbell lock, which the relay releases as soon as it wakes.
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_notify_only_while_a_relay_sleeps() {
-    let Some(db) = Database::shared("doorbell_rings").await else { return };
+    let db = Database::shared("doorbell_rings").await;
     let recorder = Recorder::new();
     let mut conn = db.connect().await;
     let events = number(&mut conn, "SELECT 'outbox.events'::regclass::oid::bigint").await;
@@ -138,7 +138,7 @@ async fn listener_never_holds_a_long_transaction() {
     const LISTENERS: &str =
         "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
                               AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-    let Some(db) = Database::shared("doorbell_listener").await else { return };
+    let db = Database::shared("doorbell_listener").await;
     let recorder = Recorder::new();
     within(seconds(100), async {
         let relay = DoorbellRelay::start(&PgConfig::new(db.url()), &recorder);
@@ -175,7 +175,7 @@ async fn listener_never_holds_a_long_transaction() {
 /// Uses a large transaction, long aggregate IDs and a schema name of maximum length.
 #[tokio::test(flavor = "multi_thread")]
 async fn doorbell_does_not_fail_large_producer_transaction() {
-    let Some(db) = Database::shared("doorbell_limits").await else { return };
+    let db = Database::shared("doorbell_limits").await;
     let schema: SchemaName = "s".repeat(63).parse().unwrap();
     let mut conn = db.connect().await;
     migrate::up(&mut conn, &schema).await.unwrap();
@@ -200,7 +200,7 @@ async fn doorbell_does_not_fail_large_producer_transaction() {
 /// The server repeatedly terminates the listener session while producers commit.
 #[tokio::test(flavor = "multi_thread")]
 async fn terminated_listener_reconnects_without_stalling_delivery() {
-    let Some(db) = Database::shared("doorbell_lost").await else { return };
+    let db = Database::shared("doorbell_lost").await;
     let recorder = Recorder::new();
     let mut conn = db.connect().await;
     within(seconds(120), async {
@@ -224,8 +224,8 @@ async fn terminated_listener_reconnects_without_stalling_delivery() {
 /// If notifications cannot reach the relay, it polls and does not take the doorbell lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_falls_back_to_polling_if_notifications_do_not_arrive_or_the_trigger_is_missing() {
-    let Some(db) = Database::shared("doorbell_none").await else { return };
-    let Some(other) = Database::shared("doorbell_elsewhere").await else { return };
+    let db = Database::shared("doorbell_none").await;
+    let other = Database::shared("doorbell_elsewhere").await;
     let mut conn = db.connect().await;
     within(seconds(120), async {
         // Listen on a different database, which receives no notifications.
@@ -262,7 +262,7 @@ async fn relay_falls_back_to_polling_if_notifications_do_not_arrive_or_the_trigg
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn sleeping_relay_detects_dropped_or_recreated_trigger() {
-    let Some(db) = Database::shared("doorbell_gone").await else { return };
+    let db = Database::shared("doorbell_gone").await;
     let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());
     within(seconds(150), async {
         let relay = DoorbellRelay::with_fallback(&PgConfig::new(db.url()), &recorder, seconds(2));
@@ -289,7 +289,7 @@ async fn sleeping_relay_detects_dropped_or_recreated_trigger() {
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_replaces_old_trigger_and_keeps_its_enabled_state() {
     const BEFORE: i64 = 20_261_218_000_001;
-    let Some(db) = Database::shared("doorbell_earlier").await else { return };
+    let db = Database::shared("doorbell_earlier").await;
     let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());
     within(seconds(100), async {
         migrate::down(&mut conn, &schema, BEFORE).await.unwrap();
@@ -316,9 +316,9 @@ async fn migration_replaces_old_trigger_and_keeps_its_enabled_state() {
 /// The binary uses the doorbell by default, and `check` reports a mismatch between the trigger and the configuration.
 #[tokio::test(flavor = "multi_thread")]
 async fn binary_uses_doorbell_by_default_and_check_reports_a_broken_doorbell_setup() {
-    let Some(db) = Database::shared("doorbell_binary").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
-    let Some(other) = Database::shared("doorbell_deaf").await else { return };
+    let db = Database::shared("doorbell_binary").await;
+    let config = RelayConfig::new(&db.url());
+    let other = Database::shared("doorbell_deaf").await;
     let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "1h");
     within(seconds(120), async {
         let check = |config: &RelayConfig| String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();

@@ -17,7 +17,7 @@ use crate::fixtures::recorder::Recorder;
 async fn doorbell_does_not_serialize_slow_commits() {
     const WRITERS: usize = 16;
     let slow = postgres::Options::default().durable().with_setting("commit_delay", "10000");
-    let Some(db) = Database::own_with(slow.with_setting("commit_siblings", "0")).await else { return };
+    let db = Database::own_with(slow.with_setting("commit_siblings", "0")).await;
     within(seconds(100), async {
         let recorder = Recorder::new();
         let relays: Vec<DoorbellRelay> =
@@ -45,7 +45,7 @@ async fn doorbell_does_not_serialize_slow_commits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_that_never_sleeps_still_drains_the_postgres_notification_queue() {
     const USED: &str = "SELECT (pg_notification_queue_usage() * 1e9)::bigint";
-    let Some(db) = Database::own().await else { return };
+    let db = Database::own().await;
     within(seconds(150), async {
         let doorbell = Doorbell::new(&PgConfig::new(db.url()), seconds(60)).unwrap();
         let (_wakeup, health, mut bell) = (doorbell.wakeup(), doorbell.health(), JoinSet::new());
@@ -76,7 +76,7 @@ async fn relay_that_never_sleeps_still_drains_the_postgres_notification_queue() 
 /// A listener connection that has been idle for a while gets a keepalive check, which must not delay events.
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_keepalive_on_the_listen_connection_does_not_delay_events() {
-    let Some(db) = Database::shared("doorbell_deaf").await else { return };
+    let db = Database::shared("doorbell_deaf").await;
     within(seconds(100), async {
         let listener_proxy = FaultProxy::start(db.authority()).await.unwrap();
         let (recorder, mut conn) = (Recorder::new(), db.connect().await);

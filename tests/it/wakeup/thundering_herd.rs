@@ -69,8 +69,8 @@ async fn idle_relays_spread_out_polls_and_reconnects() {
     let count = if is_full() { 50 } else { 16 };
     let options = postgres::Options::default().with_setting("max_connections", "600");
     let options = options.with_setting("log_line_prefix", "%n|").with_setting("log_connections", "on");
-    let Some(mut db) = Database::own_with(options).await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let mut db = Database::own_with(options).await;
+    let config = RelayConfig::new(&db.url());
     let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "1s").with("relay.lease", "30s");
     within(seconds(250), async {
         load::prepare(&db).await;

@@ -47,10 +47,8 @@ mod tests {
 
     #[test]
     fn reports_misspelled_and_missing_hardening_options() {
-        if !has_program("systemd-analyze") {
-            println!("SKIPPED: `systemd-analyze` is not installed");
-            return;
-        }
+        let missing = || outbox_services::ServiceError::new("it is not on the PATH");
+        outbox_services::require("systemd-analyze", has_program("systemd-analyze").then_some(()).ok_or_else(missing));
         let unit = fs::read_to_string(root().join("deploy/systemd").join(UNIT)).unwrap();
         let problems = |from: &str, to: &str| analyze(&unit.replace(from, to)).unwrap();
         assert_eq!(problems("", ""), Vec::<String>::new());

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outbox_testkit::services::{install, require_or_skip};
+use outbox_testkit::services::{install, require};
 use serde_json::{Value, json};
 
 /// A script that reads a list of messages from standard input and prints the events that the SDK decodes.
@@ -26,9 +26,9 @@ pub(crate) struct Received {
 }
 
 /// Decodes each message with the SDK into an object with `attributes` and either `data` or base64-encoded `bytes`.
-/// Reports a skipped test and returns `None` if the SDK is unavailable. Panics if the SDK rejects a message.
-pub(crate) fn read_or_skip(messages: &[Received]) -> Option<Vec<Value>> {
-    let sdk = require_or_skip("cloudevents-sdk", install::cloudevents_sdk(&|line| println!("{line}")))?;
+/// Panics if the SDK rejects a message.
+pub(crate) fn read(messages: &[Received]) -> Vec<Value> {
+    let sdk = require("cloudevents-sdk", install::cloudevents_sdk(&|line| println!("{line}")));
     let message = |message: &Received| {
         json!({
             "protocol": message.protocol,
@@ -51,5 +51,5 @@ pub(crate) fn read_or_skip(messages: &[Received]) -> Option<Vec<Value>> {
     drop(input);
     let output = python.wait_with_output().expect("the script exits");
     assert!(output.status.success(), "the script exited with {}", output.status);
-    Some(serde_json::from_slice(&output.stdout).expect("the script writes JSON"))
+    serde_json::from_slice(&output.stdout).expect("the script writes JSON")
 }

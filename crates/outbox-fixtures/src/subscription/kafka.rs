@@ -9,16 +9,16 @@ use outbox_kafka::{KafkaConfig, KafkaPublisher, KafkaSubscriber, KafkaSubscriber
 use outbox_testkit::services::kafka::create_topic;
 use uuid::Uuid;
 
-use crate::kafka::{address, client};
+use crate::kafka::{client, shared_address};
 
 const PARTITIONS: u32 = 3;
 /// The broker's default `group.min.session.timeout.ms`.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
-pub(super) async fn create() -> Option<(String, String)> {
-    let (address, name) = (address()?, format!("subscription-{}", Uuid::now_v7().simple()));
+pub(super) async fn create() -> (String, String) {
+    let (address, name) = (shared_address(), format!("subscription-{}", Uuid::now_v7().simple()));
     tokio::task::block_in_place(|| create_topic(&address, &name, PARTITIONS, &[])).unwrap();
-    Some((format!("kafka://{address}"), name))
+    (format!("kafka://{address}"), name)
 }
 
 pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {

@@ -37,15 +37,27 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Creates an empty destination on the shared server. Returns `None` if that is unavailable. The broker
-    /// `rabbitmq-quorum` selects a quorum queue instead of a classic one.
-    pub async fn create(broker: &str) -> Option<Self> {
+    /// Creates an empty destination on the shared server. The broker `rabbitmq-quorum` selects a quorum queue instead of
+    /// a classic one.
+    pub async fn provision(broker: &str) -> Self {
         if broker == "rabbitmq-quorum" {
-            let (url, name) = Box::pin(rabbitmq::create_quorum()).await?;
-            return Some(Self { broker: "rabbitmq".to_owned(), url, name });
+            let (url, name) = Box::pin(rabbitmq::create_quorum()).await;
+            return Self { broker: "rabbitmq".to_owned(), url, name };
         }
-        let (url, name) = Box::pin(async { on_broker!(broker, create().await) }).await?;
-        Some(Self { broker: broker.to_owned(), url, name })
+        let (url, name) = Box::pin(async { on_broker!(broker, create().await) }).await;
+        Self { broker: broker.to_owned(), url, name }
+    }
+
+    /// Like [`provision`](Self::provision), but records that the test is skipped if the server is unavailable.
+    pub async fn create(broker: &str) -> Option<Self> {
+        match broker {
+            "kafka" => crate::kafka::address(),
+            "nats" => crate::nats::url(outbox_testkit::services::nats::Version::New),
+            "redis" => crate::redis::url(),
+            "sqs" => crate::sqs::url(),
+            _ => crate::rabbitmq::url(),
+        }?;
+        Some(Self::provision(broker).await)
     }
 
     /// Returns a new publisher to the destination.

@@ -12,11 +12,11 @@ use uuid::Uuid;
 use crate::nats::{stream_config, topic_template};
 
 /// Creates the stream. The first subscriber creates the consumer, which starts at the first message.
-pub(super) async fn create() -> Option<(String, String)> {
-    let url = crate::nats::url(Version::New)?;
+pub(super) async fn create() -> (String, String) {
+    let url = crate::nats::shared_url(Version::New);
     let name = format!("sub{}", Uuid::now_v7().simple());
     Box::pin(context(&url).await.create_stream(stream_config(&name))).await.unwrap();
-    Some((url, name))
+    (url, name)
 }
 
 pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {

@@ -12,23 +12,23 @@ use uuid::Uuid;
 
 use crate::rabbitmq::{Kind, Topology};
 
-pub(super) async fn create() -> Option<(String, String)> {
+pub(super) async fn create() -> (String, String) {
     create_with(&[Kind::Classic.argument()]).await
 }
 
-pub(super) async fn create_quorum() -> Option<(String, String)> {
+pub(super) async fn create_quorum() -> (String, String) {
     create_with(&[Kind::Quorum.argument(), ("x-single-active-consumer", AMQPValue::Boolean(true))]).await
 }
 
-async fn create_with(arguments: &[(&str, AMQPValue)]) -> Option<(String, String)> {
-    let url = crate::rabbitmq::url()?;
+async fn create_with(arguments: &[(&str, AMQPValue)]) -> (String, String) {
+    let url = crate::rabbitmq::shared_url();
     let name = format!("subscription-{}", Uuid::now_v7().simple());
     let topology = Topology::connect(&url, &name, &name).await;
     topology.declare_exchange(&[]).await;
     topology.declare_expiring_queue(arguments).await;
     topology.bind("#").await;
     topology.close().await;
-    Some((url, name))
+    (url, name)
 }
 
 pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {

@@ -8,10 +8,10 @@ use outbox_redis::{RedisConfig, RedisPublisher, RedisSubscriber, RedisSubscriber
 use crate::redis::{command, create_stream, unique_name};
 
 /// Creates the stream. The first subscriber creates the group, which starts at the first entry.
-pub(super) async fn create() -> Option<(String, String)> {
-    let (url, name) = (crate::redis::url()?, unique_name());
+pub(super) async fn create() -> (String, String) {
+    let (url, name) = (crate::redis::shared_url(), unique_name());
     create_stream(&url, &name).await;
-    Some((url, name))
+    (url, name)
 }
 
 pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {

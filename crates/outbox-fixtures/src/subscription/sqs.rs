@@ -15,11 +15,11 @@ const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Queue URLs by name. The emulator accepts only the exact URL that it assigned, which a proxy's URL does not reveal.
 static QUEUE_URLS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
-pub(super) async fn create() -> Option<(String, String)> {
-    let (url, name) = (sqs::url()?, sqs::unique_name(Kind::Fifo));
+pub(super) async fn create() -> (String, String) {
+    let (url, name) = (sqs::shared_url(), sqs::unique_name(Kind::Fifo));
     let queue_url = Box::pin(sqs::create_queue(&sqs::client(&url), &name, &[])).await;
     QUEUE_URLS.lock().unwrap().insert(name.clone(), queue_url);
-    Some((url, name))
+    (url, name)
 }
 
 pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {

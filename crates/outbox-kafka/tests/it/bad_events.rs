@@ -4,14 +4,12 @@ use outbox_core::{ErrorKind, Headers, Payload};
 use outbox_kafka::{Compression, KafkaConfig};
 
 use crate::conformance::{Harness, proxied};
-use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish};
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, shared_address};
 
 /// For each cause of rejection, one event in a batch of 100 is invalid, and the other 99 must be delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_event_is_rejected_without_affecting_its_batch() {
-    let Some(Harness { topic, proxy, config, gateway: _gateway, .. }) = proxied(Compression::None).await else {
-        return;
-    };
+    let Harness { topic, proxy, config, gateway: _gateway, .. } = proxied(Compression::None).await;
     let publisher = connect(config.with_topic(format!("{{header:prefix}}{}", &topic.name[2..])));
     let long = |bytes: usize| "x".repeat(bytes);
     // Publish one event before counting connections. The client opens one to find the cluster and one to each broker
@@ -57,7 +55,7 @@ async fn invalid_event_is_rejected_without_affecting_its_batch() {
 /// Kafka accepts arbitrary bytes in keys and headers, so nothing is escaped and header injection is impossible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn arbitrary_keys_and_headers_arrive_unchanged() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     let mut batch = events(100);

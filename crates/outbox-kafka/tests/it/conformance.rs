@@ -13,7 +13,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::OnceCell;
 
-use crate::fixture::{Topic, address, connect};
+use crate::fixture::{Topic, connect, shared_address};
 
 mod uncompressed {
     outbox_testkit::publisher_suite!(super::none);
@@ -27,22 +27,22 @@ mod lz4 {
 const SHORT: Duration = Duration::from_millis(1500);
 
 async fn none() -> Option<Harness> {
-    proxied(Compression::None).await
+    Some(proxied(Compression::None).await)
 }
 
 async fn lz4_compression() -> Option<Harness> {
-    proxied(Compression::Lz4).await
+    Some(proxied(Compression::Lz4).await)
 }
 
 /// Creates a topic on the shared broker, which publishers reach only through the fault proxy.
-pub(crate) async fn proxied(compression: Compression) -> Option<Harness> {
-    let broker = address()?;
+pub(crate) async fn proxied(compression: Compression) -> Harness {
+    let broker = shared_address();
     let proxy = FaultProxy::start(&broker).await.unwrap();
     let gateway = Gateway::start(&broker, &proxy.addr().to_string()).await.unwrap();
     proxy.set_upstream(&gateway.address);
     let topic = Topic::created(&broker).await;
     let config = KafkaConfig::new(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);
-    Some(Harness { topic, proxy, config, gateway, fake: OnceCell::new() })
+    Harness { topic, proxy, config, gateway, fake: OnceCell::new() }
 }
 
 pub(crate) struct Harness {

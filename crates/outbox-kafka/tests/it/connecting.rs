@@ -8,18 +8,18 @@ use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_testkit::kafka_gateway::Gateway;
 use outbox_testkit::services::process::free_port;
 
-use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish, until};
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, shared_address, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_connects_to_a_broker_address_written_with_a_plaintext_scheme_prefix() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let topic = Topic::created(&address).await;
     connect(KafkaConfig::new(format!("PLAINTEXT://{address}")).with_topic(&topic.name)).check().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn error_names_the_unreachable_advertised_address() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let closed = format!("127.0.0.1:{}", free_port().unwrap());
     let gateway = Gateway::start(&address, &closed).await.unwrap();
     let publisher = connect(KafkaConfig::new(&gateway.address).with_connect_timeout(Duration::from_secs(1)));
@@ -34,7 +34,7 @@ async fn error_names_the_unreachable_advertised_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_validates_a_client_supplied_by_the_application_and_leaves_it_open() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let topic = Topic::created(&address).await;
     let second = Duration::from_secs(1);
     let client = |timeout| Kafka::builder(&address).request_timeout(timeout).connect_timeout(second).connect();

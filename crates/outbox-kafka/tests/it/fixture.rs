@@ -17,7 +17,7 @@ use outbox_testkit::services::kafka::{create_topic, record_count};
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
-pub(crate) use outbox_fixtures::kafka::address;
+pub(crate) use outbox_fixtures::kafka::shared_address;
 pub(crate) use outbox_fixtures::publishing::{arrived_ids, error, events, ids, publish, until};
 
 pub(crate) const PARTITIONS: i32 = 3;

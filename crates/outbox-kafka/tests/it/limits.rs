@@ -4,7 +4,7 @@ use outbox_core::{Envelope, ErrorKind, Payload};
 use outbox_kafka::{Compression, KafkaConfig};
 
 use crate::fixture::java_client::VerifiedTopic;
-use crate::fixture::{address, connect, error, events, publish};
+use crate::fixture::{connect, error, events, publish, shared_address};
 
 const TOPIC_LIMIT: usize = 50_000;
 
@@ -26,7 +26,7 @@ fn sized_events(count: i64, bytes: usize) -> Vec<Envelope> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn java_client_reads_every_compression_codec() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let mut topic = limited_topic(&address);
     let zstd = cfg!(feature = "zstd").then_some(Compression::Zstd);
     for codec in [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4].into_iter().chain(zstd) {
@@ -46,7 +46,7 @@ async fn java_client_reads_every_compression_codec() {
 /// The topic's limit is below the publisher's, so the broker rejects whole batches.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topic_size_limit_rejects_only_the_oversized_event() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let mut topic = limited_topic(&address);
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     topic.deliver("events that fit only separately", &publisher, sized_events(8, TOPIC_LIMIT / 2)).await;
@@ -67,7 +67,7 @@ async fn topic_size_limit_rejects_only_the_oversized_event() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn largest_default_payload_fits_the_default_broker_limit() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let mut topic = VerifiedTopic::create(&address, &[]);
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     topic.deliver("largest payload", &publisher, sized_events(3, (1 << 20) - 1024)).await;
@@ -77,7 +77,7 @@ async fn largest_default_payload_fits_the_default_broker_limit() {
 /// Requests must stay under 1 MB, because Azure Event Hubs closes the connection on one above 1,046,528 bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_stay_under_one_megabyte() {
-    let Some(proxied) = crate::conformance::proxied(Compression::None).await else { return };
+    let proxied = crate::conformance::proxied(Compression::None).await;
     let publisher = connect(proxied.config.clone());
     // Publish several rounds. The publisher's limit on unacknowledged bytes grows with each, until it has more than one
     // request's worth of data to send at once.

@@ -8,7 +8,7 @@ use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::create_topic;
 use tokio::task::block_in_place;
 
-use crate::fixture::{PARTITIONS, Topic, address, connect, error, events, publish, until};
+use crate::fixture::{PARTITIONS, Topic, connect, error, events, publish, shared_address, until};
 
 /// Returns events of one aggregate, with payloads of these sizes.
 fn aggregate_events(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
@@ -54,7 +54,7 @@ async fn assert_stored(topic: &Topic, expected: &[Envelope]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_publish_call_delivers_hundreds_of_events_of_one_aggregate() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let (topic, events) = (Topic::created(&address).await, aggregate_events([300; 700]));
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     assert_eq!(prefix(&in_order(&publisher, &events).await), 700);
@@ -64,7 +64,7 @@ async fn one_publish_call_delivers_hundreds_of_events_of_one_aggregate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_events_do_not_overtake_an_oversized_event() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let topic = Topic::bare(&address).await;
     let limit = [("max.message.bytes", "20000")];
     block_in_place(|| create_topic(&address, &topic.name, PARTITIONS.cast_unsigned(), &limit)).unwrap();
@@ -81,7 +81,7 @@ async fn later_events_do_not_overtake_an_oversized_event() {
 /// The publisher has cached the topic's old size limit, so the broker rejects its batches and the client splits them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowered() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     let events = aggregate_events((0..1_500).map(|at| if at == 1_000 { 150_000 } else { 300 }));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use outbox_core::{Envelope, ErrorKind, Publisher};
 use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::{Kafka, Options};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 
 use crate::fixture::{Topic, connect, events, publish, until};
 
@@ -21,8 +21,7 @@ const KILLS: usize = 3;
 /// event only after the previous one is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_broker_kills_lose_no_events_and_keep_order_on_private_broker() {
-    let started = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default())));
-    let Some(mut broker) = started else { return };
+    let mut broker = tokio::task::block_in_place(|| require("kafka", Kafka::start(Options::default())));
     let topic = Topic::created(&broker.address()).await;
     let second = Duration::from_secs(1);
     let config = KafkaConfig::new(broker.address()).with_topic(&topic.name);

@@ -7,11 +7,11 @@ use outbox_kafka::{KafkaConfig, Partitioner};
 use outbox_testkit::services::kafka::{create_topic, record_count};
 use tokio::task::block_in_place;
 
-use crate::fixture::{PARTITIONS, Topic, address, connect, events, publish};
+use crate::fixture::{PARTITIONS, Topic, connect, events, publish, shared_address};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_partition_count_is_used_within_five_seconds() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let check = async |is_recreated: bool| {
         let topic = Topic::created(&address).await;
         let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
@@ -37,7 +37,7 @@ async fn new_partition_count_is_used_within_five_seconds() {
 /// The expected values are the CRC-32 checksums of the record keys according to zlib, which librdkafka uses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crc32_partitioner_agrees_with_librdkafka() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name).with_partitioner(Partitioner::Crc32));
     let checksums: [u32; 8] =
@@ -52,7 +52,7 @@ async fn crc32_partitioner_agrees_with_librdkafka() {
 /// Each record is stored in the partition that the Java client would choose for its key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_partitioner_agrees_with_the_java_client() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     let mut batch = events(300);

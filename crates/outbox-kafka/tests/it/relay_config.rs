@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use outbox_testkit::services::postgres::test_database_or_skip;
-use outbox_testkit::services::{ServiceError, require_or_skip};
+use outbox_testkit::services::postgres::require_database;
+use outbox_testkit::services::{ServiceError, require};
 use tokio::task::block_in_place;
 
 use crate::fixture::managed::Managed;
@@ -40,8 +40,8 @@ async fn msk_iam_signs_with_credentials_from_the_environment() {
 /// Runs `check --connect` with these `route.kafka` keys and checks what the mock received.
 fn assert_login(mock: &Managed, keys: &[(&str, &str)], expected: &[&str]) {
     let binary = std::env::var_os("OUTBOX_RELAY_BIN").ok_or_else(|| ServiceError::new("OUTBOX_RELAY_BIN is not set"));
-    let Some(binary) = require_or_skip("relay", binary) else { return };
-    let Some(db) = test_database_or_skip("kafka_login") else { return };
+    let binary = require("relay", binary);
+    let db = require_database("kafka_login");
     let home = tempfile::tempdir().unwrap();
     let mut relay = Command::new(binary);
     relay.args(["check", "--connect"]).current_dir(&home).env_clear().env("HOME", home.path()).envs([

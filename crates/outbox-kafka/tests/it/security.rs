@@ -9,7 +9,7 @@ use outbox_core::{ErrorKind, Outcome, Publisher};
 use outbox_kafka::{KafkaConfig, SaslMechanism};
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::services::kafka::{Kafka, Options, Security};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use tempfile::TempDir;
 
 use crate::fixture::java_client::VerifiedTopic;
@@ -24,7 +24,7 @@ const PRINCIPALS: [&str; 2] = ["User:relay", "User:CN=relay"];
 /// its own broker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_works_with_tls_sasl_and_write_only_acls_on_private_broker() {
-    let Some(broker) = SecuredBroker::start().await else { return };
+    let broker = SecuredBroker::start().await;
     let mut topic = VerifiedTopic::create(&broker.server.address(), &[]);
     broker.grant_write(&topic.name).await;
     mutual_tls(&broker, &mut topic).await;
@@ -114,15 +114,15 @@ struct SecuredBroker {
 }
 
 impl SecuredBroker {
-    async fn start() -> Option<Self> {
+    async fn start() -> Self {
         let authority = Authority::new();
         let Identity { cert_pem, key_pem } = authority.issue("127.0.0.1", Validity::Valid);
         let (username, password) = (USER.to_owned(), PASSWORD.to_owned());
         let security = Security { ca_pem: authority.pem(), cert_pem, key_pem, username, password };
         let options = Options::default().with_security(security);
-        let server = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(options)))?;
+        let server = tokio::task::block_in_place(|| require("kafka", Kafka::start(options)));
         let superuser = krafka::Kafka::builder(server.address()).connect().await.unwrap();
-        Some(Self { superuser, server, authority, files: TempDir::new().unwrap() })
+        Self { superuser, server, authority, files: TempDir::new().unwrap() }
     }
 
     fn file(&self, name: &str, pem: &str) -> PathBuf {

@@ -30,11 +30,11 @@ struct TlsBroker {
 
 impl TlsBroker {
     /// Starts the terminator. If `clients` is given, it requires a client certificate issued by that CA.
-    async fn start(identity: &Identity, clients: Option<&Authority>) -> Option<Self> {
+    async fn start(identity: &Identity, clients: Option<&Authority>) -> Self {
         let acceptor = acceptor(identity, clients);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
-        let broker = crate::fixture::address()?;
+        let broker = crate::fixture::shared_address();
         let gateway = Gateway::start(&broker, &address).await.unwrap();
         let upstream = gateway.address.clone();
         let topic = Topic::created(&broker).await;
@@ -57,7 +57,7 @@ impl TlsBroker {
                 });
             }
         });
-        Some(Self { address, topic, files: TempDir::new().unwrap(), _gateway: gateway, accepting })
+        Self { address, topic, files: TempDir::new().unwrap(), _gateway: gateway, accepting }
     }
 
     fn file(&self, name: &str, text: &str) -> PathBuf {
@@ -111,7 +111,7 @@ impl Drop for TlsBroker {
 async fn private_ca_is_trusted_only_when_configured() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let server = TlsBroker::start(&identity, None).await;
     server.assert_fails(server.config(), ErrorKind::Unavailable, &["UnknownIssuer"]).await;
     server
         .assert_fails(server.trusting(&Authority::new()), ErrorKind::Unavailable, &["UnknownIssuer", "BadSignature"])
@@ -123,7 +123,7 @@ async fn private_ca_is_trusted_only_when_configured() {
 async fn reject_certificate_for_another_host() {
     let authority = Authority::new();
     let identity = authority.issue("elsewhere.test", Validity::Valid);
-    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let server = TlsBroker::start(&identity, None).await;
     server
         .assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &["not valid for name", "NotValidForName"])
         .await;
@@ -133,7 +133,7 @@ async fn reject_certificate_for_another_host() {
 async fn reject_expired_certificate() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Expired);
-    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let server = TlsBroker::start(&identity, None).await;
     server.assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &["expired", "Expired"]).await;
 }
 
@@ -141,7 +141,7 @@ async fn reject_expired_certificate() {
 async fn mutual_tls_requires_a_trusted_client_certificate() {
     let (authority, clients) = (Authority::new(), Authority::new());
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(server) = TlsBroker::start(&identity, Some(&clients)).await else { return };
+    let server = TlsBroker::start(&identity, Some(&clients)).await;
     let with = |identity: &Identity| {
         let cert = server.file("client.pem", &identity.cert_pem);
         server.trusting(&authority).with_client_certificate(cert, server.file("client.key", &identity.key_pem))
@@ -161,7 +161,7 @@ async fn mutual_tls_requires_a_trusted_client_certificate() {
 async fn publisher_uses_the_application_crypto_provider_and_installs_none() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let server = TlsBroker::start(&identity, None).await;
     let connects = async || connect(server.trusting(&authority)).check().await.unwrap();
     connects().await;
     let provider = InstalledProvider::install();
@@ -174,7 +174,7 @@ async fn publisher_uses_the_application_crypto_provider_and_installs_none() {
 async fn missing_ca_file_is_reported_and_loaded_once_created() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let server = TlsBroker::start(&identity, None).await;
     let file = server.files.path().join("later.pem");
     let publisher = connect(server.config().with_ca_file(&file));
     let check = publisher.check().await.unwrap_err();
@@ -187,7 +187,7 @@ async fn missing_ca_file_is_reported_and_loaded_once_created() {
 /// The shared broker's listener is plaintext, so the handshake must fail without waiting for `confirm_timeout`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_connection_to_a_plaintext_broker_fails_fast() {
-    let Some(address) = crate::fixture::address() else { return };
+    let address = crate::fixture::shared_address();
     let publisher = connect(KafkaConfig::new(&address).with_tls().with_confirm_timeout(HOUR));
     let check = publisher.check().await.unwrap_err();
     assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_kafka::KafkaConfig;
 
-use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish, until};
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, shared_address, until};
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -13,7 +13,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// The error names the missing topic, other topics are not delayed, and publishing succeeds once the topic is created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_topic_fails_only_its_events_until_created() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let existing = Topic::created(&address).await;
     let missing = Topic::bare(&address).await;
     let config = KafkaConfig::new(&address).with_topic("{header:topic}");
@@ -49,7 +49,7 @@ async fn missing_topic_fails_only_its_events_until_created() {
 /// covers the case in which a produce request discovers it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_topic_is_reported_as_misconfigured_until_recreated() {
-    let Some(address) = address() else { return };
+    let address = shared_address();
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     assert!(publish(&publisher, &events(3)).await.iter().all(Result::is_ok));

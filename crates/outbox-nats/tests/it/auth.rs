@@ -7,7 +7,7 @@ use nkeys::KeyPair;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 
-use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, own_server_with, publish, until};
+use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, private_server_with, publish, until};
 
 /// The lifetime of the first credentials, which is long enough to publish with them on a busy machine.
 const SHORT_LIFETIME: Duration = Duration::from_secs(4);
@@ -90,7 +90,7 @@ impl Operator {
 async fn expired_credentials_are_replaced_without_a_restart() {
     for version in VERSIONS {
         let trust = Operator::new();
-        let Some(server) = own_server_with(version, &trust.config) else { return };
+        let server = private_server_with(version, &trust.config);
         let day = Duration::from_secs(24 * 3600);
         let admin = async_nats::ConnectOptions::with_credentials(&trust.creds(day)).unwrap();
         let namespace = Namespace::from_client(&server.url(), admin.connect(server.url()).await.unwrap());
@@ -131,7 +131,7 @@ async fn password_file_is_reloaded_on_reconnect() {
                 "authorization {{ users: [{{ user: admin, password: a }}, {{ user: relay, password: \"{password}\" }}] }}\n"
             )
         };
-        let Some(mut server) = own_server_with(version, &users("first")) else { return };
+        let mut server = private_server_with(version, &users("first"));
         let admin = async_nats::ConnectOptions::with_user_and_password("admin".into(), "a".into());
         let namespace = Namespace::from_client(&server.url(), admin.connect(server.url()).await.unwrap());
         namespace.create_stream(|_| {}).await;

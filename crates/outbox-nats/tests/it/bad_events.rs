@@ -7,14 +7,15 @@ use outbox_nats::NatsPublisher;
 use outbox_testkit::proxy::FaultProxy;
 
 use crate::fixture::{
-    MAX_SUBJECT_BYTES, Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, publish, set_header, url,
+    MAX_SUBJECT_BYTES, Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, publish, set_header,
+    shared_url,
 };
 
 /// For each cause of rejection, one event in a batch of 100 is invalid, and the other 99 must be delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_event_is_rejected_without_affecting_its_batch() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::with_stream(&url).await;
         let proxy = FaultProxy::start(url.rsplit('/').next().unwrap()).await.unwrap();
         let mut config = namespace.config().with_topic(format!("{}.{{header:last}}", namespace.prefix));
@@ -56,7 +57,7 @@ async fn invalid_event_is_rejected_without_affecting_its_batch() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn header_values_are_escaped_and_cannot_inject_headers() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::with_stream(&url).await;
         let mut batch = events(3);
         let odd = [

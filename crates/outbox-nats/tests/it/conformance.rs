@@ -12,7 +12,7 @@ use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness
 use outbox_testkit::services::nats::Version;
 use tokio::sync::Mutex;
 
-use crate::fixture::{Namespace, own_server_with};
+use crate::fixture::{Namespace, private_server_with};
 
 mod new_server {
     outbox_testkit::publisher_suite!(super::new_server_behind_a_proxy);
@@ -38,7 +38,7 @@ async fn old_server_behind_a_proxy() -> Option<Harness> {
 
 async fn harness(version: Version) -> Option<Harness> {
     // Use a dedicated server with a password, so that the suite can check redaction. It starts in 0.1 s.
-    let server = own_server_with(version, &format!("authorization {{ user: relay, password: \"{PASSWORD}\" }}\n"))?;
+    let server = private_server_with(version, &format!("authorization {{ user: relay, password: \"{PASSWORD}\" }}\n"));
     let url = server.url().replace("://", &format!("://relay:{PASSWORD}@"));
     let proxy = FaultProxy::start(format!("127.0.0.1:{}", server.port())).await.unwrap();
     let options = async_nats::ConnectOptions::with_user_and_password("relay".to_owned(), PASSWORD.to_owned());

@@ -6,7 +6,8 @@ use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::nats::{Options, Tls, Version};
 
 use crate::fixture::{
-    Namespace, arrived_ids, assert_all_ok, error, events, ids, own_server, publish, publish_until_confirmed, until, url,
+    Namespace, arrived_ids, assert_all_ok, error, events, ids, private_server, publish, publish_until_confirmed,
+    shared_url, until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -14,7 +15,7 @@ async fn publisher_works_with_a_tls_first_handshake_nkey_login_and_custom_inbox_
     let (authority, user) = (Authority::new(), nkeys::KeyPair::new_user());
     let identity = authority.issue("localhost", Validity::Valid);
     let tls = Some(Tls { cert_pem: identity.cert_pem, key_pem: identity.key_pem, client_ca_pem: None });
-    let Some(mut server) = own_server(Version::New, Options { tls, ..Options::default() }) else { return };
+    let mut server = private_server(Version::New, Options { tls, ..Options::default() });
     let (ca, url) = (server.dir().join("ca.pem"), server.url());
     std::fs::write(&ca, authority.pem()).unwrap();
     let namespace = Namespace::from_client(
@@ -37,7 +38,7 @@ async fn publisher_works_with_a_tls_first_handshake_nkey_login_and_custom_inbox_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn supplied_client_is_used_and_left_open() {
-    let Some(url) = url(Version::New) else { return };
+    let url = shared_url(Version::New);
     let namespace = Namespace::with_stream(&url).await;
     let client = async_nats::ConnectOptions::new().custom_inbox_prefix("_INBOX_relay").connect(&url).await.unwrap();
     let publisher = NatsPublisher::from_client(client.clone(), namespace.config()).unwrap();
@@ -54,7 +55,7 @@ async fn supplied_client_is_used_and_left_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_reconnects_after_its_original_runtime_shuts_down() {
-    let Some(url) = url(Version::New) else { return };
+    let url = shared_url(Version::New);
     let namespace = Namespace::with_stream(&url).await;
     let publisher = std::sync::Arc::new(namespace.publisher());
     let batch = events(2);

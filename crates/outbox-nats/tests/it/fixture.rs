@@ -11,7 +11,7 @@ use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE};
 use outbox_testkit::services::nats::Version;
 use uuid::Uuid;
 
-pub(crate) use outbox_fixtures::nats::{own_server, own_server_with, url};
+pub(crate) use outbox_fixtures::nats::{private_server, private_server_with, shared_url};
 pub(crate) use outbox_fixtures::publishing::{
     arrived_ids, error, events, ids, publish, publish_until_confirmed, until,
 };

@@ -5,8 +5,8 @@ use outbox_nats::NatsPublisher;
 use outbox_testkit::services::nats::Version;
 
 use crate::fixture::{
-    MAX_SUBJECT_BYTES, Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, own_server_with, publish,
-    set_header, url,
+    MAX_SUBJECT_BYTES, Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, private_server_with,
+    publish, set_header, shared_url,
 };
 
 const MAX_PAYLOAD: usize = 65_536;
@@ -24,7 +24,7 @@ async fn header_bytes(publisher: &dyn Publisher, event: &Envelope) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn max_payload_check_counts_header_bytes_exactly() {
     for version in VERSIONS {
-        let Some(server) = own_server_with(version, &format!("max_payload: {MAX_PAYLOAD}\n")) else { return };
+        let server = private_server_with(version, &format!("max_payload: {MAX_PAYLOAD}\n"));
         let namespace = Namespace::with_stream(&server.url()).await;
         let publisher = namespace.publisher();
         let mut batch = events(53);
@@ -56,7 +56,7 @@ async fn max_payload_check_counts_header_bytes_exactly() {
 /// is rejected after the reconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lowered_max_payload_is_applied_after_reconnect() {
-    let Some(mut server) = own_server_with(Version::New, "max_payload: 100000\n") else { return };
+    let mut server = private_server_with(Version::New, "max_payload: 100000\n");
     let namespace = Namespace::with_stream(&server.url()).await;
     let publisher = namespace.publisher();
     let mut batch = events(2);
@@ -80,7 +80,7 @@ async fn lowered_max_payload_is_applied_after_reconnect() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_size_limit_rejects_only_the_oversized_event() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::bare(&url).await;
         namespace.create_stream(|config| config.max_message_size = 5000).await;
         let mut batch = events(51);
@@ -98,7 +98,7 @@ async fn stream_size_limit_rejects_only_the_oversized_event() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_accepts_a_subject_and_headers_of_the_largest_size_that_the_publisher_allows() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::with_stream(&url).await;
         let config = namespace.config().with_topic(format!("{}.{{header:last}}", namespace.prefix));
         let publisher = NatsPublisher::connect(config).unwrap();

@@ -4,7 +4,7 @@ use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher
 use outbox_testkit::services::nats::Version;
 use serde_json::{Value, json};
 
-use crate::fixture::{Namespace, VERSIONS, error, events, own_server_with, publish, url};
+use crate::fixture::{Namespace, VERSIONS, error, events, private_server_with, publish, shared_url};
 
 /// Returns events of one aggregate, with payloads of these sizes.
 fn aggregate_events(aggregate: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
@@ -26,10 +26,10 @@ async fn set_stream(namespace: &Namespace, action: &str, mut config: Value) {
     outbox_fixtures::nats::set_stream(&namespace.jetstream, action, &config).await;
 }
 
-async fn batching(config: Value) -> Option<Namespace> {
-    let namespace = Namespace::bare(&url(Version::New)?).await;
+async fn batching(config: Value) -> Namespace {
+    let namespace = Namespace::bare(&shared_url(Version::New)).await;
     set_stream(&namespace, "CREATE", config).await;
-    Some(namespace)
+    namespace
 }
 
 async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
@@ -60,7 +60,7 @@ async fn assert_stored(namespace: &Namespace, expected: &[Envelope]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hundreds_of_events_are_sent_in_one_batch_only_while_the_stream_allows_batching() {
-    let Some(namespace) = batching(json!({})).await else { return };
+    let namespace = batching(json!({})).await;
     let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 705]));
     assert_eq!(drain(&publisher, &events[..700]).await, (2, None), "expected one trial call and one batch");
     assert_eq!(publisher.unbatched_streams().await.unwrap(), [""; 0]);
@@ -73,7 +73,7 @@ async fn hundreds_of_events_are_sent_in_one_batch_only_while_the_stream_allows_b
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_without_batch_support_gets_one_event_per_call() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { continue };
+        let url = shared_url(version);
         let namespace = Namespace::with_stream(&url).await;
         let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 5]));
         assert_eq!(drain(&publisher, &events).await, (5, None));
@@ -89,7 +89,7 @@ async fn later_events_do_not_overtake_a_rejected_event() {
         (json!({ "max_msg_size": 20_000 }), ErrorKind::Rejected),
         (json!({ "max_bytes": 60_000, "discard": "new" }), ErrorKind::Throttled),
     ] {
-        let Some(namespace) = batching(config).await else { return };
+        let namespace = batching(config).await;
         let (publisher, events) =
             (namespace.publisher(), aggregate_events("one", (0..40).map(|at| if at == 30 { 50_000 } else { 300 })));
         assert_eq!(drain(&publisher, &events).await, (3, Some((30, kind))));
@@ -106,7 +106,7 @@ async fn later_events_do_not_overtake_a_rejected_event() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_that_may_have_been_sent_before_are_not_batched() {
-    let Some(namespace) = batching(json!({})).await else { return };
+    let namespace = batching(json!({})).await;
     let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 20]));
     drain(&publisher, &events[..10]).await;
     assert_eq!(drain(&publisher, &events[..10]).await, (10, None));
@@ -123,7 +123,7 @@ async fn publisher_sends_single_messages_if_it_may_not_subscribe_to_batch_replie
     let permissions = r#"permissions: { subscribe: ["_INBOX.*", "_INBOX.*.*"] }"#;
     let users =
         format!("no_auth_user: relay\nauthorization {{ users: [{{ user: relay, password: x, {permissions} }}] }}");
-    let Some(server) = own_server_with(Version::New, &users) else { return };
+    let server = private_server_with(Version::New, &users);
     let namespace = Namespace::bare(&server.url()).await;
     set_stream(&namespace, "CREATE", json!({})).await;
     let events = aggregate_events("one", [300; 5]);

@@ -9,8 +9,8 @@ use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::nats::{Options, Version};
 
 use crate::fixture::{
-    Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, own_server, publish, publish_until_confirmed,
-    until, url,
+    Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, private_server, publish,
+    publish_until_confirmed, shared_url, until,
 };
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.
@@ -19,7 +19,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_reconnects_after_server_kill_and_loses_no_acknowledged_event() {
     for version in VERSIONS {
-        let Some(mut server) = own_server(version, Options::default()) else { return };
+        let mut server = private_server(version, Options::default());
         let namespace = Namespace::with_stream(&server.url()).await;
         let short = Duration::from_secs(2);
         let publisher = Arc::new(NatsPublisher::connect(namespace.config().with_connect_timeout(short)).unwrap());
@@ -67,7 +67,7 @@ async fn publisher_reconnects_after_server_kill_and_loses_no_acknowledged_event(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_starts_while_the_server_is_down() {
-    let Some(mut server) = own_server(Version::New, Options::default()) else { return };
+    let mut server = private_server(Version::New, Options::default());
     let namespace = Namespace::with_stream(&server.url()).await;
     tokio::task::block_in_place(|| server.stop()).unwrap();
     let publisher = namespace.publisher();
@@ -79,7 +79,7 @@ async fn publisher_starts_while_the_server_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publish_to_a_paused_server_is_reported_as_unconfirmed_and_succeeds_after_resume() {
-    let Some(server) = own_server(Version::New, Options::default()) else { return };
+    let server = private_server(Version::New, Options::default());
     let namespace = Namespace::with_stream(&server.url()).await;
     let short = Duration::from_millis(800);
     let config = namespace.config().with_confirm_timeout(short).with_connect_timeout(short);
@@ -101,7 +101,7 @@ async fn publish_to_a_paused_server_is_reported_as_unconfirmed_and_succeeds_afte
 /// The publisher reaches a working server although one listed server refuses connections and another hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_fails_over_to_the_next_listed_server() {
-    let Some(url) = url(Version::New) else { return };
+    let url = shared_url(Version::New);
     let namespace = Namespace::with_stream(&url).await;
     let hanging = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();
     hanging.set_mode(outbox_testkit::proxy::Mode::Blackhole);
@@ -116,7 +116,7 @@ async fn publisher_fails_over_to_the_next_listed_server() {
 /// All calls share the in-flight window. Events that get no permit in time are not sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_beyond_max_in_flight_are_reported_as_throttled_and_not_sent() {
-    let Some(server) = own_server(Version::New, Options::default()) else { return };
+    let server = private_server(Version::New, Options::default());
     let namespace = Namespace::with_stream(&server.url()).await;
     let config = namespace.config().with_max_in_flight(10).with_confirm_timeout(Duration::from_millis(700));
     let publisher = NatsPublisher::connect(config).unwrap();
@@ -137,7 +137,7 @@ async fn events_beyond_max_in_flight_are_reported_as_throttled_and_not_sent() {
 /// The client reconnects without waiting for a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_connection_is_restored_immediately() {
-    let Some(url) = url(Version::New) else { return };
+    let url = shared_url(Version::New);
     let namespace = Namespace::with_stream(&url).await;
     let proxy = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();
     let mut config = namespace.config().with_confirm_timeout(HOUR).with_connect_timeout(HOUR);

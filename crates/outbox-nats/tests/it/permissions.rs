@@ -6,7 +6,7 @@ use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::publisher_suite::EVENT_TYPE;
 
-use crate::fixture::{VERSIONS, assert_all_ok, error, events, own_server_with, publish};
+use crate::fixture::{VERSIONS, assert_all_ok, error, events, private_server_with, publish};
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -39,7 +39,7 @@ fn config(url: &str) -> NatsConfig {
 async fn denied_subject_fails_only_its_events_until_permission_is_granted() {
     for version in VERSIONS {
         let inbox = "\"_INBOX.>\"";
-        let Some(mut server) = own_server_with(version, &users("\"orders.>\"", inbox)) else { return };
+        let mut server = private_server_with(version, &users("\"orders.>\"", inbox));
         create_stream(&server.url()).await;
         let publisher = NatsPublisher::connect(config(&server.url()).with_confirm_timeout(HOUR)).unwrap();
         publisher.check().await.unwrap(); // succeeds even without access to the JetStream API
@@ -65,7 +65,7 @@ async fn denied_subject_fails_only_its_events_until_permission_is_granted() {
 async fn denied_reply_subscription_is_reported_as_misconfigured_until_permission_is_granted() {
     for version in VERSIONS {
         let all = "\">\"";
-        let Some(mut server) = own_server_with(version, &users(all, "\"nothing\"")) else { return };
+        let mut server = private_server_with(version, &users(all, "\"nothing\""));
         create_stream(&server.url()).await;
         let publisher = NatsPublisher::connect(config(&server.url())).unwrap();
         let mut batch = events(20);
@@ -88,7 +88,7 @@ async fn denied_reply_subscription_is_reported_as_misconfigured_until_permission
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authentication_failure_is_reported_as_unavailable_without_the_password() {
     for version in VERSIONS {
-        let Some(server) = own_server_with(version, &users("\">\"", "\">\"")) else { return };
+        let server = private_server_with(version, &users("\">\"", "\">\""));
         let wrong = [
             NatsConfig::new(server.url().replace("://", "://relay:hunter2@"), "x"),
             NatsConfig::new(server.url(), "x").with_token("hunter2"),
@@ -114,7 +114,7 @@ async fn authentication_failure_is_reported_as_unavailable_without_the_password(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_stream_lookup_pauses_the_topic_and_names_the_permission() {
     for version in VERSIONS {
-        let Some(server) = own_server_with(version, &users("\"orders.>\"", "\"_INBOX.>\"")) else { return };
+        let server = private_server_with(version, &users("\"orders.>\"", "\"_INBOX.>\""));
         let options = async_nats::ConnectOptions::with_user_and_password("admin".into(), "a".into());
         let listener = options.connect(server.url()).await.unwrap();
         let _listens = listener.subscribe("orders.>").await.unwrap();

@@ -8,15 +8,15 @@ use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
 
-use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, own_server, publish};
+use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, private_server, publish};
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn tls_server(version: Version, identity: Identity, clients: Option<&Authority>) -> Option<Nats> {
+fn tls_server(version: Version, identity: Identity, clients: Option<&Authority>) -> Nats {
     let client_ca_pem = clients.map(Authority::pem);
     let tls = Some(Tls { cert_pem: identity.cert_pem, key_pem: identity.key_pem, client_ca_pem });
-    own_server(version, Options { tls, ..Options::default() })
+    private_server(version, Options { tls, ..Options::default() })
 }
 
 fn file(server: &Nats, name: &str, text: &str) -> std::path::PathBuf {
@@ -39,7 +39,7 @@ async fn assert_unavailable(config: NatsConfig, cause: &str) {
 async fn server_certificate_must_be_trusted_unexpired_and_match_the_host() {
     for version in VERSIONS {
         let authority = Authority::new();
-        let Some(server) = tls_server(version, authority.issue("localhost", Validity::Valid), None) else { return };
+        let server = tls_server(version, authority.issue("localhost", Validity::Valid), None);
         let ca = file(&server, "ca.pem", &authority.pem());
         let options = async_nats::ConnectOptions::new().add_root_certificates(ca.clone());
         let namespace = Namespace::from_client(&server.url(), options.connect(server.url()).await.unwrap());
@@ -60,7 +60,7 @@ async fn server_certificate_must_be_trusted_unexpired_and_match_the_host() {
         assert_unavailable(config.with_ca_file(nonsense), "no certificate in PEM").await;
 
         let expired = authority.issue("localhost", Validity::Expired);
-        let Some(server) = tls_server(version, expired, None) else { return };
+        let server = tls_server(version, expired, None);
         let ca = file(&server, "ca.pem", &authority.pem());
         assert_unavailable(NatsConfig::new(server.url(), "x").with_ca_file(ca), "expired").await;
     }
@@ -71,7 +71,7 @@ async fn mutual_tls_requires_a_trusted_client_certificate() {
     for version in VERSIONS {
         let (authority, clients) = (Authority::new(), Authority::new());
         let identity = authority.issue("localhost", Validity::Valid);
-        let Some(server) = tls_server(version, identity, Some(&clients)) else { return };
+        let server = tls_server(version, identity, Some(&clients));
         let ca = file(&server, "ca.pem", &authority.pem());
         let client = clients.issue("relay", Validity::Valid);
         let (cert, key) = (file(&server, "own.pem", &client.cert_pem), file(&server, "own-key.pem", &client.key_pem));
@@ -97,7 +97,7 @@ async fn mutual_tls_requires_a_trusted_client_certificate() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_neither_uses_nor_installs_a_global_crypto_provider() {
     let authority = Authority::new();
-    let Some(server) = tls_server(Version::New, authority.issue("localhost", Validity::Valid), None) else { return };
+    let server = tls_server(Version::New, authority.issue("localhost", Validity::Valid), None);
     let config = NatsConfig::new(server.url(), "x").with_ca_file(file(&server, "ca.pem", &authority.pem()));
     // No stream captures the subject. The publisher can learn this only after the server has accepted the connection.
     let assert_connects = async || {
@@ -113,7 +113,7 @@ async fn publisher_neither_uses_nor_installs_a_global_crypto_provider() {
 /// A client that requires TLS must not send its password or any event to a plaintext server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_url_rejects_a_plaintext_server() {
-    let Some(server) = own_server(Version::New, Options::default()) else { return };
+    let server = private_server(Version::New, Options::default());
     assert_unavailable(NatsConfig::new(format!("tls://relay:p@localhost:{}", server.port()), "x"), "can't connect")
         .await;
 }

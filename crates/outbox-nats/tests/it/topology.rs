@@ -5,13 +5,13 @@ use outbox_core::{ErrorKind, Publisher, Receipt};
 use outbox_nats::NatsPublisher;
 
 use crate::fixture::{
-    Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, publish, publish_until_confirmed, url,
+    Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, publish, publish_until_confirmed, shared_url,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_stream_pauses_the_topic_until_created() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::bare(&url).await;
         let publisher = namespace.publisher();
         let to_one_subject = NatsPublisher::connect(namespace.config().with_topic(namespace.subject())).unwrap();
@@ -39,7 +39,7 @@ async fn missing_stream_pauses_the_topic_until_created() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topic_template_that_matches_no_stream_is_reported() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::bare(&url).await;
         let prefix = &namespace.prefix;
         namespace.create_stream(|config| config.subjects = vec![format!("{prefix}.order.placed")]).await;
@@ -65,7 +65,7 @@ async fn topic_template_that_matches_no_stream_is_reported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_to_a_full_stream_are_reported_as_throttled_until_it_has_space() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::bare(&url).await;
         namespace
             .create_stream(|config| {
@@ -98,7 +98,7 @@ async fn publishes_to_a_full_stream_are_reported_as_throttled_until_it_has_space
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resent_event_is_reported_as_duplicate_even_if_the_original_was_deleted() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::with_stream(&url).await;
         let publisher = namespace.publisher();
         let batch = events(3);
@@ -115,7 +115,7 @@ async fn resent_event_is_reported_as_duplicate_even_if_the_original_was_deleted(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subject_captured_by_a_stream_other_than_the_configured_one_is_reported_as_misconfigured() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::with_stream(&url).await;
         let other = NatsPublisher::connect(namespace.config().with_expected_stream("OTHER")).unwrap();
         let outcomes = publish(&other, &events(2)).await;
@@ -135,7 +135,7 @@ async fn subject_captured_by_a_stream_other_than_the_configured_one_is_reported_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sealed_stream_is_reported_as_misconfigured() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::with_stream(&url).await;
         let mut config = namespace.stream().await.info().await.unwrap().config.clone();
         config.sealed = true;
@@ -169,7 +169,7 @@ const SHORT: std::time::Duration = std::time::Duration::from_millis(500);
 async fn subject_with_a_core_nats_subscriber_but_no_stream_is_reported_as_misconfigured() {
     let replies = [None, Some("{\"ok\":true}"), Some(r#"{"error":{"code":400,"description":"no such order"}}"#)];
     for (version, reply) in VERSIONS.into_iter().flat_map(|version| replies.map(|reply| (version, reply))) {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::bare(&url).await;
         let subscriber = core_subscriber(&namespace, reply).await;
         let publisher = NatsPublisher::connect(namespace.config().with_confirm_timeout(SHORT)).unwrap();
@@ -196,7 +196,7 @@ async fn subject_with_a_core_nats_subscriber_but_no_stream_is_reported_as_miscon
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_with_acks_disabled_leaves_events_unconfirmed_and_pauses_only_its_topic() {
     for version in VERSIONS {
-        let Some(url) = url(version) else { return };
+        let url = shared_url(version);
         let namespace = Namespace::bare(&url).await;
         namespace.create_stream(|config| config.no_ack = true).await;
         let publisher = NatsPublisher::connect(namespace.config().with_confirm_timeout(SHORT)).unwrap();

@@ -76,7 +76,7 @@ async fn events_enqueued_through_deadpool_commit_and_roll_back_with_the_transact
 
 #[tokio::test]
 async fn database_error_names_the_constraint_without_leaking_row_data() {
-    let Some(database) = services::postgres::test_database_or_skip("driver_error") else { return };
+    let database = services::postgres::require_database("driver_error");
     let mut client = connect(&database.url).await;
     client.batch_execute(&outbox_pg::migrate::sql(&outbox_pg::SchemaName::default())).await.unwrap();
     client.batch_execute("ALTER TABLE outbox.events ADD CONSTRAINT closed CHECK (false)").await.unwrap();

@@ -3,7 +3,7 @@
 use outbox_core::{Envelope, EventId, NewEvent, Payload};
 use outbox_pg::{Outbox, PgConfig, SchemaName, migrate};
 
-use crate::services::postgres::test_database_or_skip;
+use crate::services::postgres::require_database;
 
 pub(crate) const SCHEMA: &str = "My \"outbox\" $1";
 
@@ -44,7 +44,7 @@ pub(crate) use write_events;
 /// Calls `transact(url, commit)` once to roll back and once to commit. Its future must be `Send`, because web
 /// frameworks require that of an application's handlers.
 pub(crate) async fn check<F: Future<Output = Vec<EventId>> + Send>(name: &str, transact: impl Fn(String, bool) -> F) {
-    let Some(database) = test_database_or_skip(name) else { return };
+    let database = require_database(name);
     let outbox = Outbox::new(SchemaName::new(SCHEMA).unwrap());
     let mut conn = PgConfig::new(&database.url).connect().await.unwrap();
     migrate::up(&mut conn, outbox.schema()).await.unwrap();

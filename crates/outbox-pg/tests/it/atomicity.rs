@@ -9,7 +9,7 @@ const ORDERS: &str = "CREATE TABLE orders (id bigint PRIMARY KEY)";
 
 #[tokio::test]
 async fn event_is_visible_only_after_commit() {
-    let Some(database) = Database::migrated("atomicity").await else { return };
+    let database = Database::migrated("atomicity").await;
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
 
@@ -31,7 +31,7 @@ async fn event_is_visible_only_after_commit() {
 
 #[tokio::test]
 async fn rollback_to_savepoint_discards_only_inner_events() {
-    let Some(database) = Database::migrated("savepoint").await else { return };
+    let database = Database::migrated("savepoint").await;
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
     let mut tx = conn.begin().await.unwrap();
@@ -46,7 +46,7 @@ async fn rollback_to_savepoint_discards_only_inner_events() {
 
 #[tokio::test]
 async fn dropped_transaction_stores_no_event() {
-    let Some(database) = Database::migrated("dropped").await else { return };
+    let database = Database::migrated("dropped").await;
     let pool = PgPool::connect(database.url()).await.unwrap();
     {
         let mut tx = pool.begin().await.unwrap();
@@ -58,7 +58,7 @@ async fn dropped_transaction_stores_no_event() {
 
 #[tokio::test]
 async fn unique_violation_after_enqueue_rolls_back_event() {
-    let Some(database) = Database::migrated("unique").await else { return };
+    let database = Database::migrated("unique").await;
     let mut conn = database.connect().await;
     run(&mut conn, ORDERS).await.unwrap();
     run(&mut conn, "INSERT INTO orders VALUES (1)").await.unwrap();
@@ -72,7 +72,7 @@ async fn unique_violation_after_enqueue_rolls_back_event() {
 
 #[tokio::test]
 async fn event_of_a_terminated_session_is_kept_only_if_its_transaction_had_committed() {
-    let Some(database) = Database::migrated("killed").await else { return };
+    let database = Database::migrated("killed").await;
     let outbox = Outbox::default();
     let mut killer = database.connect().await;
     run(&mut killer, ORDERS).await.unwrap();

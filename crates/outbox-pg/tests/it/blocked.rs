@@ -13,8 +13,8 @@ use uuid::Uuid;
 use crate::database::{Database, event, run};
 
 /// Creates six events. The first four are blocked and have two aggregate types; the fifth is waiting for a retry.
-async fn prepared(name: &str) -> Option<(Database, Vec<EventId>)> {
-    let database = Database::migrated(name).await?;
+async fn prepared(name: &str) -> (Database, Vec<EventId>) {
+    let database = Database::migrated(name).await;
     let mut conn = database.connect().await;
     let events = ["a", "b", "c", "d", "e", "f"].map(event);
     let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
@@ -27,7 +27,7 @@ async fn prepared(name: &str) -> Option<(Database, Vec<EventId>)> {
     )
     .await
     .unwrap();
-    Some((database, ids))
+    (database, ids)
 }
 
 async fn rows(conn: &mut PgConnection, sql: &str) -> Vec<String> {
@@ -47,7 +47,7 @@ fn operator() -> Operator {
 
 #[tokio::test]
 async fn blocked_and_retrying_events_are_listed_by_page_and_selector() {
-    let Some((database, ids)) = prepared("blocked_list").await else { return };
+    let (database, ids) = prepared("blocked_list").await;
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let all = list(&mut conn, &schema, &Selector::default(), 0, 100).await.unwrap();
     assert_eq!(all.iter().map(|event| event.event_id).collect::<Vec<_>>(), ids[..4]);
@@ -87,7 +87,7 @@ async fn blocked_and_retrying_events_are_listed_by_page_and_selector() {
 
 #[tokio::test]
 async fn retry_resets_attempts_while_skip_creates_dead_letters_and_both_are_audited() {
-    let Some((database, ids)) = prepared("blocked_change").await else { return };
+    let (database, ids) = prepared("blocked_change").await;
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let done = retry(&mut conn, &schema, &of_type("odd"), &operator(), 0).await.unwrap();
     assert_eq!(done, Changed::new(2, None));
@@ -114,7 +114,7 @@ async fn retry_resets_attempts_while_skip_creates_dead_letters_and_both_are_audi
 // Retries and a skip race over many rounds. Exactly one of them must change each event.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_blocked_event_is_changed_once_when_operators_retry_and_skip_concurrently() {
-    let Some((database, _)) = prepared("blocked_two").await else { return };
+    let (database, _) = prepared("blocked_two").await;
     let schema = SchemaName::default();
     for round in 0..20 {
         let mut conn = database.connect().await;
@@ -150,7 +150,7 @@ async fn each_blocked_event_is_changed_once_when_operators_retry_and_skip_concur
 #[tokio::test]
 async fn relay_and_operator_roles_can_manage_blocked_events() {
     for role in ["outbox_relay", "outbox_operator"] {
-        let Some((database, _)) = prepared("blocked_rights").await else { return };
+        let (database, _) = prepared("blocked_rights").await;
         let (mut conn, schema) = (database.connect().await, SchemaName::default());
         run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
         run(&mut conn, &format!("SET SESSION AUTHORIZATION {role}")).await.unwrap();

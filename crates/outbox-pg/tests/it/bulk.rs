@@ -13,7 +13,7 @@ fn numbered(count: usize) -> Vec<NewEvent> {
 
 #[tokio::test]
 async fn enqueue_many_preserves_input_order_at_any_batch_size() {
-    let Some(database) = Database::migrated("bulk").await else { return };
+    let database = Database::migrated("bulk").await;
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
     for count in [0, 1, 7_000, 10_000, 100_000] {
@@ -36,7 +36,7 @@ async fn enqueue_many_preserves_input_order_at_any_batch_size() {
 
 #[tokio::test]
 async fn invalid_event_is_reported_by_index_before_any_sql_is_sent() {
-    let Some(database) = Database::migrated("bulk_invalid").await else { return };
+    let database = Database::migrated("bulk_invalid").await;
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
     let mut events = numbered(10_000);
@@ -54,7 +54,7 @@ async fn invalid_event_is_reported_by_index_before_any_sql_is_sent() {
 
 #[tokio::test]
 async fn enqueue_many_accepts_mixed_payload_types_and_headers() {
-    let Some(database) = Database::migrated("bulk_mixed").await else { return };
+    let database = Database::migrated("bulk_mixed").await;
     let chosen = EventId::from_uuid(Uuid::from_u128(7));
     let events = [
         event("json").with_header("a", "\"x\"").with_event_id(chosen),
@@ -84,7 +84,7 @@ async fn enqueue_many_accepts_mixed_payload_types_and_headers() {
 
 #[tokio::test]
 async fn enqueue_many_stores_events_larger_than_chunk_limit() {
-    let Some(database) = Database::migrated("bulk_large").await else { return };
+    let database = Database::migrated("bulk_large").await;
     let large = |n: u32| NewEvent::new("file", n.to_string(), "stored", Payload::bytes(vec![7; 9 << 20], "a/b"));
     let events: Vec<NewEvent> = (0..3).map(large).chain(numbered(3)).collect();
     let mut conn = database.connect().await;

@@ -13,7 +13,7 @@ const MANY: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, eve
 
 #[tokio::test]
 async fn prepared_reads_handle_bursts_and_large_events() {
-    let Some(server) = dedicated_server(Options::default()) else { return };
+    let server = dedicated_server(Options::default());
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     assert!(reader.read(1000).await.complete);
@@ -41,7 +41,7 @@ async fn prepared_reads_handle_bursts_and_large_events() {
 /// Prepared reads return values in text format, which depends on session settings such as `DateStyle`.
 #[tokio::test]
 async fn prepared_and_unprepared_reads_return_identical_rows() {
-    let Some(server) = dedicated_server(Options::default()) else { return };
+    let server = dedicated_server(Options::default());
     let mut conn = migrated(&server).await;
     let settings = "ALTER DATABASE postgres SET bytea_output = escape;
                     ALTER DATABASE postgres SET \"DateStyle\" = 'SQL, DMY';
@@ -85,7 +85,7 @@ async fn prepared_and_unprepared_reads_return_identical_rows() {
 /// can see that the writer has committed.
 #[tokio::test]
 async fn prepared_read_finds_an_event_committed_late_by_a_long_running_transaction() {
-    let Some(server) = dedicated_server(Options::default()) else { return };
+    let server = dedicated_server(Options::default());
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     let mut slow = begin(&server).await;
@@ -110,7 +110,7 @@ async fn prepared_read_finds_an_event_committed_late_by_a_long_running_transacti
 /// A cached plan that kept the old table's OID would look for writers' locks on the wrong table.
 #[tokio::test]
 async fn cached_plans_use_the_new_events_table_after_it_is_replaced() {
-    let Some(server) = dedicated_server(Options::default()) else { return };
+    let server = dedicated_server(Options::default());
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     for _ in 0..8 {

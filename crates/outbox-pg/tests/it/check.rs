@@ -25,7 +25,7 @@ fn assert_single_finding(found: &[(Severity, String)], severity: Severity, part:
 
 #[tokio::test]
 async fn check_reports_each_schema_and_setting_problem() {
-    let Some(database) = Database::empty("check") else { return };
+    let database = Database::empty("check");
     let mut conn = database.connect().await;
     assert_single_finding(&findings(&mut conn).await, Severity::Error, "lacks migrations");
     migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
@@ -79,7 +79,7 @@ async fn check_reports_each_schema_and_setting_problem() {
 
 #[tokio::test]
 async fn missing_privileges_are_reported_with_working_grants() {
-    let Some(database) = Database::migrated("check_rights").await else { return };
+    let database = Database::migrated("check_rights").await;
     let mut admin = database.connect().await;
     // Roles are shared by the whole server, so the name includes the database name. The quote tests identifier
     // escaping.
@@ -110,7 +110,7 @@ async fn missing_privileges_are_reported_with_working_grants() {
 
 #[tokio::test]
 async fn check_rejects_logical_replication_subscriber() {
-    let Some(database) = Database::migrated("check_subscriber").await else { return };
+    let database = Database::migrated("check_subscriber").await;
     let mut conn = database.connect().await;
     let name = database.name();
     let subscribe = format!(
@@ -130,7 +130,7 @@ async fn check_rejects_logical_replication_subscriber() {
 
 #[tokio::test]
 async fn public_security_definer_functions_are_reported_with_a_working_fix() {
-    let Some(database) = Database::migrated("check_public_functions").await else { return };
+    let database = Database::migrated("check_public_functions").await;
     let mut conn = database.connect().await;
     run(&mut conn, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA outbox TO PUBLIC").await.unwrap();
     let found = findings(&mut conn).await;

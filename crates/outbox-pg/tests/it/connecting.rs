@@ -14,7 +14,7 @@ use crate::lane::{dedicated_server, migrated};
 
 #[tokio::test]
 async fn host_list_follows_the_primary_through_a_failover() {
-    let Some(mut primary) = dedicated_server(Options::default()) else { return };
+    let mut primary = dedicated_server(Options::default());
     let address = format!("127.0.0.1:{}", primary.port());
     let standby = primary.start_standby(&address).unwrap();
     let hung = FaultProxy::start(&address).await.unwrap();
@@ -34,7 +34,7 @@ async fn host_list_follows_the_primary_through_a_failover() {
 
 #[tokio::test]
 async fn url_is_reloaded_on_every_connect_and_password_in_server_error_is_redacted() {
-    let Some(server) = dedicated_server(Options::default()) else { return };
+    let server = dedicated_server(Options::default());
     migrated(&server).await;
     let url = Arc::new(Mutex::new(format!("postgres://postgres:s3cret@127.0.0.1:{}/s3cret", server.port())));
     let current = Arc::clone(&url);
@@ -51,7 +51,7 @@ async fn url_is_reloaded_on_every_connect_and_password_in_server_error_is_redact
 
 #[tokio::test]
 async fn self_signed_server_certificate_is_accepted_as_root_unless_it_is_marked_as_a_ca() {
-    let Some(mut server) = dedicated_server(Options::default()) else { return };
+    let mut server = dedicated_server(Options::default());
     let data = std::path::PathBuf::from(server.psql("SHOW data_directory").unwrap().trim());
     server.psql("ALTER SYSTEM SET ssl = on").unwrap();
     let base = format!("{}?sslmode=require&sslrootcert={}", server.url(), data.display());
@@ -78,7 +78,7 @@ async fn self_signed_server_certificate_is_accepted_as_root_unless_it_is_marked_
 
 #[tokio::test]
 async fn tls_errors_say_that_verification_is_required_and_suggest_a_fix() {
-    let Some(mut server) = dedicated_server(Options::default()) else { return };
+    let mut server = dedicated_server(Options::default());
     let (authority, url, ca_file) = (Authority::new(), server.url(), server.log().with_file_name("ca.pem"));
     std::fs::write(&ca_file, authority.pem()).unwrap();
     let config = |mode: &str| PgConfig::new(format!("{url}?sslmode={mode}"));
@@ -114,7 +114,7 @@ async fn tls_errors_say_that_verification_is_required_and_suggest_a_fix() {
 
 #[tokio::test]
 async fn unix_socket_ignores_sslmode() {
-    let Some(server) = dedicated_server(Options::default()) else { return };
+    let server = dedicated_server(Options::default());
     let directory = server.psql("SHOW unix_socket_directories").unwrap();
     for mode in ["require", "verify-ca", "verify-full"] {
         let url = format!("host={} port={} user=postgres sslmode={mode}", directory.trim(), server.port());
@@ -125,7 +125,7 @@ async fn unix_socket_ignores_sslmode() {
 
 #[tokio::test]
 async fn only_sslmode_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
-    let Some(mut server) = dedicated_server(Options::default()) else { return };
+    let mut server = dedicated_server(Options::default());
     Identity::version_1().install(&mut server);
     PgConfig::new(server.url()).connect().await.unwrap();
     let required = PgConfig::new(format!("{}?sslmode=require", server.url()));
@@ -135,7 +135,7 @@ async fn only_sslmode_prefer_falls_back_to_plaintext_after_a_failed_handshake() 
 
 #[tokio::test]
 async fn password_callback_is_called_again_after_the_server_rejects_the_cached_password() {
-    let Some(mut server) = dedicated_server(Options::default()) else { return };
+    let mut server = dedicated_server(Options::default());
     server.psql("CREATE ROLE app LOGIN PASSWORD 'first-token'").unwrap();
     let rules = "local all all trust\nhost all app 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";
     std::fs::write(server.psql("SHOW hba_file").unwrap().trim(), rules).unwrap();

@@ -2,23 +2,23 @@
 
 use outbox_core::{NewEvent, Payload};
 use outbox_pg::{SchemaName, migrate};
-use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
+use outbox_testkit::services::postgres::{TestDb, require_database};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 
 /// A database for one test. It is dropped afterwards if the test passes.
 pub(crate) struct Database(TestDb);
 
 impl Database {
-    /// Creates an empty database. Returns `None`, which skips the test, if the server is unavailable and optional.
-    pub(crate) fn empty(name: &str) -> Option<Self> {
-        test_database_or_skip(name).map(Self)
+    /// Creates an empty database.
+    pub(crate) fn empty(name: &str) -> Self {
+        Self(require_database(name))
     }
 
     /// Creates a database with the outbox tables in the `outbox` schema.
-    pub(crate) async fn migrated(name: &str) -> Option<Self> {
-        let database = Self::empty(name)?;
+    pub(crate) async fn migrated(name: &str) -> Self {
+        let database = Self::empty(name);
         migrate::up(&mut database.connect().await, &SchemaName::default()).await.unwrap();
-        Some(database)
+        database
     }
 
     pub(crate) async fn connect(&self) -> PgConnection {

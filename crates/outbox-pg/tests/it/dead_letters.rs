@@ -8,10 +8,10 @@ use sqlx::PgConnection;
 use crate::database::{Database, run};
 
 /// Creates a database with `count` dead letters across ten aggregates. Lower IDs have later failure times.
-async fn prepared(name: &str, count: u32) -> Option<Database> {
-    let database = Database::migrated(name).await?;
+async fn prepared(name: &str, count: u32) -> Database {
+    let database = Database::migrated(name).await;
     run(&mut database.connect().await, &fill(count)).await.unwrap();
-    Some(database)
+    database
 }
 
 fn fill(count: u32) -> String {
@@ -47,7 +47,7 @@ const OUT_OF_ORDER: &str = "SELECT count(*) FROM (SELECT payload::text::int AS o
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_redrives_enqueue_each_event_once_in_order() {
     let count = 2 * MAX_CHANGED + 7;
-    let Some(database) = prepared("dead_two", count).await else { return };
+    let database = prepared("dead_two", count).await;
     let (mut one, mut two, mut three) = (database.connect().await, database.connect().await, database.connect().await);
     let (first, second, third) =
         tokio::join!(redrive_all(&mut one, 100), redrive_all(&mut two, u32::MAX), redrive_all(&mut three, 33));
@@ -58,7 +58,7 @@ async fn concurrent_redrives_enqueue_each_event_once_in_order() {
 
 #[tokio::test]
 async fn only_operator_role_can_discard_dead_letters() {
-    let Some(database) = prepared("dead_rights", 3).await else { return };
+    let database = prepared("dead_rights", 3).await;
     let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     let mut conn = database.connect().await;
     run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
@@ -85,7 +85,7 @@ async fn only_operator_role_can_discard_dead_letters() {
 /// A row limit is not enough: a page of 1,000 large events would exceed the statement timeout.
 #[tokio::test]
 async fn redrive_and_skip_pages_are_limited_by_bytes() {
-    let Some(database) = prepared("dead_large", 10).await else { return };
+    let database = prepared("dead_large", 10).await;
     let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     let mut conn = database.connect().await;
     let enlarge = "ALTER TABLE outbox.dead_letters ALTER payload_bytes SET STORAGE EXTERNAL; \

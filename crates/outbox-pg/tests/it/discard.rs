@@ -8,7 +8,7 @@ use crate::database::{Database, event_types, number, run};
 
 #[tokio::test]
 async fn operator_discards_matching_events_with_their_retry_rows() {
-    let Some(database) = Database::migrated("discard_events").await else { return };
+    let database = Database::migrated("discard_events").await;
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let events = "
         INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
@@ -35,7 +35,7 @@ async fn operator_discards_matching_events_with_their_retry_rows() {
 
 #[tokio::test]
 async fn one_discard_call_deletes_and_scans_a_bounded_number_of_rows() {
-    let Some(database) = Database::migrated("discard_pages").await else { return };
+    let database = Database::migrated("discard_pages").await;
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let backlog = "
         INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)

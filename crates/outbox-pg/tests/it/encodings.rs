@@ -9,7 +9,7 @@ use crate::lane::{Reader, insert};
 
 #[tokio::test]
 async fn write_back_succeeds_with_error_text_outside_database_encoding() {
-    let Some(database) = Database::empty("encodings") else { return };
+    let database = Database::empty("encodings");
     let mut admin = database.connect().await;
     for encoding in ["LATIN1", "SQL_ASCII", "EUC_JP"] {
         let name = format!("{}_{encoding}", database.name());
@@ -53,7 +53,7 @@ async fn write_back_succeeds_with_error_text_outside_database_encoding() {
 /// the same event again.
 #[tokio::test]
 async fn dead_lettering_succeeds_if_an_older_dead_letter_has_the_same_row_id_and_event_id() {
-    let Some(database) = Database::migrated("same_letter").await else { return };
+    let database = Database::migrated("same_letter").await;
     let mut conn = database.connect().await;
     let insert = "INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload) \
                   VALUES ('00000000-0000-0000-0000-000000000001', 'order', '1', 'placed', '{}')";

@@ -36,7 +36,7 @@ fn history_store(database: &Database) -> PgStore {
 
 #[tokio::test]
 async fn history_row_is_exact_copy_of_event() {
-    let Some(database) = Database::migrated("history").await else { return };
+    let database = Database::migrated("history").await;
     let mut conn = database.connect().await;
     run(&mut conn, EVENTS).await.unwrap();
     let retried = "INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts) \
@@ -57,7 +57,7 @@ async fn history_row_is_exact_copy_of_event() {
 /// Simulates a stale owner and the new owner settling the same events, and acknowledgements with unknown event IDs.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_settles_copy_each_event_to_history_once() {
-    let Some(database) = Database::migrated("history_twice").await else { return };
+    let database = Database::migrated("history_twice").await;
     let mut conn = database.connect().await;
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
                 SELECT 'order', i, 'placed', '1' FROM generate_series(1, 2000) AS i";
@@ -80,7 +80,7 @@ async fn concurrent_settles_copy_each_event_to_history_once() {
 /// partition. Only the consumer's inbox detects the duplicate.
 #[tokio::test]
 async fn event_id_reused_a_month_later_is_republished_and_deduplicated_by_the_inbox() {
-    let Some(database) = Database::migrated("history_same_id").await else { return };
+    let database = Database::migrated("history_same_id").await;
     let (mut conn, inbox) = (database.connect().await, Inbox::default());
     inbox.create(&mut conn).await.unwrap();
     let mut reader = Reader::with_store(history_store(&database)).await;
@@ -119,7 +119,7 @@ const PARTITIONS: &str = "SELECT count(*) FROM outbox.history_partitions()";
 
 #[tokio::test]
 async fn history_partitions_cover_upcoming_days_without_gaps() {
-    let Some(database) = Database::migrated("history_days").await else { return };
+    let database = Database::migrated("history_days").await;
     let mut conn = database.connect().await;
     extend_all(&mut conn, false).await;
     assert_eq!(number(&mut conn, PARTITIONS).await, 4);
@@ -142,7 +142,7 @@ async fn history_partitions_cover_upcoming_days_without_gaps() {
 /// An operator searches the history while its rows are being moved from the default partition to a daily one.
 #[tokio::test(flavor = "multi_thread")]
 async fn history_search_finds_rows_while_they_move_to_another_partition() {
-    let Some(database) = Database::migrated("history_moved").await else { return };
+    let database = Database::migrated("history_moved").await;
     let (mut conn, mut searcher) = (database.connect().await, database.connect().await);
     run(&mut conn, EVENTS).await.unwrap();
     let mut reader = Reader::with_store(history_store(&database)).await;
@@ -165,7 +165,7 @@ async fn history_search_finds_rows_while_they_move_to_another_partition() {
 /// Simulates a partition's rows being rewritten between the search and the replay.
 #[tokio::test]
 async fn replay_enqueues_nothing_if_history_rows_were_rewritten_after_the_search() {
-    let Some(database) = Database::migrated("history_elsewhere").await else { return };
+    let database = Database::migrated("history_elsewhere").await;
     let (mut conn, schema, all, anonymous) =
         (database.connect().await, SchemaName::default(), Selector::default(), Operator::default());
     let fill = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts) \
@@ -184,7 +184,7 @@ async fn replay_enqueues_nothing_if_history_rows_were_rewritten_after_the_search
 /// A row limit is not enough: a page of 1,000 large events would exceed the statement timeout.
 #[tokio::test]
 async fn replay_pages_are_limited_by_bytes() {
-    let Some(database) = Database::migrated("history_bytes").await else { return };
+    let database = Database::migrated("history_bytes").await;
     let (mut conn, schema, all) = (database.connect().await, SchemaName::default(), Selector::default());
     let fill = "ALTER TABLE outbox.history_default ALTER payload_bytes SET STORAGE EXTERNAL; \
                 INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload_bytes, created_at, \
@@ -204,7 +204,7 @@ async fn large_default_partition_does_not_block_writers_and_is_purged_in_batches
                           attempts, published_at) \
                         SELECT i, gen_random_uuid(), 'order', i, 'placed', '1', now(), 0, now() - i % 2 * interval '9 days' \
                           FROM generate_series(1, 100000) AS i";
-    let Some(database) = Database::migrated("history_large").await else { return };
+    let database = Database::migrated("history_large").await;
     let (mut conn, mut writer) = (database.connect().await, database.connect().await);
     // Disable autovacuum: the 100,000 rows would trigger it, and its lock would make the steps below time out.
     run(&mut conn, "ALTER TABLE outbox.history_default SET (autovacuum_enabled = off)").await.unwrap();
@@ -242,7 +242,7 @@ async fn large_default_partition_does_not_block_writers_and_is_purged_in_batches
 
 #[tokio::test]
 async fn missing_retention_privileges_are_reported_with_working_grants() {
-    let Some(database) = Database::migrated("history_rights").await else { return };
+    let database = Database::migrated("history_rights").await;
     let (schema, mut conn) = (SchemaName::default(), database.connect().await);
     assert_eq!(missing_rights(&mut conn, &schema).await.unwrap(), [""; 0]);
     let role = format!("keeper_{}", database.name());

@@ -21,12 +21,12 @@ fn event() -> EventId {
 }
 
 /// Creates a database with an inbox and a table that records side effects, but no outbox.
-async fn prepared(name: &str) -> Option<(Database, PgConnection)> {
-    let database = Database::empty(name)?;
+async fn prepared(name: &str) -> (Database, PgConnection) {
+    let database = Database::empty(name);
     let mut conn = database.connect().await;
     Inbox::default().create(&mut conn).await.unwrap();
     run(&mut conn, "CREATE TABLE effects (event_id text)").await.unwrap();
-    Some((database, conn))
+    (database, conn)
 }
 
 async fn accept(conn: &mut PgConnection, consumer: &str, event: EventId) -> Arrival {
@@ -38,7 +38,7 @@ async fn accept(conn: &mut PgConnection, consumer: &str, event: EventId) -> Arri
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_deliveries_take_effect_once_despite_rollbacks() {
-    let Some((database, mut conn)) = prepared("inbox_parallel").await else { return };
+    let (database, mut conn) = prepared("inbox_parallel").await;
     let start = Arc::new(Barrier::new(DELIVERIES));
     for failures in [0, 1, 5] {
         let event = event();
@@ -74,7 +74,7 @@ async fn concurrent_deliveries_take_effect_once_despite_rollbacks() {
 
 #[tokio::test]
 async fn inbox_deduplicates_per_consumer_and_rejects_invalid_consumer_names_without_aborting_the_transaction() {
-    let Some((_database, mut conn)) = prepared("inbox_consumers").await else { return };
+    let (_database, mut conn) = prepared("inbox_consumers").await;
     let one = event();
     let longest = "x".repeat(255);
     for consumer in ["billing", "Billing", "o'brien; --", "żółw", &longest] {
@@ -93,7 +93,7 @@ async fn inbox_deduplicates_per_consumer_and_rejects_invalid_consumer_names_with
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_inbox_creation_succeeds_in_any_schema() {
-    let Some(database) = Database::empty("inbox_create") else { return };
+    let database = Database::empty("inbox_create");
     let mut conn = database.connect().await;
     for name in ["inbox", "My-\"Schema", "x; drop table victim; --", "public"] {
         let inbox = Inbox::new(SchemaName::new(name).unwrap());
@@ -124,7 +124,7 @@ async fn concurrent_inbox_creation_succeeds_in_any_schema() {
 
 #[tokio::test]
 async fn inbox_accept_requires_only_insert_privilege() {
-    let Some((database, mut conn)) = prepared("inbox_rights").await else { return };
+    let (database, mut conn) = prepared("inbox_rights").await;
     let role = format!("{}_consumer", database.name());
     run(&mut conn, &format!("CREATE ROLE \"{role}\"")).await.unwrap();
     let mut consumer = database.connect().await;
@@ -155,7 +155,7 @@ async fn inbox_accept_requires_only_insert_privilege() {
 /// A short retention would purge event IDs before late duplicates arrive.
 #[tokio::test]
 async fn inbox_purge_deletes_only_expired_ids_and_rejects_short_retention() {
-    let Some((_database, mut conn)) = prepared("inbox_purge").await else { return };
+    let (_database, mut conn) = prepared("inbox_purge").await;
     let inbox = Inbox::default();
     let young = event();
     assert_eq!(accept(&mut conn, "billing", young).await, Arrival::First);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use outbox_core::{Claimed, Confirmed, Lane, Ownership, ReadBatch, ReadRequest, ReadScope, Selection, Store, Unwanted};
 use outbox_pg::{PgConfig, PgStore, SchemaName, migrate};
 use outbox_testkit::services::postgres::{Options, Postgres};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 
 use crate::database::run;
@@ -18,8 +18,8 @@ pub(crate) const WAITING: &str = "SELECT EXISTS (SELECT FROM pg_locks AS l JOIN 
                                   WHERE NOT l.granted AND a.datname = current_database())";
 
 /// Starts a server for a single test. Commits from other tests could hide errors in the low watermark calculation.
-pub(crate) fn dedicated_server(options: Options) -> Option<Postgres> {
-    require_or_skip("pg", Postgres::start(options))
+pub(crate) fn dedicated_server(options: Options) -> Postgres {
+    require("pg", Postgres::start(options))
 }
 
 pub(crate) async fn migrated(server: &Postgres) -> PgConnection {

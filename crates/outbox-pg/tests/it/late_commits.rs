@@ -9,11 +9,11 @@ use sqlx::PgConnection;
 use crate::database::run;
 use crate::lane::{Reader, begin, connect, dedicated_server, ids, insert, migrated, wait_until};
 
-async fn start() -> Option<(Postgres, PgConnection, Reader)> {
-    let server = dedicated_server(Options::default())?;
+async fn start() -> (Postgres, PgConnection, Reader) {
+    let server = dedicated_server(Options::default());
     let conn = migrated(&server).await;
     let reader = Reader::open(&server.url()).await;
-    Some((server, conn, reader))
+    (server, conn, reader)
 }
 
 /// Reads until the lane tracks the open writer as long-running. Asserts that other commits are read without delay.
@@ -32,7 +32,7 @@ async fn read_until_writer_is_long_running(reader: &mut Reader, conn: &mut PgCon
 
 #[tokio::test]
 async fn lower_id_committed_after_higher_id_is_read_as_late() {
-    let Some((server, mut conn, mut reader)) = start().await else { return };
+    let (server, mut conn, mut reader) = start().await;
     let mut slow = begin(&server).await;
     let late = insert(&mut slow, "a").await;
     let passed = insert(&mut conn, "b").await;
@@ -46,7 +46,7 @@ async fn lower_id_committed_after_higher_id_is_read_as_late() {
 
 #[tokio::test]
 async fn reader_does_not_skip_an_event_whose_insert_is_paused_in_a_before_insert_trigger() {
-    let Some((server, mut conn, mut reader)) = start().await else { return };
+    let (server, mut conn, mut reader) = start().await;
     let trigger = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS \
                    $$BEGIN IF NEW.aggregate_id = 'gated' THEN PERFORM pg_advisory_xact_lock(1); END IF; RETURN NEW; END$$; \
                    CREATE TRIGGER gate BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION gate()";
@@ -70,7 +70,7 @@ async fn reader_does_not_skip_an_event_whose_insert_is_paused_in_a_before_insert
 
 #[tokio::test]
 async fn events_are_not_skipped_when_transaction_and_row_id_order_differ() {
-    let Some((server, mut conn, mut reader)) = start().await else { return };
+    let (server, mut conn, mut reader) = start().await;
     run(&mut conn, "CREATE TABLE orders (id int PRIMARY KEY)").await.unwrap();
     let (mut first, mut second) = (begin(&server).await, begin(&server).await);
     run(&mut second, "INSERT INTO orders VALUES (2)").await.unwrap();
@@ -92,7 +92,7 @@ async fn events_are_not_skipped_when_transaction_and_row_id_order_differ() {
 
 #[tokio::test]
 async fn events_of_long_running_writer_are_read_once_in_order() {
-    let Some((server, mut conn, mut reader)) = start().await else { return };
+    let (server, mut conn, mut reader) = start().await;
     for prepared in [false, true] {
         let mut slow = begin(&server).await;
         let mut late = vec![insert(&mut slow, "a").await];
@@ -136,7 +136,7 @@ async fn events_of_long_running_writer_are_read_once_in_order() {
 
 #[tokio::test]
 async fn rolled_back_long_running_writer_yields_no_events() {
-    let Some((server, mut conn, mut reader)) = start().await else { return };
+    let (server, mut conn, mut reader) = start().await;
     let mut slow = begin(&server).await;
     insert(&mut slow, "a").await;
     read_until_writer_is_long_running(&mut reader, &mut conn, &mut 0).await;
@@ -149,7 +149,7 @@ async fn rolled_back_long_running_writer_yields_no_events() {
 
 #[tokio::test]
 async fn rows_from_copy_in_a_prepared_transaction_are_read_in_order_after_late_commit() {
-    let Some((server, mut conn, mut reader)) = start().await else { return };
+    let (server, mut conn, mut reader) = start().await;
     let mut slow = begin(&server).await;
     let mut copy = slow
         .copy_in_raw("COPY outbox.events (aggregate_type, aggregate_id, event_type, payload) FROM STDIN")
@@ -183,7 +183,7 @@ async fn rows_from_copy_in_a_prepared_transaction_are_read_in_order_after_late_c
 
 #[tokio::test]
 async fn exclusive_table_lock_does_not_cause_skipped_events() {
-    let Some((server, mut conn, mut reader)) = start().await else { return };
+    let (server, mut conn, mut reader) = start().await;
     let first = insert(&mut conn, "a").await;
     let mut slow = begin(&server).await;
     run(&mut slow, "LOCK TABLE outbox.events IN EXCLUSIVE MODE").await.unwrap();

@@ -12,7 +12,7 @@ async fn settings(conn: &mut PgConnection) -> (String, String) {
 
 #[tokio::test]
 async fn script_leaves_the_callers_transaction_and_settings_intact() {
-    let Some(database) = Database::empty("script_in_transaction") else { return };
+    let database = Database::empty("script_in_transaction");
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     run(&mut conn, "SET search_path = app, public; SET lock_timeout = '7s'").await.unwrap();
     let before = settings(&mut conn).await;

@@ -11,7 +11,7 @@ const OBJECTS: &str = "SELECT count(*) FROM pg_class c JOIN pg_namespace n ON n.
 
 #[tokio::test]
 async fn up_is_idempotent_and_down_removes_all_objects() {
-    let Some(database) = Database::empty("migrations") else { return };
+    let database = Database::empty("migrations");
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let before = migrate::status(&mut conn, &schema).await.unwrap();
@@ -45,7 +45,7 @@ async fn up_is_idempotent_and_down_removes_all_objects() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_runners_apply_migrations_once() {
-    let Some(database) = Database::empty("migrations_twenty") else { return };
+    let database = Database::empty("migrations_twenty");
     // Under SERIALIZABLE, a runner would take its snapshot before waiting for the other runners and miss their
     // migrations. It must therefore override this default.
     let default = format!("ALTER DATABASE \"{}\" SET default_transaction_isolation = 'serializable'", database.name());
@@ -68,7 +68,7 @@ async fn concurrent_runners_apply_migrations_once() {
 
 #[tokio::test]
 async fn sql_script_is_equivalent_to_migrate_up() {
-    let Some(database) = Database::empty("migrations_text") else { return };
+    let database = Database::empty("migrations_text");
     let schema = SchemaName::new("My \"Outbox").unwrap();
     let mut conn = database.connect().await;
     run(&mut conn, &migrate::sql(&schema)).await.unwrap();
@@ -81,7 +81,7 @@ async fn sql_script_is_equivalent_to_migrate_up() {
 
 #[tokio::test]
 async fn failed_migration_leaves_no_open_transaction() {
-    let Some(database) = Database::migrated("migrations_failed").await else { return };
+    let database = Database::migrated("migrations_failed").await;
     let (mut conn, mut watch) = (database.connect().await, database.connect().await);
     let later = "INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
     run(&mut conn, later).await.unwrap();
@@ -93,7 +93,7 @@ async fn failed_migration_leaves_no_open_transaction() {
 
 #[tokio::test]
 async fn migration_reports_a_specific_error_for_each_unexpected_state_of_the_migrations_table() {
-    let Some(database) = Database::migrated("migrations_surprises").await else { return };
+    let database = Database::migrated("migrations_surprises").await;
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let bookkeeping = "outbox._sqlx_migrations";
@@ -128,7 +128,7 @@ async fn migration_reports_a_specific_error_for_each_unexpected_state_of_the_mig
 
 #[tokio::test]
 async fn failed_migration_step_rolls_back_all_changes() {
-    let Some(database) = Database::empty("migrations_failing") else { return };
+    let database = Database::empty("migrations_failing");
     let mut conn = database.connect().await;
     run(&mut conn, "CREATE SCHEMA outbox; CREATE TABLE outbox.audit ()").await.unwrap();
     let error = migrate::up(&mut conn, &SchemaName::default()).await.unwrap_err();
@@ -140,7 +140,7 @@ async fn failed_migration_step_rolls_back_all_changes() {
 
 #[tokio::test]
 async fn migrations_ignore_session_search_path_and_temp_tables() {
-    let Some(database) = Database::empty("migrations_temp") else { return };
+    let database = Database::empty("migrations_temp");
     let mut conn = database.connect().await;
     run(
         &mut conn,
@@ -156,7 +156,7 @@ async fn migrations_ignore_session_search_path_and_temp_tables() {
 
 #[tokio::test]
 async fn sql_functions_enqueue_and_redrive_events() {
-    let Some(database) = Database::migrated("migrations_functions").await else { return };
+    let database = Database::migrated("migrations_functions").await;
     let mut conn = database.connect().await;
     let id: uuid::Uuid = sqlx::query_scalar(
         "SELECT outbox.enqueue(aggregate_type => 'a', aggregate_id => 'b', event_type => 'c', payload => '{\"x\": 1}', \

@@ -158,7 +158,7 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn migrations_from_every_version_do_not_block_writers_for_long() {
-    let Some(database) = Database::migrated("migrations_live").await else { return };
+    let database = Database::migrated("migrations_live").await;
     let mut conn = database.connect().await;
     run(&mut conn, BACKLOG).await.unwrap();
     run(&mut conn, RECORD_STEPS).await.unwrap();
@@ -182,7 +182,7 @@ async fn migrations_from_every_version_do_not_block_writers_for_long() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_migration_rolls_back_and_can_be_rerun() {
-    let Some(database) = Database::migrated("migrations_ended").await else { return };
+    let database = Database::migrated("migrations_ended").await;
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let versions = migrate::status(&mut conn, &schema).await.unwrap().applied;
@@ -212,7 +212,7 @@ async fn interrupted_migration_rolls_back_and_can_be_rerun() {
 /// If the runner's host crashes or freezes, its connection stays open and its locks block writers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unresponsive_migration_runner_blocks_writers_only_until_timeout() {
-    let Some(database) = Database::migrated("migrations_vanished").await else { return };
+    let database = Database::migrated("migrations_vanished").await;
     let mut conn = database.connect().await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
     migrate::down(&mut conn, &SchemaName::default(), versions[0]).await.unwrap();
@@ -231,7 +231,7 @@ async fn unresponsive_migration_runner_blocks_writers_only_until_timeout() {
 
 #[tokio::test]
 async fn each_down_migration_restores_previous_schema() {
-    let Some(database) = Database::empty("migrations_down") else { return };
+    let database = Database::empty("migrations_down");
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("migrations");

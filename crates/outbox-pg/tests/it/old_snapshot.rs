@@ -47,7 +47,7 @@ async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
     let options = Options::default().with_setting("session_preload_libraries", "auto_explain");
     let options =
         options.with_setting("auto_explain.log_min_duration", "0").with_setting("auto_explain.log_analyze", "on");
-    let Some(server) = dedicated_server(options.with_setting("auto_explain.log_buffers", "on")) else { return };
+    let server = dedicated_server(options.with_setting("auto_explain.log_buffers", "on"));
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     let mut touched = async |reader: &mut Reader| {
@@ -109,7 +109,7 @@ async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Du
 async fn measure_read_latency_under_old_snapshot() {
     let full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
     let length = if full { Duration::from_secs(60) } else { Duration::from_millis(300) };
-    let Some(server) = dedicated_server(Options::default().with_setting("autovacuum_naptime", "10s")) else { return };
+    let server = dedicated_server(Options::default().with_setting("autovacuum_naptime", "10s"));
     migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     measure(&mut reader, &server, "before", length).await;

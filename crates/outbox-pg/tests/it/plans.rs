@@ -137,7 +137,7 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
 
 #[tokio::test]
 async fn statements_use_index_regardless_of_statistics() {
-    let Some(database) = Database::migrated("plans").await else { return };
+    let database = Database::migrated("plans").await;
     let mut conn = database.connect().await;
     // Disable autovacuum so that only the test changes the statistics.
     for table in ["events", "retries"] {
@@ -161,7 +161,7 @@ async fn statements_use_index_regardless_of_statistics() {
 
 #[tokio::test]
 async fn read_respects_its_row_limit_when_planner_methods_are_disabled() {
-    let Some(database) = Database::migrated("limits").await else { return };
+    let database = Database::migrated("limits").await;
     let mut conn = database.connect().await;
     fill(&mut conn, 2000).await;
     let role = format!("hobbled_{}", database.name());
@@ -186,7 +186,7 @@ async fn read_respects_its_row_limit_when_planner_methods_are_disabled() {
 
 #[tokio::test]
 async fn reads_and_settles_use_expected_number_of_round_trips() {
-    let Some(server) = dedicated_server(Options::default().with_setting("log_statement", "all")) else { return };
+    let server = dedicated_server(Options::default().with_setting("log_statement", "all"));
     let mut conn = migrated(&server).await;
     for _ in 0..10 {
         insert(&mut conn, "a").await;
@@ -230,7 +230,7 @@ async fn reads_and_settles_use_expected_number_of_round_trips() {
 
 #[tokio::test]
 async fn lease_renewal_takes_one_statement_and_returns_how_many_buckets_the_relay_should_own() {
-    let Some(server) = dedicated_server(Options::default().with_setting("log_statement", "all")) else { return };
+    let server = dedicated_server(Options::default().with_setting("log_statement", "all"));
     let mut conn = migrated(&server).await;
     insert(&mut conn, "a").await;
     let reader = Reader::open(&server.url()).await;

@@ -100,7 +100,7 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
 
 #[tokio::test]
 async fn filtered_statements_use_index_regardless_of_statistics() {
-    let Some(database) = Database::migrated("plans_matching").await else { return };
+    let database = Database::migrated("plans_matching").await;
     let mut conn = database.connect().await;
     // Disable autovacuum so that only the test changes the statistics.
     for table in ["events", "retries"] {

@@ -30,7 +30,7 @@ async fn reopened(reader: &mut Reader) -> Vec<i64> {
 
 #[tokio::test]
 async fn lane_detects_sequence_reset() {
-    let Some(database) = Database::migrated("resets").await else { return };
+    let database = Database::migrated("resets").await;
     let mut conn = database.connect().await;
     let mut reader = Reader::open(database.url()).await;
     let mut read = Vec::new();
@@ -64,7 +64,7 @@ async fn lane_detects_sequence_reset() {
 
 #[tokio::test]
 async fn lane_detects_server_restart_and_crash_recovery() {
-    let Some(mut server) = dedicated_server(Options::default()) else { return };
+    let mut server = dedicated_server(Options::default());
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     let first = insert(&mut conn, "a").await;
@@ -97,7 +97,7 @@ async fn lane_detects_server_restart_and_crash_recovery() {
 
 #[tokio::test]
 async fn store_operations_support_full_64_bit_row_ids() {
-    let Some(database) = Database::migrated("large_ids").await else { return };
+    let database = Database::migrated("large_ids").await;
     let mut conn = database.connect().await;
     let mut reader = Reader::open(database.url()).await;
     for from in [3_000_000_000, (1 << 53) + 1, 9_223_372_036_854_775_000] {
@@ -152,7 +152,7 @@ async fn store_operations_support_full_64_bit_row_ids() {
 /// events. Promotion must also be detected, although it preserves sessions and the server's start time.
 #[tokio::test(flavor = "multi_thread")]
 async fn store_rejects_replica_until_it_is_promoted() {
-    let Some(mut primary) = dedicated_server(Options::default()) else { return };
+    let mut primary = dedicated_server(Options::default());
     let mut conn = migrated(&primary).await;
     let standby = primary.start_standby(&format!("127.0.0.1:{}", primary.port())).unwrap();
     let address = FaultProxy::start(format!("127.0.0.1:{}", primary.port())).await.unwrap();

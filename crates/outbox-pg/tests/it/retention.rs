@@ -38,7 +38,7 @@ async fn contents(conn: &mut PgConnection, table: &str) -> String {
 /// period is configured for them.
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_deletes_only_history_and_dead_letters() {
-    let Some(database) = Database::migrated("retention_final").await else { return };
+    let database = Database::migrated("retention_final").await;
     let mut conn = database.connect().await;
     run(&mut conn, OLD).await.unwrap();
     let unfinished = ["events", "retries", "scheduled"];
@@ -65,7 +65,7 @@ async fn retention_deletes_only_history_and_dead_letters() {
 /// Retention must not assume that the lock's holder will do the work: it may be the backend of a crashed relay.
 #[tokio::test]
 async fn retention_task_retries_while_another_session_holds_the_maintenance_lock() {
-    let Some(database) = Database::migrated("retention_busy").await else { return };
+    let database = Database::migrated("retention_busy").await;
     let mut conn = database.connect().await;
     run(&mut conn, OLD).await.unwrap();
     run(&mut conn, "BEGIN; SELECT pg_advisory_xact_lock(hashtextextended('outbox history outbox', 0))").await.unwrap();
@@ -109,7 +109,7 @@ async fn missing_partition_does_not_block_settling_and_is_created_later() {
           EXECUTE format('ALTER TABLE outbox.history ATTACH PARTITION outbox.history_last FOR VALUES FROM (%L) TO (%L)',
                          '2020-01-01Z'::timestamptz, clock_timestamp());
         END $$";
-    let Some(database) = Database::migrated("retention_missing").await else { return };
+    let database = Database::migrated("retention_missing").await;
     let mut conn = database.connect().await;
     run(&mut conn, LAST).await.unwrap();
     let history_store = PgStore::new(&PgConfig::new(database.url()), "keeping").unwrap().with_history();

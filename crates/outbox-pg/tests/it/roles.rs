@@ -16,13 +16,13 @@ async fn session(database: &Database, role: &str) -> PgConnection {
     conn
 }
 
-async fn prepared(name: &str) -> Option<Database> {
-    let database = Database::migrated(name).await?;
+async fn prepared(name: &str) -> Database {
+    let database = Database::migrated(name).await;
     let mut conn = database.connect().await;
     for _ in 0..2 {
         run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await.unwrap();
     }
-    Some(database)
+    database
 }
 
 async fn assert_denied(conn: &mut PgConnection, sql: &str) {
@@ -32,7 +32,7 @@ async fn assert_denied(conn: &mut PgConnection, sql: &str) {
 
 #[tokio::test]
 async fn producer_role_can_only_enqueue_and_cancel_events() {
-    let Some(database) = prepared("roles_producer").await else { return };
+    let database = prepared("roles_producer").await;
     let mut conn = session(&database, "outbox_producer").await;
     Outbox::default().enqueue(&mut conn, &event("one")).await.unwrap();
     Outbox::default().enqueue_many(&mut conn, &[event("two"), event("three")]).await.unwrap();
@@ -69,7 +69,7 @@ async fn producer_role_can_only_enqueue_and_cancel_events() {
 
 #[tokio::test]
 async fn relay_role_can_move_events_but_not_modify_them() {
-    let Some(database) = prepared("roles_relay").await else { return };
+    let database = prepared("roles_relay").await;
     Outbox::default().enqueue(&mut database.connect().await, &event("one")).await.unwrap();
     let mut conn = session(&database, "outbox_relay").await;
     let allowed = [
@@ -114,7 +114,7 @@ async fn relay_role_can_move_events_but_not_modify_them() {
 
 #[tokio::test]
 async fn operator_and_relay_roles_can_cancel_scheduled_events() {
-    let Some(database) = prepared("roles_scheduled").await else { return };
+    let database = prepared("roles_scheduled").await;
     let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     for role in ["outbox_operator", "outbox_relay"] {
         let mut producer = database.connect().await;
@@ -128,7 +128,7 @@ async fn operator_and_relay_roles_can_cancel_scheduled_events() {
 
 #[tokio::test]
 async fn reader_role_can_read_all_tables_but_not_write() {
-    let Some(database) = prepared("roles_reader").await else { return };
+    let database = prepared("roles_reader").await;
     let mut conn = session(&database, "outbox_reader").await;
     run(&mut conn, "SELECT * FROM outbox.all_events").await.unwrap();
     assert_denied(&mut conn, "SELECT outbox.cancel(gen_random_uuid())").await;
@@ -145,7 +145,7 @@ async fn reader_role_can_read_all_tables_but_not_write() {
 /// Simulates two applications that share a database but do not trust each other.
 #[tokio::test]
 async fn roles_of_one_outbox_cannot_access_another() {
-    let Some(database) = prepared("roles_two").await else { return };
+    let database = prepared("roles_two").await;
     let mut admin = database.connect().await;
     // Roles are global to the server, so derive unique names from the test database's name.
     let (other, owner) = (SchemaName::new(database.name()).unwrap(), format!("owner_of_{}", database.name()));
@@ -173,7 +173,7 @@ async fn roles_of_one_outbox_cannot_access_another() {
 
 #[tokio::test]
 async fn roles_can_call_functions_when_public_execute_is_revoked() {
-    let Some(database) = Database::empty("roles_functions") else { return };
+    let database = Database::empty("roles_functions");
     let (mut admin, schema) = (database.connect().await, SchemaName::default());
     run(&mut admin, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await.unwrap();
     migrate::up(&mut admin, &schema).await.unwrap();

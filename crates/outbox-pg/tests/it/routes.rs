@@ -56,7 +56,7 @@ async fn read_all(lane: &mut dyn Lane) -> (Vec<i64>, usize) {
 /// After an `ALTER TABLE` that rewrites the table, snapshots taken before its commit see the table as empty.
 #[tokio::test]
 async fn table_rewrite_does_not_hide_events() {
-    let Some(database) = Database::migrated("written_anew").await else { return };
+    let database = Database::migrated("written_anew").await;
     let (mut conn, store) = (database.connect().await, store(database.url()));
     let mut carts = lane(&store, &routes(), "carts").await;
     assert_eq!(read_all(&mut *carts).await.0, [0; 0]);
@@ -75,7 +75,7 @@ async fn table_rewrite_does_not_hide_events() {
 /// above the sequence value.
 #[tokio::test]
 async fn ids_far_above_sequence_value_are_read() {
-    let Some(database) = Database::migrated("above_sequence").await else { return };
+    let database = Database::migrated("above_sequence").await;
     let mut conn = database.connect().await;
     let store = store(database.url());
     let owned = store.acquire(&routes().selection("carts").unwrap(), LEASE).await.unwrap().owned().unwrap();
@@ -108,7 +108,7 @@ async fn ids_far_above_sequence_value_are_read() {
 /// Rollbacks and deletions can leave arbitrarily large gaps in the row IDs.
 #[tokio::test]
 async fn large_id_gap_is_crossed_in_few_reads() {
-    let Some(database) = Database::migrated("gap").await else { return };
+    let database = Database::migrated("gap").await;
     let mut conn = database.connect().await;
     insert(&mut conn, "cart", 1).await;
     run(&mut conn, "SELECT setval('outbox.events_id_seq', 10000000000)").await.unwrap();
@@ -124,7 +124,7 @@ async fn large_id_gap_is_crossed_in_few_reads() {
 /// passed them must not scan them again.
 #[tokio::test]
 async fn cursor_advances_past_dead_rows_of_other_routes() {
-    let Some(server) = dedicated_server(Options::default()) else { return };
+    let server = dedicated_server(Options::default());
     let mut conn = migrated(&server).await;
     let mut old = begin(&server).await;
     run(&mut old, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM outbox.retries")
@@ -155,7 +155,7 @@ async fn cursor_advances_past_dead_rows_of_other_routes() {
 /// read once and in order, although the look-back exceeds the ID range of a single read.
 #[tokio::test]
 async fn late_commit_is_found_despite_a_large_backlog_of_another_route() {
-    let Some(server) = dedicated_server(Options::default()) else { return };
+    let server = dedicated_server(Options::default());
     let mut conn = migrated(&server).await;
     let store = store(&server.url());
     let mut lane = lane(&store, &routes(), "carts").await;
@@ -202,7 +202,7 @@ async fn late_commit_is_found_despite_a_large_backlog_of_another_route() {
 /// time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn different_route_configurations_are_never_active_together() {
-    let Some(database) = Database::migrated("in_force").await else { return };
+    let database = Database::migrated("in_force").await;
     let lists = [routes(), Routes::new([("carts", filter(&["cart", "bag"])), ("rest", filter(&[]))]).unwrap()];
     let stores: Vec<_> = (0..4).map(|_| store(database.url())).collect();
     let mut conn = database.connect().await;
@@ -242,7 +242,7 @@ async fn different_route_configurations_are_never_active_together() {
 
 #[tokio::test]
 async fn relay_stays_on_standby_if_it_cannot_parse_the_active_route_configuration() {
-    let Some(database) = Database::migrated("unreadable").await else { return };
+    let database = Database::migrated("unreadable").await;
     let (first, second) = (store(database.url()), store(database.url()));
     let routes = routes();
     first.acquire(&routes.selection("carts").unwrap(), LEASE).await.unwrap().owned().unwrap();
@@ -256,7 +256,7 @@ async fn relay_stays_on_standby_if_it_cannot_parse_the_active_route_configuratio
 
 #[tokio::test]
 async fn too_low_max_connections_is_rejected_with_required_minimum() {
-    let Some(database) = Database::migrated("too_few").await else { return };
+    let database = Database::migrated("too_few").await;
     let store = PgStore::new(&PgConfig::new(database.url()).with_max_connections(5), "test").unwrap();
     let routes = routes();
     let error = store.acquire(&routes.selection("rest").unwrap(), LEASE).await.unwrap_err();

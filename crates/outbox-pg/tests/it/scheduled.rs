@@ -47,7 +47,7 @@ fn without_commit(message: &str) -> String {
 /// Simulates a slow promotion by running the relay's statements without their `COMMIT`.
 #[tokio::test]
 async fn slow_promotion_does_not_block_other_relays_or_break_order() {
-    let Some(database) = Database::migrated("scheduled_slow").await else { return };
+    let database = Database::migrated("scheduled_slow").await;
     let (mut conn, mut slow) = (database.connect().await, database.connect().await);
     schedule(&mut conn, 2500, "now() - interval '1 day'").await;
     let store = store(&database);
@@ -64,7 +64,7 @@ async fn slow_promotion_does_not_block_other_relays_or_break_order() {
 
 #[tokio::test]
 async fn uncommitted_cancellation_delays_the_promotion_of_only_the_cancelled_event() {
-    let Some(database) = Database::migrated("scheduled_cancel").await else { return };
+    let database = Database::migrated("scheduled_cancel").await;
     let (mut conn, mut producer) = (database.connect().await, database.connect().await);
     let (outbox, store) = (Outbox::default(), store(&database));
     let mut ids = Vec::new();
@@ -87,7 +87,7 @@ async fn uncommitted_cancellation_delays_the_promotion_of_only_the_cancelled_eve
 
 #[tokio::test]
 async fn event_scheduled_at_maximum_timestamp_is_listed() {
-    let Some(database) = Database::migrated("scheduled_last").await else { return };
+    let database = Database::migrated("scheduled_last").await;
     let mut conn = database.connect().await;
     let last = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
                 VALUES ('order', '1', 'never', '1', '294276-12-31T23:59:59Z')";
@@ -99,7 +99,7 @@ async fn event_scheduled_at_maximum_timestamp_is_listed() {
 /// Validation fails before any SQL is sent, so the transaction remains usable.
 #[tokio::test]
 async fn out_of_range_due_time_does_not_abort_transaction() {
-    let Some(database) = Database::migrated("scheduled_far").await else { return };
+    let database = Database::migrated("scheduled_far").await;
     let mut conn = database.connect().await;
     let (outbox, day) = (Outbox::default(), Duration::from_secs(86_400));
     let mut transaction = conn.begin().await.unwrap();
@@ -118,7 +118,7 @@ async fn out_of_range_due_time_does_not_abort_transaction() {
 
 #[tokio::test]
 async fn rejected_scheduled_event_does_not_block_others() {
-    let Some(database) = Database::migrated("scheduled_refused").await else { return };
+    let database = Database::migrated("scheduled_refused").await;
     let mut conn = database.connect().await;
     let own_rule = "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type NOT LIKE 'bad%')";
     run(&mut conn, own_rule).await.unwrap();
@@ -140,7 +140,7 @@ async fn rejected_scheduled_event_does_not_block_others() {
 #[tokio::test]
 #[ignore = "slow; runs with --full"]
 async fn promotion_progresses_despite_slow_or_failing_trigger() {
-    let Some(database) = Database::migrated("scheduled_trigger").await else { return };
+    let database = Database::migrated("scheduled_trigger").await;
     let mut conn = database.connect().await;
     // With this trigger, a batch of 1,000 events exceeds the statement timeout.
     let own = "CREATE FUNCTION own_check() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -169,7 +169,7 @@ async fn promotion_progresses_despite_slow_or_failing_trigger() {
 #[tokio::test]
 #[ignore = "slow; runs with --full"]
 async fn table_lock_does_not_reorder_promoted_events() {
-    let Some(database) = Database::migrated("scheduled_locked_outbox").await else { return };
+    let database = Database::migrated("scheduled_locked_outbox").await;
     let mut conn = database.connect().await;
     schedule(&mut conn, 20, "now() - interval '1 hour'").await;
     let store = store(&database);
@@ -189,7 +189,7 @@ async fn table_lock_does_not_reorder_promoted_events() {
 /// A rejected event must not make the store promote the remaining events one at a time.
 #[tokio::test]
 async fn scheduled_events_after_a_rejected_one_are_still_promoted_in_large_batches() {
-    let Some(database) = Database::migrated("scheduled_midnight").await else { return };
+    let database = Database::migrated("scheduled_midnight").await;
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
     let at_midnight = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
@@ -208,7 +208,7 @@ async fn scheduled_events_after_a_rejected_one_are_still_promoted_in_large_batch
 /// One call tries at most 100 rejected events, and the next call resumes after them.
 #[tokio::test]
 async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
-    let Some(database) = Database::migrated("scheduled_refusals").await else { return };
+    let database = Database::migrated("scheduled_refusals").await;
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
     let bad = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
@@ -233,7 +233,7 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
 /// had released the advisory lock.
 #[tokio::test]
 async fn failed_promotion_is_rolled_back_without_opening_a_new_connection() {
-    let Some(database) = Database::migrated("scheduled_rollback").await else { return };
+    let database = Database::migrated("scheduled_rollback").await;
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
     for name in ["bad", "bad", "good"] {
@@ -247,7 +247,7 @@ async fn failed_promotion_is_rolled_back_without_opening_a_new_connection() {
 
 #[tokio::test]
 async fn promotion_batches_are_limited_by_bytes() {
-    let Some(database) = Database::migrated("scheduled_large").await else { return };
+    let database = Database::migrated("scheduled_large").await;
     let mut conn = database.connect().await;
     // Disable compression, because the limit applies to the stored size.
     run(&mut conn, "ALTER TABLE outbox.scheduled ALTER payload_bytes SET STORAGE EXTERNAL").await.unwrap();
@@ -261,7 +261,7 @@ async fn promotion_batches_are_limited_by_bytes() {
 /// The check for due events must use the index regardless of the table statistics.
 #[tokio::test]
 async fn query_for_due_events_does_not_scan_future_events() {
-    let Some(database) = Database::migrated("scheduled_plan").await else { return };
+    let database = Database::migrated("scheduled_plan").await;
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.scheduled SET (autovacuum_enabled = off)").await.unwrap();
     run(&mut conn, "ANALYZE outbox.scheduled").await.unwrap();

@@ -8,7 +8,7 @@ use crate::lane::{ROUTE, Reader};
 
 #[tokio::test]
 async fn unusual_schema_names_work_without_sql_injection() {
-    let Some(database) = Database::empty("schema_names") else { return };
+    let database = Database::empty("schema_names");
     let mut conn = database.connect().await;
     run(&mut conn, "CREATE TABLE victim (id int); INSERT INTO victim VALUES (1)").await.unwrap();
     let longest = "x".repeat(63);

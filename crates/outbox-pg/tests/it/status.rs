@@ -12,7 +12,7 @@ const fn exactly(rows: u64) -> Count {
 
 #[tokio::test]
 async fn status_reports_backlog_retries_and_owners() {
-    let Some(database) = Database::migrated("status").await else { return };
+    let database = Database::migrated("status").await;
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let empty = status(&mut conn, &schema).await.unwrap();
@@ -68,7 +68,7 @@ async fn status_reports_backlog_retries_and_owners() {
 
 #[tokio::test]
 async fn large_backlog_count_is_estimated() {
-    let Some(database) = Database::migrated("status_backlog").await else { return };
+    let database = Database::migrated("status_backlog").await;
     let mut conn = database.connect().await;
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
                 SELECT 'a', 'b', 'c', '1' FROM generate_series(1, 30000)";
@@ -80,7 +80,7 @@ async fn large_backlog_count_is_estimated() {
 
 #[tokio::test]
 async fn status_reports_missing_schema_and_privileges() {
-    let Some(database) = Database::empty("status_named") else { return };
+    let database = Database::empty("status_named");
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let error = status(&mut conn, &schema).await.unwrap_err();

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use outbox_core::{Claimed, ReadRequest, StoreErrorKind};
 use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::postgres::require_major;
 
-use crate::database::{Database, number, run};
+use crate::database::{Database, run};
 use crate::lane::{Reader, forward, ids, insert_with};
 
 async fn read_all(reader: &mut Reader, max_bytes: usize) -> Vec<Vec<Claimed>> {
@@ -22,7 +23,7 @@ async fn read_all(reader: &mut Reader, max_bytes: usize) -> Vec<Vec<Claimed>> {
 
 #[tokio::test]
 async fn malformed_row_is_flagged_without_affecting_other_rows() {
-    let Some(database) = Database::migrated("odd_rows").await else { return };
+    let database = Database::migrated("odd_rows").await;
     let mut conn = database.connect().await;
     let nested = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
     let valid = [
@@ -71,7 +72,7 @@ async fn malformed_row_is_flagged_without_affecting_other_rows() {
 
 #[tokio::test]
 async fn page_byte_limit_applies_to_compressed_and_toasted_rows() {
-    let Some(database) = Database::migrated("large_rows").await else { return };
+    let database = Database::migrated("large_rows").await;
     let mut conn = database.connect().await;
     let noise = "(SELECT string_agg(md5(i::text), '') FROM generate_series(1, 6250) AS i)"; // 200 kB
     let kinds = [
@@ -103,7 +104,7 @@ async fn page_byte_limit_applies_to_compressed_and_toasted_rows() {
 
 #[tokio::test]
 async fn row_larger_than_page_limit_is_read_alone() {
-    let Some(database) = Database::migrated("row_larger_than_a_page").await else { return };
+    let database = Database::migrated("row_larger_than_a_page").await;
     let mut conn = database.connect().await;
     let small = insert_with(&mut conn, "small", "'1'", "NULL").await;
     let large = insert_with(&mut conn, "large", "('\"' || repeat('x', 600000) || '\"')::json", "NULL").await;
@@ -121,12 +122,9 @@ async fn row_larger_than_page_limit_is_read_alone() {
 /// pages.
 #[tokio::test]
 async fn read_shrinks_page_after_transaction_timeout() {
-    let Some(database) = Database::migrated("transaction_timeout").await else { return };
+    let database = Database::migrated("transaction_timeout").await;
     let mut conn = database.connect().await;
-    if number(&mut conn, "SELECT current_setting('server_version_num')::bigint").await < 170_000 {
-        println!("transaction_timeout requires PostgreSQL 17");
-        return;
-    }
+    require_major(database.url(), 17);
     let text = "to_json((SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 1600)))";
     for _ in 0..40 {
         insert_with(&mut conn, "a", text, "NULL").await;

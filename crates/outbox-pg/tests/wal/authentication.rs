@@ -12,7 +12,7 @@ use crate::fixture::{Fixture, TABLE, insert, logical};
 
 #[tokio::test]
 async fn replication_role_logs_in_over_tls_and_needs_no_table_privileges() {
-    let Some(mut pg) = Fixture::with(logical(), TABLE).await else { return };
+    let mut pg = Fixture::with(logical(), TABLE).await;
     pg.sql(&migrate::roles_sql(&SchemaName::default())).await;
     pg.sql(
         "CREATE ROLE relay LOGIN IN ROLE outbox_relay; CREATE ROLE scram LOGIN PASSWORD 's3cret/@';

@@ -19,7 +19,7 @@ async fn findings(pg: &Fixture) -> String {
 #[tokio::test]
 async fn init_refuses_unsuitable_publications_and_mappings() {
     let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD derived int GENERATED ALWAYS AS (1) STORED");
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     refuses(&pg, "publication app does not exist").await;
     for (since, tables, publish, expected) in [
         (14, "FOR TABLE outboxevent", "insert, update", "must have publish = 'insert'"),
@@ -59,10 +59,7 @@ async fn init_refuses_unsuitable_publications_and_mappings() {
 
 #[tokio::test]
 async fn check_reports_server_settings_that_prevent_or_endanger_capture() {
-    let Some(mut pg) = Fixture::with(Options::default(), "SELECT pg_create_physical_replication_slot('standby')").await
-    else {
-        return;
-    };
+    let mut pg = Fixture::with(Options::default(), "SELECT pg_create_physical_replication_slot('standby')").await;
     pg.sql("CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0").await;
     pg.database.url = pg.server.url_of("latin");
     migrate::up(&mut pg.database.connect().await.unwrap(), &SchemaName::default()).await.unwrap();
@@ -87,7 +84,7 @@ async fn check_reports_server_settings_that_prevent_or_endanger_capture() {
 
 #[tokio::test]
 async fn capture_halts_on_changed_slot_name_changed_message_prefix_or_unsafe_grant() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     pg.config.slot = "other".to_owned();
     pg.capture().halts_with("this outbox uses \"app\"").await;
     (pg.config.slot, pg.config.message_prefix) = ("app".to_owned(), Some("outbox".to_owned()));
@@ -110,7 +107,7 @@ async fn init_refuses_column_types_that_cannot_be_converted() {
         "{TABLE}; CREATE DOMAIN large AS oid; CREATE DOMAIN larger AS large;
          ALTER TABLE outboxevent ADD object oid, ADD nested larger, ADD bytes bytea, ADD pairs text[]"
     );
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     pg.publish().await;
     for column in ["bytes", "pairs"] {
         pg.config.tables[0].headers = Some(column.to_owned());

@@ -19,10 +19,10 @@ fn retained(retention: Duration) -> TableMapping {
 }
 
 /// Starts a server whose source table has a primary key, and runs `ddl`.
-async fn keyed(ddl: &str, table: TableMapping) -> Option<Fixture> {
-    let mut pg = Fixture::with(logical(), &format!("{TABLE}; {KEY}; {ddl}")).await?;
+async fn keyed(ddl: &str, table: TableMapping) -> Fixture {
+    let mut pg = Fixture::with(logical(), &format!("{TABLE}; {KEY}; {ddl}")).await;
     pg.config.tables = vec![table];
-    Some(pg)
+    pg
 }
 
 /// The event types of the source rows, in alphabetical order.
@@ -69,7 +69,7 @@ async fn deletes_new_rows(pg: &Fixture, capture: &Running) {
 
 #[tokio::test]
 async fn rows_are_deleted_after_the_retention_and_not_before() {
-    let Some(pg) = keyed("", retained(HOUR)).await else { return };
+    let pg = keyed("", retained(HOUR)).await;
     pg.init().await;
     let capture = pg.capture();
     pg.sql(&insert("a")).await;
@@ -94,7 +94,7 @@ async fn rows_from_before_init_filtered_rows_and_defects_are_kept() {
     let mut table = retained(Duration::ZERO).with_filter(RowFilter::new("aggregatetype", ["order"]));
     table.created_at = Some("time".to_owned());
     let ddl = format!("ALTER TABLE outboxevent ADD time text; {}", insert("before"));
-    let Some(pg) = keyed(&ddl, table).await else { return };
+    let pg = keyed(&ddl, table).await;
     pg.init().await;
     let _capture = pg.capture();
     // Capture itself finds the first defect, and the server rejects the second.
@@ -112,7 +112,7 @@ async fn rows_from_before_init_filtered_rows_and_defects_are_kept() {
 #[tokio::test]
 async fn backfilled_rows_are_deleted_in_small_batches() {
     let ddl = format!("{} INSERT INTO outboxevent (type) SELECT 'b' FROM generate_series(1, 2500)", insert("a"));
-    let Some(mut pg) = keyed(&ddl, retained(Duration::ZERO)).await else { return };
+    let mut pg = keyed(&ddl, retained(Duration::ZERO)).await;
     pg.config.batch_size = 2000;
     pg.publish().await;
     let start = Start::Backfill { order_by: "type".to_owned(), since: Some("b".to_owned()) };
@@ -134,7 +134,7 @@ async fn partitioned_table_is_cleaned_up_by_its_composite_key() {
            CREATE TABLE odd PARTITION OF outboxevent FOR VALUES WITH (MODULUS 2, REMAINDER 1);
            INSERT INTO outboxevent (type) SELECT 'before' FROM generate_series(1, 50)"#
     );
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     pg.config.tables = vec![retained(Duration::ZERO).with_retention_key(["id", "Writer's \"Day\"", "shard"])];
     pg.init().await;
     let capture = pg.capture();
@@ -150,7 +150,7 @@ async fn key_without_a_unique_index_is_reported_while_capture_continues() {
         "{TABLE}; CREATE INDEX ON outboxevent (id); CREATE UNIQUE INDEX ON outboxevent (id, type);
          CREATE UNIQUE INDEX ON outboxevent (id) WHERE type = 'a'; CREATE UNIQUE INDEX ON outboxevent ((id::text || type))"
     );
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     pg.config.tables = vec![retained(Duration::ZERO)];
     pg.init().await;
     let capture = pg.capture();
@@ -167,7 +167,7 @@ async fn key_without_a_unique_index_is_reported_while_capture_continues() {
 
 #[tokio::test]
 async fn missing_privilege_is_reported_while_capture_continues() {
-    let Some(mut pg) = keyed("", retained(Duration::ZERO)).await else { return };
+    let mut pg = keyed("", retained(Duration::ZERO)).await;
     let roles = migrate::roles_sql(&SchemaName::default());
     pg.sql(&roles).await;
     pg.sql("CREATE ROLE relay LOGIN IN ROLE outbox_relay").await;
@@ -196,7 +196,7 @@ async fn missing_privilege_is_reported_while_capture_continues() {
 
 #[tokio::test]
 async fn capture_continues_while_the_record_table_is_locked_or_missing() {
-    let Some(pg) = keyed("", retained(Duration::ZERO)).await else { return };
+    let pg = keyed("", retained(Duration::ZERO)).await;
     pg.init().await;
     let capture = pg.capture();
     let mut session = pg.session("BEGIN; LOCK outbox.capture_copied").await;
@@ -217,7 +217,7 @@ async fn capture_continues_while_the_record_table_is_locked_or_missing() {
 #[tokio::test]
 async fn failing_delete_is_reported_by_every_relay_and_retried() {
     let ddl = "CREATE TABLE receipts (event uuid REFERENCES outboxevent DEFERRABLE INITIALLY DEFERRED)";
-    let Some(pg) = keyed(ddl, retained(Duration::ZERO)).await else { return };
+    let pg = keyed(ddl, retained(Duration::ZERO)).await;
     pg.init().await;
     let (first, second) = (pg.capture(), pg.capture());
     pg.sql(&format!("{} INSERT INTO receipts SELECT id FROM outboxevent", insert("a"))).await;
@@ -233,7 +233,7 @@ async fn failing_delete_is_reported_by_every_relay_and_retried() {
 
 #[tokio::test]
 async fn records_do_not_apply_after_the_retention_is_removed_or_the_key_changes() {
-    let Some(mut pg) = keyed("CREATE UNIQUE INDEX ON outboxevent (type)", retained(HOUR)).await else { return };
+    let mut pg = keyed("CREATE UNIQUE INDEX ON outboxevent (type)", retained(HOUR)).await;
     pg.init().await;
     let capture = pg.capture();
     pg.sql(&insert("a")).await;
@@ -260,7 +260,7 @@ async fn records_do_not_apply_after_the_retention_is_removed_or_the_key_changes(
 
 #[tokio::test]
 async fn records_do_not_apply_to_a_new_table_with_the_same_name_and_keys() {
-    let Some(mut pg) = keyed("", retained(HOUR)).await else { return };
+    let mut pg = keyed("", retained(HOUR)).await;
     pg.init().await;
     let capture = pg.capture();
     pg.sql(&insert("a")).await;
@@ -285,7 +285,7 @@ async fn records_do_not_apply_to_a_new_table_with_the_same_name_and_keys() {
 
 #[tokio::test]
 async fn migrate_roles_and_migrate_down_include_the_record_table() {
-    let Some(pg) = keyed("", retained(HOUR)).await else { return };
+    let pg = keyed("", retained(HOUR)).await;
     let schema = SchemaName::default();
     pg.init().await;
     pg.sql(&migrate::roles_sql(&schema)).await;
@@ -391,7 +391,7 @@ impl Writers<'_> {
 /// Set `OUTBOX_SEED` to repeat the random choices of a run.
 #[tokio::test]
 async fn no_uncopied_row_is_deleted_despite_late_commits_restarts_and_a_lost_slot() {
-    let Some(pg) = keyed(LEDGER, retained(Duration::ZERO)).await else { return };
+    let pg = keyed(LEDGER, retained(Duration::ZERO)).await;
     let seed = std::env::var("OUTBOX_SEED").map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);

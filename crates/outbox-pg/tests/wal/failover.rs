@@ -13,7 +13,7 @@ fn standby_of(primary: &Fixture) -> Fixture {
 #[tokio::test]
 #[ignore = "takes a base backup"]
 async fn failover_without_synchronized_slot_halts_capture() {
-    let Some(primary) = Fixture::initialized().await else { return };
+    let primary = Fixture::initialized().await;
     let standby = standby_of(&primary);
     assert!(standby.admin().status().await.unwrap_err().to_string().contains("replica"));
     let capture = standby.capture();
@@ -25,7 +25,7 @@ async fn failover_without_synchronized_slot_halts_capture() {
 #[ignore = "takes a base backup and needs PostgreSQL 18"]
 async fn failover_before_a_committed_row_is_captured_loses_no_events() {
     let options = logical().with_major(18).with_setting("hot_standby_feedback", "on");
-    let Some(mut primary) = Fixture::with(options, TABLE).await else { return };
+    let mut primary = Fixture::with(options, TABLE).await;
     primary.sql("SELECT pg_create_physical_replication_slot('standby', true)").await;
     let standby = standby_of(&primary);
     standby.set("primary_slot_name", "standby").await;

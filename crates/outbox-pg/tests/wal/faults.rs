@@ -14,7 +14,7 @@ use crate::fixture::{Fixture, NEVER, Running, eventually, insert};
 
 #[tokio::test]
 async fn batch_whose_commit_completes_after_a_reconnect_is_not_captured_twice() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     pg.sql(
         "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
          CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON outbox.events INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION gate()",
@@ -36,7 +36,7 @@ async fn batch_whose_commit_completes_after_a_reconnect_is_not_captured_twice() 
 
 #[tokio::test]
 async fn relay_that_lost_the_replication_slot_cannot_insert_captured_events() {
-    let Some(pg) = Fixture::initialized().await else { return };
+    let pg = Fixture::initialized().await;
     let (proxy, url) = pg.proxy().await;
     let lock = pg.session("BEGIN; LOCK outbox.events IN SHARE MODE").await;
     let _capture = Running::start(&pg.database, &pg.config.clone().with_url(url).with_idle_checkpoint(NEVER));
@@ -56,7 +56,7 @@ async fn relay_that_lost_the_replication_slot_cannot_insert_captured_events() {
 
 #[tokio::test]
 async fn capture_does_not_report_data_loss_when_its_replication_connection_reaches_the_wrong_server() {
-    let (Some(pg), Some(other)) = (Fixture::initialized().await, Fixture::initialized().await) else { return };
+    let (pg, other) = (Fixture::initialized().await, Fixture::initialized().await);
     other.sql(&insert("foreign")).await;
     pg.sql("SELECT pg_drop_replication_slot('app')").await;
     let (proxy, url) = other.proxy().await;
@@ -68,7 +68,7 @@ async fn capture_does_not_report_data_loss_when_its_replication_connection_reach
 
 #[tokio::test]
 async fn transaction_is_not_captured_while_it_waits_for_a_synchronous_standby() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     pg.set("synchronous_standby_names", "absent").await;
     // The checkpointer applies `synchronous_standby_names`. A restart and a checkpoint ensure that it has done so.
     pg.server.restart(Shutdown::Fast).unwrap();
@@ -88,7 +88,7 @@ async fn transaction_is_not_captured_while_it_waits_for_a_synchronous_standby() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn idle_capture_releases_wal_and_does_not_block_shutdown() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     pg.sql("CREATE TABLE unrelated AS SELECT generate_series(1, 10000)").await;
     let end = pg.sql("SELECT pg_current_wal_flush_lsn()").await;
     let status = pg.admin().status().await.unwrap();
@@ -117,7 +117,7 @@ async fn idle_capture_releases_wal_and_does_not_block_shutdown() {
 #[tokio::test]
 #[ignore = "streams 100 MB"]
 async fn capture_blocked_by_a_table_lock_stops_reading_but_keeps_its_replication_slot() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     (pg.config.max_batch_bytes, pg.config.lease) = (1_000_000, Duration::from_secs(3));
     pg.sql("INSERT INTO outboxevent (type, payload) SELECT n, to_jsonb(repeat('x', 100000)) FROM generate_series(1, 1000) n").await;
     let lock = pg.session("BEGIN; LOCK outbox.events IN SHARE MODE").await;
@@ -147,7 +147,7 @@ async fn three_relays_capture_each_event_exactly_once_despite_many_injected_faul
 /// Each round interrupts the slot's holder while it copies a transaction of many batches.
 async fn chaos(rounds: usize) {
     const EVENTS: usize = 300;
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     let config = pg.config.clone().with_batch_size(7).with_lease(Duration::from_secs(3));
     let proxies = [pg.proxy().await, pg.proxy().await, pg.proxy().await];
     let start = |index: usize| {

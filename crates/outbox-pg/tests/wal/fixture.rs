@@ -8,7 +8,7 @@ use outbox_pg::wal::{Capture, CaptureAdmin, CaptureConfig, CaptureHealth, Start,
 use outbox_pg::{PgConfig, SchemaName, migrate};
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::postgres::{Options, Postgres};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, Row as _};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -61,17 +61,17 @@ impl Fixture {
     }
 
     /// Starts a server, applies the migrations and runs `ddl`.
-    pub(crate) async fn with(options: Options, ddl: &str) -> Option<Self> {
-        let fixture = Self::on(require_or_skip("pg", Postgres::start(options))?);
+    pub(crate) async fn with(options: Options, ddl: &str) -> Self {
+        let fixture = Self::on(require("pg", Postgres::start(options)));
         migrate::up(&mut fixture.session("").await, &SchemaName::default()).await.unwrap();
         fixture.sql(ddl).await;
-        Some(fixture)
+        fixture
     }
 
-    pub(crate) async fn initialized() -> Option<Self> {
-        let fixture = Self::with(logical(), TABLE).await?;
+    pub(crate) async fn initialized() -> Self {
+        let fixture = Self::with(logical(), TABLE).await;
         fixture.init().await;
-        Some(fixture)
+        fixture
     }
 
     pub(crate) fn admin(&self) -> CaptureAdmin {

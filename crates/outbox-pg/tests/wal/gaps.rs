@@ -36,7 +36,7 @@ async fn halts_then_resumes(pg: &Fixture, reason: &str, expected: &str) {
 
 #[tokio::test]
 async fn capture_halts_if_the_slot_is_lost_or_the_stored_wal_position_does_not_match_the_server() {
-    let Some(pg) = Fixture::initialized().await else { return };
+    let pg = Fixture::initialized().await;
     for (change, reason, expected) in [
         ("UPDATE outbox.capture_position SET lsn = 'FF/0'", "beyond the end of the WAL", "before during"),
         ("SELECT pg_drop_replication_slot('app')", "slot is missing", "during"),
@@ -55,7 +55,7 @@ async fn capture_halts_if_the_slot_is_lost_or_the_stored_wal_position_does_not_m
 
 #[tokio::test]
 async fn invalidated_slot_halts_capture() {
-    let Some(pg) = Fixture::initialized().await else { return };
+    let pg = Fixture::initialized().await;
     pg.set("max_slot_wal_keep_size", "1MB").await;
     assert!(pg.admin().status().await.unwrap().safe_bytes.is_some());
     while pg.sql("SELECT wal_status FROM pg_replication_slots").await != "lost" {
@@ -66,7 +66,7 @@ async fn invalidated_slot_halts_capture() {
 
 #[tokio::test]
 async fn changed_publication_halts_capture_even_if_reverted() {
-    let Some(pg) = Fixture::initialized().await else { return };
+    let pg = Fixture::initialized().await;
     let replace = format!("ALTER TABLE outboxevent RENAME TO former; {TABLE}");
     for (change, repair) in [
         ("ALTER PUBLICATION app SET (publish = '')", "ALTER PUBLICATION app SET (publish = 'insert')"),
@@ -85,7 +85,7 @@ async fn changed_publication_halts_capture_even_if_reverted() {
 #[tokio::test]
 async fn running_capture_notices_a_dropped_publication_and_an_unlogged_partition() {
     let ddl = format!("{TABLE} PARTITION BY LIST (type); CREATE TABLE rest PARTITION OF outboxevent DEFAULT");
-    let Some(pg) = Fixture::with(logical(), &ddl).await else { return };
+    let pg = Fixture::with(logical(), &ddl).await;
     pg.init().await;
     let capture = pg.capture();
     pg.caught_up().await;
@@ -107,7 +107,7 @@ async fn running_capture_notices_a_dropped_publication_and_an_unlogged_partition
 
 #[tokio::test]
 async fn accepting_a_gap_fails_while_a_source_table_is_missing_from_the_publication() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     for (change, table) in [
         (&*format!("DROP TABLE outboxevent; {TABLE}"), "outboxevent"),
         ("CREATE TABLE child () INHERITS (outboxevent)", "child"),
@@ -125,7 +125,7 @@ async fn accepting_a_gap_fails_while_a_source_table_is_missing_from_the_publicat
 
 #[tokio::test]
 async fn slot_lost_while_capture_is_halted_reports_data_loss_and_requires_force_to_resume() {
-    let Some(pg) = Fixture::initialized().await else { return };
+    let pg = Fixture::initialized().await;
     let capture = pg.capture();
     pg.caught_up().await;
     pg.sql("ALTER PUBLICATION app SET (publish = 'insert')").await;
@@ -157,7 +157,7 @@ async fn transaction_that_the_server_cannot_send_is_skipped_with_an_audit_row() 
          CREATE TYPE unprintable (INPUT = unprintable_in, OUTPUT = unprintable_out, LIKE = integer);
          ALTER TABLE outboxevent ADD unmapped unprintable"
     );
-    let Some(pg) = Fixture::with(logical(), &ddl).await else { return };
+    let pg = Fixture::with(logical(), &ddl).await;
     pg.init().await;
     let operator = Operator::default().with_reason("too large");
     pg.sql(&insert("a")).await;

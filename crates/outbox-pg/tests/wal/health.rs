@@ -3,6 +3,7 @@
 use outbox_pg::operator::Operator;
 use outbox_testkit::proxy::Mode;
 use outbox_testkit::services::postgres::Mode as Shutdown;
+use outbox_testkit::services::postgres::require_major;
 
 use crate::fixture::{Fixture, Running, eventually, insert};
 
@@ -20,7 +21,7 @@ async fn recovers(pg: &Fixture, capture: &Running) {
 
 #[tokio::test]
 async fn unavailable_replication_connection_is_reported() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     assert!(pg.admin().status().await.unwrap().problem.unwrap().contains("no relay is reading"));
     let (proxy, url) = pg.proxy().await;
     pg.config = pg.config.with_url(url);
@@ -37,10 +38,8 @@ async fn unavailable_replication_connection_is_reported() {
 
 #[tokio::test]
 async fn absent_synchronized_standby_is_reported() {
-    let Some(pg) = Fixture::initialized().await else { return };
-    if pg.server.binaries().major < 17 {
-        return;
-    }
+    let pg = Fixture::initialized().await;
+    require_major(&pg.server.url(), 17);
     let (first, second) = (pg.capture(), pg.capture());
     pg.sql("SELECT pg_create_physical_replication_slot('standby')").await;
     pg.set("synchronized_standby_slots", "standby").await;
@@ -55,7 +54,7 @@ async fn absent_synchronized_standby_is_reported() {
 
 #[tokio::test]
 async fn missing_source_column_is_named_by_the_status_and_accept_commands() {
-    let Some(pg) = Fixture::initialized().await else { return };
+    let pg = Fixture::initialized().await;
     let capture = pg.capture();
     pg.sql(&format!("ALTER TABLE outboxevent DROP payload; {}", insert("a"))).await;
     reports(&pg, &capture, "has no column").await;

@@ -12,7 +12,7 @@ async fn committed_inserts_are_copied_in_commit_order() {
         "{TABLE} PARTITION BY LIST (type); CREATE TABLE rest PARTITION OF outboxevent DEFAULT; {}",
         insert("old")
     );
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     pg.config.batch_size = 2;
     pg.init().await;
     let _capture = pg.capture();
@@ -47,7 +47,7 @@ async fn captured_values_do_not_depend_on_the_timezone_datestyle_or_bytea_output
         CREATE TABLE blobs (id text, aggregatetype text, aggregateid text, type text, payload blob, mime text);
         ALTER ROLE postgres SET bytea_output = 'escape'; ALTER ROLE postgres SET timezone = 'Asia/Tokyo';
         ALTER ROLE postgres SET datestyle = 'SQL, DMY'"#;
-    let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
+    let mut pg = Fixture::with(logical(), ddl).await;
     let odd = TableMapping::new("public.Odd \"T").with_event_id("n").with_aggregate_type("a").with_aggregate_id("k");
     let odd = odd.with_event_type("t").with_payload("body").with_created_at("at").with_headers("h");
     let odd = odd.with_header_column("tenant", "tenant").with_tombstone_on_null(true);
@@ -82,7 +82,7 @@ async fn captured_values_do_not_depend_on_the_timezone_datestyle_or_bytea_output
 async fn blank_payloads_and_boolean_headers_are_converted_as_in_debezium() {
     let ddl = "CREATE TABLE t (id serial, aggregatetype text DEFAULT 'o', aggregateid text DEFAULT '1', type text,
                                payload text, urgent boolean)";
-    let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
+    let mut pg = Fixture::with(logical(), ddl).await;
     let table = TableMapping::new("public.t").with_tombstone_on_empty(true).with_header_column("urgent", "urgent");
     pg.config.tables = vec![table];
     pg.init().await;
@@ -96,7 +96,7 @@ async fn blank_payloads_and_boolean_headers_are_converted_as_in_debezium() {
 
 #[tokio::test]
 async fn logical_messages_are_captured_only_if_they_are_transactional_and_have_the_configured_prefix() {
-    let Some(mut pg) = Fixture::with(logical(), "").await else { return };
+    let mut pg = Fixture::with(logical(), "").await;
     pg.config.tables.clear();
     pg.config.message_prefix = Some("outbox".to_owned());
     pg.init().await;
@@ -134,7 +134,7 @@ async fn logical_messages_are_captured_only_if_they_are_transactional_and_have_t
 #[tokio::test]
 async fn invalid_rows_are_copied_in_order_as_defective_events() {
     let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD at timestamptz, ALTER payload TYPE text");
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     pg.config.tables[0].created_at = Some("at".to_owned());
     pg.init().await;
     pg.sql(
@@ -159,7 +159,7 @@ async fn invalid_rows_are_copied_in_order_as_defective_events() {
 
 #[tokio::test]
 async fn column_renamed_mid_transaction_halts_capture_which_resumes_without_loss() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     pg.sql(&format!("{} ALTER TABLE outboxevent RENAME payload TO body; {}", insert("before"), insert("after"))).await;
     pg.capture().halts_with("has no column \"payload\"").await;
     assert_eq!(pg.event_types().await, "before");
@@ -171,7 +171,7 @@ async fn column_renamed_mid_transaction_halts_capture_which_resumes_without_loss
 
 #[tokio::test]
 async fn table_added_to_the_publication_halts_capture_until_it_is_mapped() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     pg.sql("CREATE TABLE second (LIKE outboxevent INCLUDING ALL); ALTER PUBLICATION app ADD TABLE second").await;
     pg.sql(&format!("{} INSERT INTO second (type) VALUES ('b'); {}", insert("a"), insert("c"))).await;
     let error = pg.admin().accept(&Operator::default()).await.unwrap_err().to_string();
@@ -187,7 +187,7 @@ async fn table_added_to_the_publication_halts_capture_until_it_is_mapped() {
 
 #[tokio::test]
 async fn missing_header_column_is_tolerated_only_in_rows_written_before_it_was_added() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     pg.sql(&insert("older")).await;
     pg.sql(&format!("ALTER TABLE outboxevent ADD tenant text DEFAULT 'a'; {}", insert("newer"))).await;
     pg.config.tables = vec![TableMapping::new("public.outboxevent").with_header_column("tenant", "tenant")];
@@ -210,7 +210,7 @@ async fn backfill_and_streaming_convert_domain_types_blank_headers_and_content_t
     let rows = "INSERT INTO t (type, payload, mime, h, urgent) VALUES
         ('vendor', '{}', 'application/vnd.masstransit+json', '', true), ('csv', '7', 'text/csv', ' ', false),
         ('json', '7', 'application/json', NULL, NULL), ('empty', '7', '', NULL, NULL)";
-    let Some(mut pg) = Fixture::with(logical(), &format!("{ddl}; {rows}")).await else { return };
+    let mut pg = Fixture::with(logical(), &format!("{ddl}; {rows}")).await;
     let table = TableMapping::new("public.t").with_content_type("mime").with_headers("h");
     pg.config.tables = vec![table.with_header_column("urgent", "urgent")];
     pg.publish().await;
@@ -241,7 +241,7 @@ async fn capture_stores_the_same_values_whether_it_writes_with_copy_or_insert() 
                     FROM outbox.events JOIN source ON source.id = event_id ORDER BY events.id";
     let mut results = Vec::new();
     for batch_size in [1_000, 100] {
-        let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
+        let mut pg = Fixture::with(logical(), ddl).await;
         pg.config.tables = vec![TableMapping::new("public.source").with_created_at("at").with_headers("h")];
         pg.config.batch_size = batch_size;
         pg.init().await;
@@ -266,7 +266,7 @@ async fn capture_stores_the_same_values_whether_it_writes_with_copy_or_insert() 
 #[tokio::test]
 async fn rows_that_do_not_fit_their_sources_become_defects_that_name_the_field() {
     let ddl = "CREATE TABLE t (id serial, type text, body text, at numeric DEFAULT 86400000.5, due text)";
-    let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
+    let mut pg = Fixture::with(logical(), ddl).await;
     let table = TableMapping::new("public.t")
         .with_source(Field::AggregateType, FieldSource::value("order"))
         .with_source(Field::AggregateId, FieldSource::member("body", ["key"]).or(FieldSource::column("id")))
@@ -295,7 +295,7 @@ async fn rows_that_do_not_fit_their_sources_become_defects_that_name_the_field()
 #[tokio::test]
 async fn only_rows_due_after_their_creation_and_commit_are_scheduled() {
     let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD at timestamptz, ADD due timestamp");
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     let table = TableMapping::new("public.outboxevent").with_created_at("at");
     pg.config.tables = vec![table.with_source(Field::DueAt, FieldSource::column("due"))];
     pg.init().await;
@@ -318,7 +318,7 @@ async fn only_rows_due_after_their_creation_and_commit_are_scheduled() {
 async fn filter_skips_rows_in_the_backfill_and_the_stream() {
     let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD n serial, ADD queue text");
     let rows = "INSERT INTO outboxevent (type, queue) VALUES ('a', 'x'), ('other', 'X'), ('b', 'y'), ('null', NULL)";
-    let Some(mut pg) = Fixture::with(logical(), &format!("{ddl}; {rows}")).await else { return };
+    let mut pg = Fixture::with(logical(), &format!("{ddl}; {rows}")).await;
     pg.config.tables[0].filter = Some(RowFilter::new("queue", ["x", "y"]));
     pg.publish().await;
     let start = Start::Backfill { order_by: "n".to_owned(), since: None };
@@ -333,7 +333,7 @@ async fn filter_skips_rows_in_the_backfill_and_the_stream() {
 #[tokio::test]
 async fn init_refuses_a_column_whose_type_does_not_suit_its_source() {
     let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD n bigint, ADD at timestamptz");
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     pg.publish().await;
     for (field, source, expected) in [
         (Field::DueAt, FieldSource::column("n"), "mapped to due_at but is neither a timestamp nor text; set epoch"),

@@ -2,6 +2,7 @@
 
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::Start;
+use outbox_testkit::services::postgres::require_major;
 use sqlx::Executor as _;
 
 use crate::fixture::{Fixture, TABLE, insert, logical};
@@ -11,7 +12,7 @@ async fn setup_script_runs_without_a_superuser() {
     let roles = "CREATE ROLE app; CREATE ROLE ready REPLICATION; CREATE ROLE managed;
         GRANT CREATE ON DATABASE postgres TO app; GRANT USAGE ON SCHEMA outbox TO app;
         ALTER TABLE outboxevent OWNER TO app; ALTER TABLE outbox.capture_position OWNER TO app";
-    let Some(mut pg) = Fixture::with(logical(), &format!("{TABLE}; {roles}")).await else { return };
+    let mut pg = Fixture::with(logical(), &format!("{TABLE}; {roles}")).await;
     for (login, preparation) in [
         ("ready", "SELECT"),
         ("managed", "CREATE ROLE rds_replication; GRANT rds_replication TO app WITH ADMIN OPTION"),
@@ -26,10 +27,8 @@ async fn setup_script_runs_without_a_superuser() {
 
 #[tokio::test]
 async fn transaction_timeout_does_not_end_a_backfill() {
-    let Some(mut pg) = Fixture::with(logical(), &format!("{TABLE}; {}", insert("old"))).await else { return };
-    if pg.server.binaries().major < 17 {
-        return;
-    }
+    let mut pg = Fixture::with(logical(), &format!("{TABLE}; {}", insert("old"))).await;
+    require_major(&pg.server.url(), 17);
     pg.config.batch_size = 1;
     pg.publish().await;
     pg.sql("ALTER DATABASE postgres SET transaction_timeout = '2s'").await;
@@ -48,7 +47,7 @@ async fn transaction_timeout_does_not_end_a_backfill() {
 #[tokio::test]
 async fn changing_the_owner_of_a_table_or_publication_does_not_halt_capture() {
     let ddl = format!("{TABLE}; CREATE ROLE first; CREATE ROLE second; ALTER TABLE outboxevent OWNER TO second");
-    let Some(pg) = Fixture::with(logical(), &ddl).await else { return };
+    let pg = Fixture::with(logical(), &ddl).await;
     pg.init().await;
     for change in [
         "ALTER PUBLICATION app OWNER TO first",

@@ -21,7 +21,7 @@ async fn interrupt(pg: &Fixture, start: &Start, at: fn(&InitProgress) -> bool) {
 #[tokio::test]
 async fn interrupted_backfill_under_writes_copies_each_row_once() {
     let ddl = format!("{TABLE}; INSERT INTO outboxevent (type) SELECT generate_series(6, 1, -1)");
-    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    let mut pg = Fixture::with(logical(), &ddl).await;
     pg.config.batch_size = 2;
     pg.publish().await;
     pg.sql("ALTER TABLE outbox.events ADD CHECK (event_type <> '4' OR payload IS NULL)").await;
@@ -47,7 +47,7 @@ async fn interrupted_backfill_under_writes_copies_each_row_once() {
 
 #[tokio::test]
 async fn interrupted_slot_handover_resumes_where_the_previous_consumer_stopped() {
-    let Some(pg) = Fixture::with(logical(), TABLE).await else { return };
+    let pg = Fixture::with(logical(), TABLE).await;
     pg.publish().await;
     let (start, operator) = (Start::AfterSlot("previous".to_owned()), Operator::default());
     assert!(
@@ -81,7 +81,7 @@ async fn interrupted_slot_handover_resumes_where_the_previous_consumer_stopped()
 
 #[tokio::test]
 async fn removing_capture_stops_it_and_init_works_after_the_position_table_is_truncated() {
-    let Some(mut pg) = Fixture::initialized().await else { return };
+    let mut pg = Fixture::initialized().await;
     let (admin, operator, capture) = (pg.admin(), Operator::default(), pg.capture());
     pg.sql(&format!("SET LOCAL synchronous_commit = off; {}", insert("a"))).await;
     pg.caught_up().await;

@@ -4,13 +4,13 @@ use outbox_core::{ErrorKind, Publisher};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, shared_url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_login_is_reported_as_unavailable_without_the_password() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let (scheme, rest) = url.split_once("://").unwrap();
     let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
     let wrong = RabbitMqConfig::new(format!("{scheme}://nobody:hunter2@{address}"), "x");
@@ -33,8 +33,7 @@ async fn rejected_login_is_reported_as_unavailable_without_the_password() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
 async fn publisher_needs_only_write_permission_on_the_exchange() {
-    let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
-    let Some(node) = node else { return };
+    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
     let broker = Broker::bound(&node.url(), Kind::Quorum).await;
     tokio::task::block_in_place(|| {
         node.ctl(&["add_user", "relay", "hunter2"]).unwrap();

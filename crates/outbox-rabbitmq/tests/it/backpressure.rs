@@ -9,16 +9,16 @@ use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE, PATIENCE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, until, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, shared_url, until};
 
 /// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_to_a_full_queue_are_reported_as_throttled_until_it_is_drained() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     for kind in Kind::ALL {
         let broker = Broker::bare(&url).await;
         broker.declare_exchange(&[]).await;
@@ -60,8 +60,7 @@ async fn publishes_to_a_full_queue_are_reported_as_throttled_until_it_is_drained
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
 async fn only_publishes_routed_to_an_unresponsive_queue_fail_on_private_broker() {
-    let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
-    let Some(node) = node else { return };
+    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
     let publisher = RabbitMqPublisher::connect(broker.config().with_confirm_timeout(Duration::from_secs(1))).unwrap();
     let batch = events(3);
@@ -96,8 +95,7 @@ async fn only_publishes_routed_to_an_unresponsive_queue_fail_on_private_broker()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_are_reported_as_throttled_immediately_while_the_broker_blocks_the_connection() {
-    let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
-    let Some(node) = node else { return };
+    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
     let config = broker.config().with_confirm_timeout(HOUR);
     let publisher = RabbitMqPublisher::connect(config).unwrap();
@@ -138,8 +136,7 @@ async fn publishes_are_reported_as_throttled_immediately_while_the_broker_blocks
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
 async fn blocked_connection_stays_open_after_publishes_time_out_on_private_broker() {
-    let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
-    let Some(node) = node else { return };
+    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
     let proxy = FaultProxy::start(format!("127.0.0.1:{}", node.port())).await.unwrap();
     let mut config = broker.config();
@@ -167,7 +164,7 @@ async fn blocked_connection_stays_open_after_publishes_time_out_on_private_broke
 /// lapin writes frames in submission order, so a request to open a channel waits behind earlier messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_network_is_reported_as_throttling_and_causes_no_reconnect() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let proxy = FaultProxy::start(url.rsplit_once('@').unwrap().1.split('/').next().unwrap()).await.unwrap();
     let mut config = broker.config().with_confirm_timeout(PATIENCE).with_connect_timeout(Duration::from_secs(1));

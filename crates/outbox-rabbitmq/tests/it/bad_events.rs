@@ -4,7 +4,7 @@ use outbox_core::{Envelope, ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::proxy::FaultProxy;
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, shared_url};
 
 /// Creates a publisher behind a proxy that counts its connections.
 async fn proxied_publisher(broker: &Broker) -> (FaultProxy, RabbitMqPublisher) {
@@ -20,7 +20,7 @@ type InvalidCase = (fn(&mut Envelope), &'static str);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_event_is_rejected_without_affecting_batch_or_connection() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Quorum).await;
     let (proxy, publisher) = proxied_publisher(&broker).await;
     let kinds: [InvalidCase; 6] = [
@@ -59,7 +59,7 @@ async fn invalid_event_is_rejected_without_affecting_batch_or_connection() {
 /// AMQP header names and values are length-prefixed, so their content cannot inject another header.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusual_headers_arrive_unchanged_without_injection() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let (proxy, publisher) = proxied_publisher(&broker).await;
     let long = "v".repeat(70_000);
@@ -97,7 +97,7 @@ async fn unusual_headers_arrive_unchanged_without_injection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn event_headers_cannot_override_system_headers() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let (proxy, publisher) = proxied_publisher(&broker).await;
     let names = ["message-id", "message_id", "Event-ID", "event-id", "CONTENT-TYPE", "x-death", "Nats-Msg-Id", "type"];

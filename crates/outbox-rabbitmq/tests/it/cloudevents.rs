@@ -6,9 +6,9 @@ use std::process::Command;
 use lapin::options::BasicGetOptions;
 use outbox_core::wire::Format;
 use outbox_rabbitmq::{RabbitMqPublisher, receive};
-use outbox_testkit::services::{install, process, require_or_skip};
+use outbox_testkit::services::{install, process, require};
 
-use crate::fixture::{Broker, Kind, events, publish_until_confirmed, url};
+use crate::fixture::{Broker, Kind, events, publish_until_confirmed, shared_url};
 
 const READER: &str = "import json, sys
 from cloudevents.core.bindings.rabbitmq import RabbitMQMessage, from_rabbitmq
@@ -18,8 +18,8 @@ print(event.get_id(), event.get_data()['number'])";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn python_sdk_reads_cloudevents_with_the_ce_header_prefix() {
-    let Some(url) = url() else { return };
-    let Some(sdk) = require_or_skip("cloudevents-sdk", install::cloudevents_sdk(&|_| {})) else { return };
+    let url = shared_url();
+    let sdk = require("cloudevents-sdk", install::cloudevents_sdk(&|_| {}));
     let (broker, format, event) =
         (Broker::bound(&url, Kind::Classic).await, "cloudevents".parse::<Format>().unwrap(), events(1).remove(0));
     let config = broker.config().with_format(format.clone()).with_cloudevents_prefix("ce-");

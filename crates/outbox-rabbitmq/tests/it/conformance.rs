@@ -11,7 +11,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::Mutex;
 
-use crate::fixture::{Broker, Kind, url};
+use crate::fixture::{Broker, Kind, shared_url};
 
 mod classic {
     outbox_testkit::publisher_suite!(super::classic_queue);
@@ -34,9 +34,9 @@ async fn quorum_queue() -> Option<Harness> {
 }
 
 async fn harness(kind: Kind) -> Option<Harness> {
-    let url = url()?;
-    let (_, authority) = url.split_once("://")?;
-    let host = authority.split('/').next()?.rsplit('@').next()?;
+    let url = shared_url();
+    let (_, authority) = url.split_once("://").unwrap();
+    let host = authority.split('/').next().unwrap().rsplit('@').next().unwrap();
     let proxy = FaultProxy::start(host).await.unwrap();
     let broker = Broker::bound(&url, kind).await;
     let config = RabbitMqConfig::new(proxy.url_for(&url), &broker.exchange).with_max_message_bytes(MAX_MESSAGE_BYTES);

@@ -8,7 +8,9 @@ use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use tokio::runtime::Handle;
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, until, url};
+use crate::fixture::{
+    Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, shared_url, until,
+};
 
 const ATTEMPTS: usize = 50;
 /// The shortest timeout that the configuration accepts.
@@ -30,7 +32,7 @@ async fn assert_no_task_leak(case: &str, config: RabbitMqConfig, attempts: usize
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_connection_attempts_leak_no_tasks() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let no_vhost = RabbitMqConfig::new(format!("{}/no-such-vhost", url.rsplit_once('/').unwrap().0), "x");
     assert_no_task_leak("rejected login", no_vhost, 5).await;
 
@@ -56,7 +58,7 @@ async fn timed_out_connection_attempts_leak_no_tasks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn url_list_fails_over_to_the_next_node() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let address = url.split('/').nth(2).unwrap().rsplit('@').next().unwrap();
     let (first, second) = (FaultProxy::start(address).await.unwrap(), FaultProxy::start(address).await.unwrap());
@@ -82,7 +84,7 @@ fn malformed_url_list_is_rejected_without_leaking_the_password() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_errors_explain_common_url_mistakes() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let authority = url.split('/').nth(2).unwrap();
     let report = async |url| {
         RabbitMqPublisher::connect(RabbitMqConfig::new(url, "")).unwrap().check().await.unwrap_err().report()
@@ -99,7 +101,7 @@ async fn connection_errors_explain_common_url_mistakes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_uses_a_connection_supplied_by_the_application_until_the_publisher_is_closed() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let connection = Connection::connect(&url, ConnectionProperties::default()).await.unwrap();
     let publisher = RabbitMqPublisher::from_client(connection, broker.config()).unwrap();
@@ -113,7 +115,7 @@ async fn publisher_uses_a_connection_supplied_by_the_application_until_the_publi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_reconnects_after_original_runtime_shuts_down() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let short = Duration::from_millis(1500);
     let config = broker.config().with_confirm_timeout(short).with_connect_timeout(short);

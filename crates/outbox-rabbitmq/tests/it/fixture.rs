@@ -16,7 +16,7 @@ use uuid::Uuid;
 pub(crate) use outbox_fixtures::publishing::{
     arrived_ids, error, events, ids, publish, publish_until_confirmed, until,
 };
-pub(crate) use outbox_fixtures::rabbitmq::{Kind, url};
+pub(crate) use outbox_fixtures::rabbitmq::{Kind, shared_url};
 
 /// An exchange and a queue whose names are unique to one test.
 pub(crate) struct Broker(Topology);

@@ -16,7 +16,7 @@ use outbox_core::{Envelope, Publisher};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep_until};
 
@@ -37,8 +37,7 @@ const FLOOD: u32 = 1_000_000;
 #[ignore = "benchmark; needs an idle machine"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn measure_latency_and_throughput_by_channel_count() {
-    let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
-    let Some(node) = node else { return };
+    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
     // Test nodes have a low memory watermark. Raise it so that a memory alarm does not distort the results.
     tokio::task::block_in_place(|| node.unblock_memory()).unwrap();
     println!("queue  delay ms  channels  p50/p95/p99 ms at 100/s  500/s                 2000/s                unpaced");

@@ -3,13 +3,13 @@
 use outbox_core::{ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, shared_url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_events_with_an_invalid_header_name_or_content_type_are_rejected() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let publisher = broker.publisher();
     let mut batch = events(7);
@@ -34,7 +34,7 @@ async fn only_events_with_an_invalid_header_name_or_content_type_are_rejected() 
 /// The largest frame that the publisher allows must therefore be one that the broker accepts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn headers_up_to_frame_max_are_accepted() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let publisher = broker.publisher();
     let (mut passes, mut too_large) = (100_000, 140_000);
@@ -64,8 +64,7 @@ async fn headers_up_to_frame_max_are_accepted() {
 /// When the broker's size limit is below `max_message_bytes`, it closes the channel without identifying the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_event_over_the_broker_size_limit_is_rejected() {
-    let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
-    let Some(node) = node else { return };
+    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
     // RabbitMQ 3.10 reads the limit from the application environment; RabbitMQ 4 caches it in a persistent term.
     let set_limit =
         "application:set_env(rabbit, max_message_size, 50000), persistent_term:put(max_message_size, 50000).";

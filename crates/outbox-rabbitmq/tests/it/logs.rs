@@ -8,7 +8,7 @@ use outbox_core::{ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::fixture::{Broker, Kind, error, events, publish, url};
+use crate::fixture::{Broker, Kind, error, events, publish, shared_url};
 
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
@@ -27,7 +27,7 @@ impl Write for Log {
 /// test uses an application-supplied connection, for which lapin's logs are not suppressed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returned_message_payload_is_not_logged() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let log = Log::default();
     let writer = log.clone();
     // lapin logs on its own thread, so the subscriber must be global.

@@ -7,12 +7,12 @@ use outbox_core::{Envelope, ErrorKind, Outcome, Publisher};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, until};
 
-fn node() -> Option<RabbitMq> {
-    tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()))
+fn node() -> RabbitMq {
+    tokio::task::block_in_place(|| require("amqp", RabbitMq::start()))
 }
 
 fn kill_and_restart(node: &mut RabbitMq) {
@@ -36,7 +36,7 @@ async fn publish_parts(publisher: &RabbitMqPublisher, all: &[Envelope]) -> Vec<(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs with --full"]
 async fn events_in_durable_queues_survive_a_broker_crash_and_a_lost_transient_queue_is_reported() {
-    let Some(mut node) = node() else { return };
+    let mut node = node();
     let bound = [Broker::bound(&node.url(), Kind::Classic).await, Broker::bound(&node.url(), Kind::Quorum).await];
     // RabbitMQ 3.10 persists a new quorum queue's metadata only after several seconds. A crash before then loses the
     // queue and its confirmed messages. This test is about established queues, so restart cleanly first.

@@ -5,7 +5,7 @@ use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fixture::url;
+use crate::fixture::shared_url;
 
 /// Forwards one connection and clears the `passive` flag of each `exchange.declare`.
 async fn forward(listener: TcpListener, broker: String) -> std::io::Result<()> {
@@ -28,7 +28,7 @@ async fn forward(listener: TcpListener, broker: String) -> std::io::Result<()> {
 /// Every RabbitMQ version responds to a non-passive declare of a new `amq.` exchange with `ACCESS_REFUSED`.
 #[tokio::test(flavor = "multi_thread")]
 async fn health_check_succeeds_when_the_broker_denies_permission_to_declare_the_exchange() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = url.split('/').nth(2).unwrap().rsplit('@').next().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = RabbitMqConfig::new(url.replace(broker, &listener.local_addr().unwrap().to_string()), "amq.reserved");

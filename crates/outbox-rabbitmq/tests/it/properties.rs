@@ -4,11 +4,11 @@ use lapin::options::BasicGetOptions;
 use outbox_core::ErrorKind;
 use outbox_rabbitmq::RabbitMqPublisher;
 
-use crate::fixture::{Broker, Kind, error, events, publish, url};
+use crate::fixture::{Broker, Kind, error, events, publish, shared_url};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_headers_become_amqp_properties_and_only_events_with_invalid_values_are_rejected() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     assert!(RabbitMqPublisher::connect(broker.config().with_properties_from_headers(["user_id"])).is_err());
     let config = broker.config().with_properties_from_headers(["correlation_id", "reply_to", "priority", "expiration"]);

@@ -4,13 +4,13 @@ use lapin::types::AMQPValue;
 use outbox_core::{Envelope, ErrorKind, Publisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, shared_url};
 
 /// With 100 messages in flight, lapin can attach a return to another message's confirm, so returns must be matched by
 /// message ID. Trying many positions with persistent messages makes that mismatch certain to occur.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_unroutable_event_of_a_batch_fails() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     for kind in Kind::ALL {
         let broker = Broker::bound(&url, kind).await;
         let publisher = broker.publisher();
@@ -37,7 +37,7 @@ async fn only_the_unroutable_event_of_a_batch_fails() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unroutable_events_are_identified_across_concurrent_calls() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Quorum).await;
     let publisher = std::sync::Arc::new(broker.publisher());
     let mut calls = tokio::task::JoinSet::new();
@@ -60,7 +60,7 @@ async fn unroutable_events_are_identified_across_concurrent_calls() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publish_fails_while_exchange_has_no_binding() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bare(&url).await;
     broker.declare_exchange(&[]).await;
     broker.declare_queue(Kind::Classic, &[]).await;
@@ -85,7 +85,7 @@ async fn publish_fails_while_exchange_has_no_binding() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publish_succeeds_through_alternate_exchange_with_bound_queue() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bare(&url).await;
     let alternate = format!("{}-alternate", broker.exchange);
     broker.declare_fanout_exchange(&alternate).await;
@@ -103,7 +103,7 @@ async fn publish_succeeds_through_alternate_exchange_with_bound_queue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_exchange_routes_by_queue_name() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bare(&url).await;
     broker.declare_queue(Kind::Classic, &[]).await;
     let mut config = broker.config().with_topic(&broker.queue);

@@ -9,7 +9,7 @@ use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::rabbitmq::{ClientCertificates, RabbitMq, Tls};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use tempfile::TempDir;
 
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish};
@@ -30,13 +30,13 @@ struct TlsFixture {
 }
 
 impl TlsFixture {
-    async fn start(clients: ClientCertificates) -> Option<Self> {
+    async fn start(clients: ClientCertificates) -> Self {
         let authority = Authority::new();
         let Identity { cert_pem, key_pem } = authority.issue("localhost", Validity::Valid);
         let tls = Tls { ca_pem: &authority.pem(), cert_pem: &cert_pem, key_pem: &key_pem, clients };
-        let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start_with_tls(&tls)))?;
+        let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start_with_tls(&tls)));
         let broker = Broker::bound(&node.url(), Kind::Classic).await;
-        Some(Self { node, broker, authority, files: TempDir::new().unwrap() })
+        Self { node, broker, authority, files: TempDir::new().unwrap() }
     }
 
     fn file(&self, name: &str, pem: &str) -> PathBuf {
@@ -88,7 +88,7 @@ async fn assert_refused(case: &str, config: RabbitMqConfig, cause: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reject_invalid_broker_certificate() {
-    let Some(fixture) = TlsFixture::start(ClientCertificates::Ignored).await else { return };
+    let fixture = TlsFixture::start(ClientCertificates::Ignored).await;
     fixture.assert_accepted(fixture.config()).await;
     assert_invalid_files_are_named(&fixture).await;
 
@@ -109,7 +109,7 @@ async fn reject_invalid_broker_certificate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutual_tls_requires_valid_client_certificate() {
-    let Some(fixture) = TlsFixture::start(ClientCertificates::Required).await else { return };
+    let fixture = TlsFixture::start(ClientCertificates::Required).await;
     let client =
         |authority: &Authority, validity| fixture.with_client(fixture.config(), &authority.issue("relay", validity));
     fixture.assert_accepted(client(&fixture.authority, Validity::Valid)).await;
@@ -136,7 +136,7 @@ async fn assert_invalid_files_are_named(fixture: &TlsFixture) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
 async fn publisher_uses_application_crypto_provider_and_installs_none() {
-    let Some(fixture) = TlsFixture::start(ClientCertificates::Ignored).await else { return };
+    let fixture = TlsFixture::start(ClientCertificates::Ignored).await;
     fixture.assert_accepted(fixture.config()).await;
     let provider = InstalledProvider::install();
     fixture.assert_accepted(fixture.config()).await;

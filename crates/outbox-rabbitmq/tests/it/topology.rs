@@ -4,11 +4,11 @@ use outbox_core::{ErrorKind, Publisher};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, shared_url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_exchange_is_reported_as_misconfigured_until_declared() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bare(&url).await;
     let publisher = broker.publisher();
     let batch = events(300);
@@ -39,7 +39,7 @@ async fn missing_exchange_is_reported_as_misconfigured_until_declared() {
 /// every two seconds, the connection's 2047 IDs run out in about an hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_check_recovers_after_channel_ids_are_exhausted() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bare(&url).await;
     let config = RabbitMqConfig::new(format!("{url}?channel_max=10"), &broker.exchange);
     let publisher = RabbitMqPublisher::connect(config.with_channels(4)).unwrap();
@@ -55,7 +55,7 @@ async fn health_check_recovers_after_channel_ids_are_exhausted() {
 /// The health check must still succeed when the publisher has opened as many channels as the broker allows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_beyond_the_channel_limit_are_reported_as_throttled_and_the_health_check_passes() {
-    let Some(url) = url() else { return };
+    let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let config = RabbitMqConfig::new(format!("{url}?channel_max=2"), &broker.exchange).with_channels(4);
     let publisher = RabbitMqPublisher::connect(config).unwrap();

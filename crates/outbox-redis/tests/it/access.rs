@@ -1,7 +1,7 @@
 //! ACL logins, permissions and TLS.
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_fixtures::redis::{own_server, own_server_with};
+use outbox_fixtures::redis::{private_server, private_server_with};
 use outbox_redis::RedisConfig;
 use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::redis::{Options, Tls};
@@ -14,7 +14,7 @@ const RULES: &str = "~events:* ~{events:* +eval +evalsha +xadd +xlen +sadd +smis
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let admin = format!("{}/2", server.url());
     run(&admin, &format!("ACL SETUSER relay on >p@ss {RULES}")).await;
     let url = admin.replace("://", "://relay:p%40ss@");
@@ -40,7 +40,7 @@ async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_names_a_missing_command() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let admin = server.url();
     let url = admin.replace("://", "://relay:pass@");
     for stream in ["events:orders", "events:{aggregate_type}"] {
@@ -62,7 +62,7 @@ async fn check_names_a_missing_command() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_or_wrong_password_is_misconfigured() {
-    let Some(server) = own_server_with(&["--requirepass", "right"]) else { return };
+    let server = private_server_with(&["--requirepass", "right"]);
     for (login, code) in [("://", "NOAUTH"), ("://:wrong@", "WRONGPASS")] {
         let publisher = connect(RedisConfig::new(server.url().replace("://", login), "orders"));
         assert_refused(&publisher, ErrorKind::Misconfigured, None, code).await;
@@ -74,7 +74,7 @@ async fn tls_verifies_both_sides() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
     let tls = Tls { cert_pem: identity.cert_pem, key_pem: identity.key_pem, client_ca_pem: Some(authority.pem()) };
-    let Some(server) = own_server(Options { tls: Some(tls), ..Options::default() }) else { return };
+    let server = private_server(Options { tls: Some(tls), ..Options::default() });
     let file = |name: &str, text: &str| {
         let path = server.dir().join(name);
         std::fs::write(&path, text).unwrap();

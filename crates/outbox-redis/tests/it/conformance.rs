@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Publisher};
-use outbox_fixtures::redis::{Entry, own_server_with, read_stream};
+use outbox_fixtures::redis::{Entry, private_server_with, read_stream};
 use outbox_redis::RedisConfig;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness};
@@ -27,7 +27,7 @@ const STREAM: &str = "events";
 
 async fn server_behind_a_proxy() -> Option<Harness> {
     // Use a dedicated server with a password, so that the suite can check redaction.
-    let server = own_server_with(&["--requirepass", PASSWORD, "--appendonly", "no"])?;
+    let server = private_server_with(&["--requirepass", PASSWORD, "--appendonly", "no"]);
     let url = server.url().replace("://", &format!("://:{PASSWORD}@"));
     let proxy = FaultProxy::start(format!("127.0.0.1:{}", server.port())).await.unwrap();
     Some(Harness { _server: server, url, proxy })

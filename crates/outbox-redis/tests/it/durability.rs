@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::{Envelope, ErrorKind};
-use outbox_fixtures::redis::{command, own_server_with};
+use outbox_fixtures::redis::{command, private_server_with};
 use outbox_redis::RedisConfig;
 
 use crate::fixture::{assert_error, assert_refused, connect, duplicates, events, ids, publish, run, stored_ids};
@@ -22,7 +22,7 @@ async fn assert_resend_is_unconfirmed(config: &RedisConfig, sent: &[Envelope]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_aof_acknowledges_only_synced_events() {
-    let Some(server) = own_server_with(&["--appendfsync", "no"]) else { return };
+    let server = private_server_with(&["--appendfsync", "no"]);
     let (url, sent) = (server.url(), events(1));
     let config = RedisConfig::new(&url, "orders").with_wait_aof(true).with_timeout(LONG);
     assert_resend_is_unconfirmed(&config, &sent).await;
@@ -32,15 +32,15 @@ async fn wait_aof_acknowledges_only_synced_events() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_aof_requires_an_append_only_file() {
-    let Some(server) = own_server_with(&["--appendonly", "no"]) else { return };
+    let server = private_server_with(&["--appendonly", "no"]);
     let publisher = connect(RedisConfig::new(server.url(), "orders").with_wait_aof(true));
     assert_refused(&publisher, ErrorKind::Misconfigured, None, "appendonly").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_replicas_acknowledges_only_replicated_events() {
-    let Some(primary) = own_server_with(&[]) else { return };
-    let Some(replica) = own_server_with(&["--replicaof", "127.0.0.1", &primary.port().to_string()]) else { return };
+    let primary = private_server_with(&[]);
+    let replica = private_server_with(&["--replicaof", "127.0.0.1", &primary.port().to_string()]);
     let (url, sent) = (primary.url(), events(2));
     assert_eq!(command::<u32>(&url, &["WAIT", "1", "50000"]).await, 1);
     let config = RedisConfig::new(&url, "orders").with_wait_replicas(1).with_timeout(LONG);
@@ -56,7 +56,7 @@ async fn wait_replicas_acknowledges_only_replicated_events() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_that_can_evict_streams_is_refused_unless_allowed() {
-    let Some(server) = own_server_with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]) else { return };
+    let server = private_server_with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
     let config = RedisConfig::new(server.url(), "orders");
     let publisher = connect(config.clone());
     assert_refused(&publisher, ErrorKind::Misconfigured, None, "maxmemory-policy allkeys-lru").await;

@@ -3,18 +3,18 @@
 use std::net::TcpListener;
 
 use outbox_core::ErrorKind;
-use outbox_fixtures::redis::own_server_with;
+use outbox_fixtures::redis::private_server_with;
 use outbox_redis::RedisConfig;
 
 use crate::fixture::{assert_refused, connect, duplicates, events, ids, run, stored_ids};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_writes_are_outages_and_store_nothing() {
-    let Some(primary) = own_server_with(&[]) else { return };
+    let primary = private_server_with(&[]);
     let follow = format!("REPLICAOF 127.0.0.1 {}", primary.port());
     // The primary refuses the replica, which therefore never loads data.
     run(&primary.url(), "CONFIG SET requirepass unknown").await;
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let url = server.url();
     let publisher = connect(RedisConfig::new(&url, "orders"));
     let mut stored = Vec::new();
@@ -37,7 +37,7 @@ async fn refused_writes_are_outages_and_store_nothing() {
 async fn cluster_mode_is_refused() {
     // The default cluster port, the client port plus 10,000, may be out of range.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
-    let Some(server) = own_server_with(&["--cluster-enabled", "yes", "--cluster-port", &port]) else { return };
+    let server = private_server_with(&["--cluster-enabled", "yes", "--cluster-port", &port]);
     for stream in ["orders", "{aggregate_type}"] {
         let publisher = connect(RedisConfig::new(server.url(), stream));
         assert_refused(&publisher, ErrorKind::Misconfigured, None, "Redis Cluster is not supported").await;

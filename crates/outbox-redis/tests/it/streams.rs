@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Payload, Publisher};
-use outbox_fixtures::redis::{command, own_server_with, read_stream};
+use outbox_fixtures::redis::{command, private_server_with, read_stream};
 use outbox_redis::{DEFAULT_DEDUP_WINDOW, RedisConfig};
 
 use crate::fixture::{assert_error, connect, duplicates, event, events, ids, publish, run, stored_ids};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicates_are_dropped_across_publishers_and_within_a_batch() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(3));
     let config = RedisConfig::new(&url, "orders");
     assert_eq!(duplicates(&connect(config.clone()), &sent[..1]).await, [false]);
@@ -23,7 +23,7 @@ async fn duplicates_are_dropped_across_publishers_and_within_a_batch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn event_id_is_remembered_for_one_rotation_but_not_two() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(2));
     let publisher = connect(RedisConfig::new(&url, "orders"));
     // A set's age is derived from its expiry.
@@ -40,7 +40,7 @@ async fn event_id_is_remembered_for_one_rotation_but_not_two() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zero_window_turns_deduplication_off() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(1));
     let publisher = connect(RedisConfig::new(&url, "orders").with_dedup_window(Duration::ZERO));
     assert!(!publisher.capabilities().deduplicates);
@@ -52,7 +52,7 @@ async fn zero_window_turns_deduplication_off() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn script_is_sent_only_when_the_server_lacks_it() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let url = server.url();
     let publisher = connect(RedisConfig::new(&url, "orders"));
     assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
@@ -62,7 +62,7 @@ async fn script_is_sent_only_when_the_server_lacks_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn max_len_trims_the_oldest_entries() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(1000));
     let publisher = connect(RedisConfig::new(&url, "orders").with_max_len(150));
     assert!(!duplicates(&publisher, &sent).await.contains(&true));
@@ -73,7 +73,7 @@ async fn max_len_trims_the_oldest_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failure_stores_a_prefix_and_remembers_only_its_ids() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(4));
     // Leave room for two more entry IDs.
     run(&url, &format!("XADD orders MAXLEN 0 {}-{} field value", u64::MAX, u64::MAX - 2)).await;
@@ -91,7 +91,7 @@ async fn failure_stores_a_prefix_and_remembers_only_its_ids() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_script_call_stops_the_calls_pipelined_after_it() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(1000));
     for millis in 1..=30 {
         let stream = format!("orders-{millis}");
@@ -110,7 +110,7 @@ async fn failed_script_call_stops_the_calls_pipelined_after_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_batches_keep_their_order_when_scripts_are_flushed_and_tokens_expire() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let url = server.url();
     for (stream, window) in [("long", DEFAULT_DEDUP_WINDOW), ("short", Duration::from_millis(1))] {
         let (publisher, sent) = (connect(RedisConfig::new(&url, stream).with_dedup_window(window)), events(5000));
@@ -124,7 +124,7 @@ async fn large_batches_keep_their_order_when_scripts_are_flushed_and_tokens_expi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_keep_their_own_fields_among_different_entries_and_duplicates() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let (url, mut sent, mut rng) = (server.url(), events(600), fastrand::Rng::with_seed(7));
     for event in &mut sent {
         let mut text = || ["", "1", "a", "b", "{}"][rng.usize(..5)].to_owned();
@@ -150,7 +150,7 @@ async fn entries_keep_their_own_fields_among_different_entries_and_duplicates() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_stream_holds_back_only_its_aggregates() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let url = server.url();
     run(&url, "SET bad text").await;
     let sent = [event("1", "bad"), event("1", "good"), event("2", "good")];
@@ -163,7 +163,7 @@ async fn failing_stream_holds_back_only_its_aggregates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn headers_are_limited_and_cannot_replace_the_payload() {
-    let Some(server) = own_server_with(&[]) else { return };
+    let server = private_server_with(&[]);
     let url = server.url();
     let mut sent = [event("1", "placed"), event("2", "placed")];
     sent[0].headers = (0..1000).map(|number| (format!("h{number}"), String::new())).collect();

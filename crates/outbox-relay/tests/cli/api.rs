@@ -1,6 +1,6 @@
 //! The HTTP API of a running relay, compared with the equivalent CLI commands.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use serde_json::{Value, json};
 
 use crate::api_client::Client;
@@ -36,7 +36,7 @@ fn without_durations(mut value: Value) -> Value {
 
 #[test]
 fn api_matches_cli_output_and_applies_changes() {
-    let Some(db) = test_database_or_skip("cli_api") else { return };
+    let db = require_database("cli_api");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let run = |args: &[&str]| relay(directory.path(), &[args, &["--output", "json"]].concat(), &env, "");
@@ -119,7 +119,7 @@ fn api_matches_cli_output_and_applies_changes() {
 
 #[test]
 fn configured_token_is_required_and_never_displayed() {
-    let Some(db) = test_database_or_skip("cli_api_token") else { return };
+    let db = require_database("cli_api_token");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("token");
     std::fs::write(&file, "geheim-0123456789\n").unwrap();

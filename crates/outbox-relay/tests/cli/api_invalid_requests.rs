@@ -1,6 +1,6 @@
 //! Malformed requests derived from the OpenAPI document. Each must get a useful error and leave the relay running.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use serde_json::{Value, json};
 
 use crate::api_client::{Client, Response};
@@ -47,7 +47,7 @@ fn assert_descriptive(api: &Client, method: &str, path: &str, response: &Respons
 
 #[test]
 fn malformed_requests_get_descriptive_client_errors() {
-    let Some(db) = test_database_or_skip("cli_api_hostile") else { return };
+    let db = require_database("cli_api_hostile");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));

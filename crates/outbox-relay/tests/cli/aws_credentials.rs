@@ -6,7 +6,7 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, Uri};
 use axum::response::IntoResponse as _;
 use axum::{Json, Router};
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -41,7 +41,7 @@ const SSO_CACHE: &str = ".aws/sso/cache/e60b6dc4736695d6447692fb7151e3de39229d9f
 #[test]
 fn sqs_requests_are_signed_with_credentials_from_credential_process() {
     let files = [(".aws/config", "[default]\ncredential_process = cat process.json\n"), ("process.json", PROCESS)];
-    let Some(requests) = check_connection("cli_aws_process", &files) else { return };
+    let requests = check_connection("cli_aws_process", &files);
     assert!(requests.contains("Credential=PROCESSKEY/"), "{requests}");
 }
 
@@ -49,7 +49,7 @@ fn sqs_requests_are_signed_with_credentials_from_credential_process() {
 fn sqs_requests_are_signed_with_credentials_from_an_sso_session() {
     let token = r#"{"accessToken":"cached-sso-token","expiresAt":"2100-01-01T00:00:00Z"}"#;
     let files = [(".aws/config", SSO_PROFILE), (SSO_CACHE, token)];
-    let Some(requests) = check_connection("cli_aws_sso", &files) else { return };
+    let requests = check_connection("cli_aws_sso", &files);
     assert!(requests.contains("cached-sso-token") && requests.contains("Credential=SSOKEY/"), "{requests}");
 }
 
@@ -57,15 +57,15 @@ fn sqs_requests_are_signed_with_credentials_from_an_sso_session() {
 fn sts_requests_use_the_region_of_the_route_unless_the_aws_profile_sets_one() {
     for (setting, region) in [("", "eu-west-1"), ("region = us-east-2\n", "us-east-2")] {
         let profile = format!("{ROLE_PROFILE}{setting}");
-        let Some(requests) = check_connection("cli_aws_sts", &[(".aws/config", profile.as_str())]) else { return };
+        let requests = check_connection("cli_aws_sts", &[(".aws/config", profile.as_str())]);
         assert!(requests.contains(&format!("/{region}/sts/aws4_request")), "{requests}");
         assert!(requests.contains("Credential=ROLEKEY/"), "{requests}");
     }
 }
 
 /// Runs `check --connect` with these files in an empty home directory and returns the request headers.
-fn check_connection(name: &str, files: &[(&str, &str)]) -> Option<String> {
-    let db = test_database_or_skip(name)?;
+fn check_connection(name: &str, files: &[(&str, &str)]) -> String {
+    let db = require_database(name);
     let home = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(home.path().join(".aws/sso/cache")).unwrap();
     for (path, text) in files {
@@ -99,7 +99,7 @@ fn check_connection(name: &str, files: &[(&str, &str)]) -> Option<String> {
     let done = relay(home.path(), &["check", "--connect"], &env, "");
     assert!(done.stdout.contains("broker: ok"), "{done:?}");
     assert_eq!(*proxied.lock().unwrap(), "", "proxy variables are documented as ignored");
-    Some(requests.lock().unwrap().clone())
+    requests.lock().unwrap().clone()
 }
 
 /// Serves STS's `AssumeRole`, SSO's `GetRoleCredentials` and SQS's `GetQueueAttributes`, and returns the URL.

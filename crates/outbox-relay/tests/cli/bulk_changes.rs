@@ -1,6 +1,6 @@
 //! Bulk operator commands affect only the events that existed when they started, and each only once.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 
 use crate::binary::relay;
 
@@ -34,7 +34,7 @@ const GROWING: &str = "
 
 #[test]
 fn bulk_commands_skip_events_added_while_they_run() {
-    let Some(db) = test_database_or_skip("cli_meanwhile") else { return };
+    let db = require_database("cli_meanwhile");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));

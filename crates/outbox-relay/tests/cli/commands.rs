@@ -1,6 +1,6 @@
 //! CLI commands against a real database.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 
 use crate::api_client::Client;
 use crate::binary::{command, relay};
@@ -16,7 +16,7 @@ const ORDER: [&str; 8] = ["--aggregate-type", "o", "--aggregate-id", "1", "--eve
 
 #[test]
 fn commands_reject_a_schema_with_another_applications_migrations() {
-    let Some(db) = test_database_or_skip("cli_foreign") else { return };
+    let db = require_database("cli_foreign");
     let directory = tempfile::tempdir().unwrap();
     let url = db.url.as_str();
     let env =
@@ -33,7 +33,7 @@ fn commands_reject_a_schema_with_another_applications_migrations() {
 
 #[test]
 fn migrate_enqueue_status_and_check_work_on_a_new_database() {
-    let Some(db) = test_database_or_skip("cli_commands") else { return };
+    let db = require_database("cli_commands");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let run = |args: &[&str], input: &str| relay(directory.path(), args, &env, input);
@@ -129,7 +129,7 @@ fn migrate_enqueue_status_and_check_work_on_a_new_database() {
 
 #[test]
 fn blocked_events_are_listed_retried_and_skipped() {
-    let Some(db) = test_database_or_skip("cli_blocked") else { return };
+    let db = require_database("cli_blocked");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("USER", "ewa")];
     let run = |args: &[&str]| relay(directory.path(), args, &env, "");
@@ -176,7 +176,7 @@ fn blocked_events_are_listed_retried_and_skipped() {
 
 #[test]
 fn dead_letters_are_listed_shown_redriven_and_discarded() {
-    let Some(db) = test_database_or_skip("cli_dead_letters") else { return };
+    let db = require_database("cli_dead_letters");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("USER", "ewa")];
     let run = |args: &[&str]| relay(directory.path(), args, &env, "");
@@ -280,7 +280,7 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
 /// A trigger dead-letters each redriven event again before the next page is read.
 #[test]
 fn redrive_finishes_even_if_the_redriven_events_are_dead_lettered_again() {
-    let Some(db) = test_database_or_skip("cli_bounce") else { return };
+    let db = require_database("cli_bounce");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
@@ -318,7 +318,7 @@ fn redrive_finishes_even_if_the_redriven_events_are_dead_lettered_again() {
 
 #[test]
 fn purging_dead_letters_requires_both_a_cutoff_time_and_a_reason() {
-    let Some(db) = test_database_or_skip("cli_purge") else { return };
+    let db = require_database("cli_purge");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
     let run = |args: &[&str]| relay(directory.path(), &[&["purge"], args].concat(), &env, "");

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use axum::http::{HeaderMap, StatusCode};
-use outbox_testkit::services::postgres::test_database_or_skip;
-use outbox_testkit::services::{browser, require_or_skip};
+use outbox_testkit::services::postgres::require_database;
+use outbox_testkit::services::{browser, require};
 
 use crate::binary::relay;
 use crate::running::Running;
@@ -17,8 +17,8 @@ const STUCK: &str = "00000000-0000-4000-8000-000000000002";
 
 #[test]
 fn operator_can_recover_a_stuck_event_and_read_only_user_cannot_make_changes() {
-    let Some(db) = test_database_or_skip("cli_console") else { return };
-    let Some(mut node) = require_or_skip("browser", browser::playwright(&|line| eprintln!("{line}"))) else { return };
+    let db = require_database("cli_console");
+    let mut node = require("browser", browser::playwright(&|line| eprintln!("{line}")));
 
     // The endpoint rejects the failing event until the event behind it has been delivered.
     let delivered = Arc::new(Mutex::new(Vec::new()));

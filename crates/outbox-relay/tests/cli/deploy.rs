@@ -6,7 +6,7 @@ use std::process::Command;
 
 use outbox_testkit::services::postgres::{Options, Postgres};
 use outbox_testkit::services::process::{free_port, run};
-use outbox_testkit::services::{install, require_or_skip};
+use outbox_testkit::services::{install, require};
 
 use crate::binary::relay;
 use crate::running::Running;
@@ -78,7 +78,7 @@ fn readme_configuration_is_valid() {
 
 #[test]
 fn compose_file_is_valid_and_publishes_ports_only_on_loopback() {
-    let Some(compose) = require_or_skip("docker-compose", install::compose(&|line| println!("{line}"))) else { return };
+    let compose = require("docker-compose", install::compose(&|line| println!("{line}")));
     let mut config = Command::new(compose);
     config.arg("--file").arg(deploy("docker/compose.yaml")).args(["config", "--format", "json"]);
     let config: serde_json::Value = serde_json::from_slice(&run(&mut config).unwrap().stdout).unwrap();
@@ -90,7 +90,7 @@ fn compose_file_is_valid_and_publishes_ports_only_on_loopback() {
 
 #[test]
 fn compose_database_url_connects_to_a_remote_host_without_tls() {
-    let Some(server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
+    let server = require("pg", Postgres::start(Options::default()));
     let directory = tempfile::tempdir().unwrap();
     let generated = fs::read_to_string(generate_secrets(directory.path()).join("database_url")).unwrap();
     // `127.1` resolves to 127.0.0.1, but the relay treats it as a remote host name, as it does Compose's `postgres`.

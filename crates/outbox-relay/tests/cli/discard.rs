@@ -1,6 +1,6 @@
 //! `events discard`, as a command and over the API.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use serde_json::json;
 
 use crate::api_client::Client;
@@ -14,7 +14,7 @@ const EVENTS: &str = "
 
 #[test]
 fn pending_and_unrouted_events_are_discarded_by_filter_and_audited() {
-    let Some(db) = test_database_or_skip("cli_discard") else { return };
+    let db = require_database("cli_discard");
     let directory = tempfile::tempdir().unwrap();
     let env = [
         ("OUTBOX__DATABASE__URL", db.url.as_str()),

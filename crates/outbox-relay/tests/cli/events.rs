@@ -1,6 +1,6 @@
 //! Event diagnosis, route pauses, the audit log and the read-only token, through the CLI and the API.
 
-use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
+use outbox_testkit::services::postgres::{TestDb, require_database};
 use outbox_testkit::services::process::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -23,8 +23,8 @@ struct Outbox {
 }
 
 impl Outbox {
-    fn new(name: &str) -> Option<Self> {
-        let outbox = Self { db: test_database_or_skip(name)?, directory: tempfile::tempdir().unwrap() };
+    fn new(name: &str) -> Self {
+        let outbox = Self { db: require_database(name), directory: tempfile::tempdir().unwrap() };
         let config = format!(
             "database.url = '{}'
              admin = {{ token = 'operator-0123456789', read_token = 'reader-0123456789' }}
@@ -33,7 +33,7 @@ impl Outbox {
         );
         std::fs::write(outbox.directory.path().join("outbox.toml"), config).unwrap();
         outbox.json("migrate up");
-        Some(outbox)
+        outbox
     }
 
     fn run(&self, command: &str) -> Finished {
@@ -71,7 +71,7 @@ impl Outbox {
 
 #[test]
 fn events_show_explains_why_an_event_is_waiting() {
-    let Some(outbox) = Outbox::new("cli_causes") else { return };
+    let outbox = Outbox::new("cli_causes");
     let [head, behind, other, unrouted] =
         [("order", 1), ("order", 1), ("order", 2), ("invoice", 1)].map(|(kind, id)| outbox.enqueue(kind, id));
     let cause = |id: &str| outbox.json(&format!("events show {id}"))["event"]["waiting"]["cause"].clone();
@@ -123,7 +123,7 @@ fn events_show_explains_why_an_event_is_waiting() {
 
 #[test]
 fn paused_route_stays_paused_across_a_restart_and_its_events_use_no_attempts() {
-    let Some(outbox) = Outbox::new("cli_pause") else { return };
+    let outbox = Outbox::new("cli_pause");
     let (mut first, api) = outbox.start();
     let delivered = outbox.enqueue("order", 1);
     assert!(first.stdout.recv_timeout(TIMEOUT).unwrap().contains(&delivered));
@@ -157,7 +157,7 @@ fn paused_route_stays_paused_across_a_restart_and_its_events_use_no_attempts() {
 
 #[test]
 fn retry_now_skips_the_backoff_and_is_denied_to_the_read_only_token() {
-    let Some(outbox) = Outbox::new("cli_retry_now") else { return };
+    let outbox = Outbox::new("cli_retry_now");
     let id = outbox.enqueue("order", 1);
     outbox.sql(FAIL_FIRST);
     let (running, api) = outbox.start();
@@ -173,7 +173,7 @@ fn retry_now_skips_the_backoff_and_is_denied_to_the_read_only_token() {
 
 #[test]
 fn dead_letters_are_grouped_and_selected_by_error() {
-    let Some(outbox) = Outbox::new("cli_reasons") else { return };
+    let outbox = Outbox::new("cli_reasons");
     outbox.sql(
         "INSERT INTO outbox.dead_letters SELECT n, gen_random_uuid(), 'order', '1', 'e', '1', NULL, NULL, NULL, now(), 1,
            'failed', reason FROM unnest('{a,b,b,c,c,c}'::text[]) WITH ORDINALITY AS reasons (reason, n)",
@@ -187,7 +187,7 @@ fn dead_letters_are_grouped_and_selected_by_error() {
 
 #[test]
 fn search_reports_the_tables_that_a_role_cannot_read() {
-    let Some(outbox) = Outbox::new("cli_search_roles") else { return };
+    let outbox = Outbox::new("cli_search_roles");
     outbox.sql(&outbox.run("migrate roles").stdout);
     let id = outbox.enqueue("order", 1);
     let run_as = |role: &str, command: &str| {

@@ -5,9 +5,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::process::run;
-use outbox_testkit::services::{install, require_or_skip};
+use outbox_testkit::services::{install, require};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -26,18 +26,18 @@ struct Release {
 }
 
 impl Release {
-    fn render(values: &Value, secrets: Value) -> Option<Self> {
+    fn render(values: &Value, secrets: Value) -> Self {
         let progress = |line: &str| println!("{line}");
-        let [helm, _] = require_or_skip("helm", install::kubernetes_tools(&progress))?;
+        let [helm, _] = require("helm", install::kubernetes_tools(&progress));
         // Install the schema validator only for the PyYAML package that comes with it.
-        let packages = require_or_skip("kubernetes-validate", install::kubernetes_schemas(&progress))?;
+        let packages = require("kubernetes-validate", install::kubernetes_schemas(&progress));
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("file.yaml");
         fs::write(&file, values.to_string()).unwrap();
         let yaml = run(Command::new(helm).args(["template", "orders"]).arg(deploy("helm")).arg("--values").arg(&file));
         fs::write(&file, yaml.unwrap().stdout).unwrap();
         let parsed = run(Command::new("python3").args(["-c", YAML_TO_JSON]).arg(&file).env("PYTHONPATH", packages));
-        Some(Self { manifests: serde_json::from_slice(&parsed.unwrap().stdout).unwrap(), secrets })
+        Self { manifests: serde_json::from_slice(&parsed.unwrap().stdout).unwrap(), secrets }
     }
 
     /// Prepares the pod of the workload of this kind, as the kubelet would.
@@ -130,7 +130,7 @@ fn relay_listens_on_the_address_that_kubernetes_probes_use() {
         (json!({ "config": format!("{config}[admin]\nlisten = \"[::]:9464\"\n") }), "[::]"),
         (json!({ "config": config, "env": { "OUTBOX__ADMIN__LISTEN": "[::]:9464" } }), "[::]"),
     ] {
-        let Some(release) = Release::render(&values, json!({ "outbox-relay": {} })) else { return };
+        let release = Release::render(&values, json!({ "outbox-relay": {} }));
         let pod = release.pod("Deployment");
         // `check` reports the address without binding it.
         let shown = pod.exec(&["check", "--show"]).stdout;
@@ -141,7 +141,7 @@ fn relay_listens_on_the_address_that_kubernetes_probes_use() {
 
 #[test]
 fn migration_job_uses_the_same_schema_as_the_relay_pods() {
-    let Some(db) = test_database_or_skip("cli_helm_job") else { return };
+    let db = require_database("cli_helm_job");
     // The relays' database URL points to a closed port, so the migration job fails if it uses that URL instead of its
     // own.
     let closed = "postgres://127.0.0.1:1/app";
@@ -156,7 +156,7 @@ fn migration_job_uses_the_same_schema_as_the_relay_pods() {
         (json!({ "OUTBOX__ROUTE__0__NAME": "renamed", "OUTBOX__DATABASE__SCHEMA": "billing" }), "billing"),
         (json!({ "OUTBOX__DATABASE__URL": closed, "OUTBOX__DATABASE__SCHEMA": "stock" }), "stock"),
     ] {
-        let Some(release) = Release::render(&json!({ "config": config, "env": env }), secrets.clone()) else { return };
+        let release = Release::render(&json!({ "config": config, "env": env }), secrets.clone());
         let job = release.pod("Job");
         job.exec(&items(&job.container["args"]).map(string).collect::<Vec<_>>());
         db.psql(&format!("SELECT count(*) FROM {schema}.events")).unwrap();
@@ -169,7 +169,7 @@ fn migration_job_uses_the_same_schema_as_the_relay_pods() {
 #[test]
 fn pods_report_one_otel_service_with_distinct_instance_ids() {
     let values = json!({ "config": "[[route]]", "env": { "OTEL_RESOURCE_ATTRIBUTES": "team=shop" } });
-    let Some(release) = Release::render(&values, json!({ "outbox-relay": {} })) else { return };
+    let release = Release::render(&values, json!({ "outbox-relay": {} }));
     let env = release.pod("Deployment").env;
     assert_eq!(env["OUTBOX__RELAY__NAME"], POD_NAME);
     assert_eq!(

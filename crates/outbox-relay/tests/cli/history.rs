@@ -1,6 +1,6 @@
 //! Paginated replay and purge of event history.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use serde_json::{Value, json};
 
 use crate::api_client::Client;
@@ -30,7 +30,7 @@ fn paginate(api: &Client, path: &str, mut body: Value) -> (u32, u64) {
 
 #[test]
 fn history_is_replayed_and_purged_over_the_api() {
-    let Some(db) = test_database_or_skip("cli_history") else { return };
+    let db = require_database("cli_history");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
@@ -60,7 +60,7 @@ fn history_is_replayed_and_purged_over_the_api() {
 /// A trigger updates every history row and deletes one during the replay. Another row is not a valid event.
 #[test]
 fn replay_tolerates_concurrent_updates_to_history_and_reports_rows_that_are_not_valid_events() {
-    let Some(db) = test_database_or_skip("cli_replay") else { return };
+    let db = require_database("cli_replay");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 
 use crate::binary::relay;
 use crate::running::Running;
@@ -50,7 +50,7 @@ fn failed_init_reports_the_cause_and_changes_no_file() {
 
 #[test]
 fn generated_configuration_delivers_an_event() {
-    let Some(db) = test_database_or_skip("cli_init") else { return };
+    let db = require_database("cli_init");
     let (directory, env) = (tempfile::tempdir().unwrap(), [("OUTBOX__DATABASE__URL", db.url.as_str())]);
     assert_eq!(relay(directory.path(), &["init", "--broker", "stdout"], &[], "").code, Some(0));
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
@@ -63,10 +63,10 @@ fn generated_configuration_delivers_an_event() {
 #[test]
 fn check_warns_when_no_nats_stream_matches_the_topic() {
     use outbox_testkit::services::nats::{Nats, Version};
-    use outbox_testkit::services::require_or_skip;
+    use outbox_testkit::services::require;
 
-    let Some(db) = test_database_or_skip("cli_init_nats") else { return };
-    let Some(nats) = require_or_skip("nats", Nats::start(Version::New)) else { return };
+    let db = require_database("cli_init_nats");
+    let nats = require("nats", Nats::start(Version::New));
     let (directory, url) = (tempfile::tempdir().unwrap(), nats.url());
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__NATS__URL", url.as_str())];
     assert_eq!(relay(directory.path(), &["init", "--broker", "nats"], &[], "").code, Some(0));

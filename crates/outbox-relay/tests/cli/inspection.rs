@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
+use outbox_testkit::services::postgres::{TestDb, require_database};
 use outbox_testkit::services::process::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -29,14 +29,14 @@ struct Outbox {
 }
 
 impl Outbox {
-    fn new(name: &str) -> Option<Self> {
+    fn new(name: &str) -> Self {
         let [with_routes, empty] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let endpoint = TcpListener::bind("127.0.0.1:0").unwrap();
         let config = ROUTES.replace("ENDPOINT", &endpoint.local_addr().unwrap().to_string());
         std::fs::write(with_routes.path().join("outbox.toml"), config).unwrap();
-        let outbox = Self { db: test_database_or_skip(name)?, with_routes, empty, endpoint };
+        let outbox = Self { db: require_database(name), with_routes, empty, endpoint };
         outbox.json(&["migrate", "up"]);
-        Some(outbox)
+        outbox
     }
 
     fn env(&self) -> [(&str, &str); 1] {
@@ -84,7 +84,7 @@ impl Outbox {
 
 #[test]
 fn standalone_console_shows_the_status_of_a_relay_and_publishes_no_events_itself() {
-    let Some(outbox) = Outbox::new("cli_console_command") else { return };
+    let outbox = Outbox::new("cli_console_command");
     assert!(outbox.run(&["run"]).stderr.contains("run `outbox-relay console`"));
     let mut relay = outbox.start();
     let args =
@@ -117,7 +117,7 @@ fn standalone_console_shows_the_status_of_a_relay_and_publishes_no_events_itself
 
 #[test]
 fn route_status_shows_total_throughput_and_reports_a_missing_relay_a_rebalance_or_a_late_renewal() {
-    let Some(outbox) = Outbox::new("cli_route_states") else { return };
+    let outbox = Outbox::new("cli_route_states");
     outbox.activate_routes();
     let join = |name: &str, fingerprint: &str| {
         outbox.sql(&format!(
@@ -145,7 +145,7 @@ fn route_status_shows_total_throughput_and_reports_a_missing_relay_a_rebalance_o
 
 #[test]
 fn delivered_event_with_a_locked_row_is_reported_as_locked() {
-    let Some(outbox) = Outbox::new("cli_locked_row") else { return };
+    let outbox = Outbox::new("cli_locked_row");
     let id = outbox.sql("SELECT outbox.enqueue('order', '1', 'created', '{}')");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut locker = runtime.block_on(outbox_relay::postgres::PgConfig::new(&outbox.db.url).connect()).unwrap();
@@ -157,7 +157,7 @@ fn delivered_event_with_a_locked_row_is_reported_as_locked() {
 
 #[test]
 fn backlog_estimates_and_event_commands_attribute_each_pending_event_to_its_route() {
-    let Some(outbox) = Outbox::new("cli_route_backlog") else { return };
+    let outbox = Outbox::new("cli_route_backlog");
     outbox.activate_routes();
     // The table is too large to count exactly, and only its middle has events for the route `rest`, so the estimates
     // must sample the whole table.
@@ -196,7 +196,7 @@ fn backlog_estimates_and_event_commands_attribute_each_pending_event_to_its_rout
 
 #[test]
 fn dead_letters_are_grouped_and_redriven_by_error_pattern() {
-    let Some(outbox) = Outbox::new("cli_error_patterns") else { return };
+    let outbox = Outbox::new("cli_error_patterns");
     outbox.sql(
         r"INSERT INTO outbox.dead_letters
           SELECT n, gen_random_uuid(), 'order', n::text, 'created', '{}', NULL, NULL, NULL, now(), 1, 'failed',

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use outbox_testkit::golden;
 use outbox_testkit::services::process::run;
-use outbox_testkit::services::{install, require_or_skip};
+use outbox_testkit::services::{install, require};
 
 use crate::deploy::{deploy, text};
 
@@ -26,8 +26,8 @@ fn stdout_of(command: &mut Command) -> String {
 #[test]
 fn chart_renders_the_plain_manifests_and_passes_schema_validation() {
     let progress = |line: &str| println!("{line}");
-    let Some([helm, kubectl]) = require_or_skip("helm", install::kubernetes_tools(&progress)) else { return };
-    let Some(schemas) = require_or_skip("kubernetes-validate", install::kubernetes_schemas(&progress)) else { return };
+    let [helm, kubectl] = require("helm", install::kubernetes_tools(&progress));
+    let schemas = require("kubernetes-validate", install::kubernetes_schemas(&progress));
     let helm = |words: &[&str]| {
         let mut command = Command::new(&helm);
         command.args(words).current_dir(deploy("helm"));

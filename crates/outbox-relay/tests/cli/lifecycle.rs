@@ -4,7 +4,7 @@ use std::process::Command;
 
 use outbox_testkit::services::postgres::{Options, Postgres};
 use outbox_testkit::services::process::wait_until;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use tempfile::TempDir;
 
 use crate::binary::{Finished, relay};
@@ -20,12 +20,12 @@ struct Setup {
 
 impl Setup {
     /// A database with the schema of release 0.1.0.
-    fn released() -> Option<Self> {
-        let server = require_or_skip("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")))?;
+    fn released() -> Self {
+        let server = require("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")));
         let setup = Self { url: server.url(), server, directory: tempfile::tempdir().unwrap() };
         let script = setup.ok("migrate sql");
         setup.sql(&format!("{} COMMIT;", script.split_once("-- Migration 20261225000001").unwrap().0));
-        Some(setup)
+        setup
     }
 
     fn env(&self) -> [(&str, &str); 3] {
@@ -62,7 +62,7 @@ impl Setup {
 
 #[test]
 fn upgrade_script_applies_only_later_migrations() {
-    let Some(setup) = Setup::released() else { return };
+    let setup = Setup::released();
     assert_eq!(setup.call("migrate sql --from 7").code, Some(2));
     setup.sql(&setup.ok(&format!("migrate sql --from {RELEASED}")));
     assert!(setup.ok("migrate up").contains("up to date"));
@@ -71,7 +71,7 @@ fn upgrade_script_applies_only_later_migrations() {
 
 #[test]
 fn migrate_up_accepts_a_database_restored_from_an_old_or_current_schema_only_dump() {
-    let Some(setup) = Setup::released() else { return };
+    let setup = Setup::released();
     for _ in 0..2 {
         let dump = Command::new(setup.server.binaries().dir.join("pg_dump")).args(["-s", &setup.url]).output().unwrap();
         let dump = String::from_utf8(dump.stdout).unwrap();
@@ -84,7 +84,7 @@ fn migrate_up_accepts_a_database_restored_from_an_old_or_current_schema_only_dum
 
 #[test]
 fn migrate_up_restores_truncated_metadata_tables_unless_the_schema_was_altered() {
-    let Some(setup) = Setup::released() else { return };
+    let setup = Setup::released();
     for tables in ["outbox._sqlx_migrations, outbox.config_in_force", "outbox.config_in_force, outbox.buckets"] {
         setup.sql(&format!("TRUNCATE {tables}"));
         assert_eq!(setup.call("check --connect").code, Some(1));
@@ -98,7 +98,7 @@ fn migrate_up_restores_truncated_metadata_tables_unless_the_schema_was_altered()
 
 #[test]
 fn history_works_when_a_logical_replication_publication_covers_all_tables() {
-    let Some(setup) = Setup::released() else { return };
+    let setup = Setup::released();
     setup.sql("SELECT outbox.extend_history(false); CREATE PUBLICATION everything FOR ALL TABLES");
     setup.ok("migrate up");
     setup.assert_delivers();
@@ -110,7 +110,7 @@ fn history_works_when_a_logical_replication_publication_covers_all_tables() {
 
 #[test]
 fn lagging_sequence_is_reported_with_a_working_fix() {
-    let Some(setup) = Setup::released() else { return };
+    let setup = Setup::released();
     setup.ok("migrate up");
     let copy = |first: i64| {
         setup.sql(&format!(

@@ -1,6 +1,6 @@
 //! The scripts that `migrate sql` prints.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 
 use crate::binary::relay;
 
@@ -20,7 +20,7 @@ fn no_transaction_flag_omits_begin_and_commit() {
 
 #[test]
 fn script_from_no_transaction_flag_installs_into_the_configured_schema() {
-    let Some(db) = test_database_or_skip("cli_no_transaction") else { return };
+    let db = require_database("cli_no_transaction");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__DATABASE__SCHEMA", "billing")];
     let script = relay(directory.path(), &["migrate", "sql", "--no-transaction"], &env, "");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::process::wait_until;
 use serde_json::Value;
 
@@ -39,7 +39,7 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
 
 #[test]
 fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() {
-    let Some(db) = test_database_or_skip("released_data") else { return };
+    let db = require_database("released_data");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let run = |command: &str| {
@@ -69,7 +69,7 @@ fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() 
 #[test]
 #[ignore = "needs the released binary; run `cargo xtask compat`"]
 fn released_relay_shares_a_route_with_the_current_version_on_the_new_schema() {
-    let Some(db) = test_database_or_skip("released_relay") else { return };
+    let db = require_database("released_relay");
     let directory = tempfile::tempdir().unwrap();
     let env = [
         ("OUTBOX__DATABASE__URL", db.url.as_str()),

@@ -1,6 +1,6 @@
 //! The roles created by `migrate roles`: each can run its own commands, and other commands name the missing `GRANT`.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 
 use crate::binary::{Finished, relay};
 
@@ -11,7 +11,7 @@ const ID: &str = "00000000-0000-4000-8000-000000000001";
 
 #[test]
 fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
-    let Some(db) = test_database_or_skip("cli_roles") else { return };
+    let db = require_database("cli_roles");
     let directory = tempfile::tempdir().unwrap();
     let run_as = |user: &str, args: &[&str]| -> Finished {
         let url = db.url.replacen("postgres@", &format!("{user}@"), 1);

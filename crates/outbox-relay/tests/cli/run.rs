@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::process::wait_until;
 
 use crate::binary::{command, relay};
@@ -27,7 +27,7 @@ fn get(address: &str, path: &str) -> (u16, serde_json::Value) {
 
 #[test]
 fn run_delivers_events_serves_probes_and_stops_gracefully() {
-    let Some(db) = test_database_or_skip("cli_run") else { return };
+    let db = require_database("cli_run");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
@@ -85,7 +85,7 @@ fn run_starts_without_a_database_and_reports_not_ready() {
 
 #[test]
 fn debug_log_level_logs_each_batch_and_trace_level_logs_each_event() {
-    let Some(db) = test_database_or_skip("cli_log_levels") else { return };
+    let db = require_database("cli_log_levels");
     for (level, batches, each) in [("info", false, false), ("debug", true, false), ("trace", true, true)] {
         let directory = tempfile::tempdir().unwrap();
         let url = db.url.as_str();
@@ -175,7 +175,7 @@ fn start_with_hangup(how: &str, directory: &std::path::Path, env: &[(&str, &str)
 #[cfg(target_os = "linux")]
 #[test]
 fn relay_stops_gracefully_on_sighup_unless_it_was_started_with_sighup_ignored() {
-    let Some(db) = test_database_or_skip("cli_hangup") else { return };
+    let db = require_database("cli_hangup");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
@@ -203,7 +203,7 @@ fn relay_stops_gracefully_on_sighup_unless_it_was_started_with_sighup_ignored() 
 
 #[test]
 fn second_signal_exits_immediately() {
-    let Some(db) = test_database_or_skip("cli_second_signal") else { return };
+    let db = require_database("cli_second_signal");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
@@ -235,7 +235,7 @@ fn second_signal_exits_immediately() {
 /// A crash or a full disk can leave a partial line. The next run must not append its first event to that line.
 #[test]
 fn relay_starts_a_new_line_if_its_output_file_ends_with_a_partial_line() {
-    let Some(db) = test_database_or_skip("cli_torn_file") else { return };
+    let db = require_database("cli_torn_file");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));

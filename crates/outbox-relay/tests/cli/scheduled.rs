@@ -1,6 +1,6 @@
 //! Managing scheduled events through the CLI and the API.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use serde_json::json;
 
 use crate::api_client::Client;
@@ -9,7 +9,7 @@ use crate::running::Running;
 
 #[test]
 fn scheduled_events_are_written_listed_and_cancelled() {
-    let Some(db) = test_database_or_skip("cli_scheduled") else { return };
+    let db = require_database("cli_scheduled");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}"), ("USER", "ewa")];
     let run = |args: &[&str], input: &str| relay(directory.path(), args, &env, input);

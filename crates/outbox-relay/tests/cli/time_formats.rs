@@ -1,6 +1,6 @@
 //! Time and duration formats in commands and the API.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 
 use crate::api_client::Client;
 use crate::binary::relay;
@@ -8,7 +8,7 @@ use crate::running::Running;
 
 #[test]
 fn dates_postgresql_timestamps_and_compound_durations_are_accepted() {
-    let Some(db) = test_database_or_skip("cli_times") else { return };
+    let db = require_database("cli_times");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}"), ("TZ", "Asia/Tokyo")];
     let run = |args: &[&str]| {

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use outbox_testkit::services::postgres::{Options, Postgres};
 use outbox_testkit::services::process::wait_until;
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use tempfile::TempDir;
 
 use crate::binary::{Finished, relay};
@@ -25,20 +25,20 @@ fn call(directory: &TempDir, args: &str, code: i32) -> Finished {
     done
 }
 
-fn prepared(settings: &str) -> Option<(Postgres, TempDir)> {
+fn prepared(settings: &str) -> (Postgres, TempDir) {
     prepared_by(settings, |directory, args| call(directory, args, 0).stdout)
 }
 
 /// Starts a server and prepares it for capture. `run` executes a CLI command and returns its output.
-fn prepared_by(settings: &str, run: impl Fn(&TempDir, &str) -> String) -> Option<(Postgres, TempDir)> {
-    let server = require_or_skip("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")))?;
+fn prepared_by(settings: &str, run: impl Fn(&TempDir, &str) -> String) -> (Postgres, TempDir) {
+    let server = require("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")));
     let directory = tempfile::tempdir().unwrap();
     configure(&directory, &server.url(), &format!("{CAPTURE}{settings}"));
     let columns = "id serial, aggregatetype text DEFAULT 'order', aggregateid int, type text, payload json";
     server.psql(&format!("CREATE TABLE outboxevent ({columns})")).unwrap();
     run(&directory, "migrate up");
     server.psql(&run(&directory, "wal sql")).unwrap();
-    Some((server, directory))
+    (server, directory)
 }
 
 fn insert(server: &Postgres, rows: &str) {
@@ -78,7 +78,7 @@ fn until(server: &Postgres, rows: &str) {
 
 #[test]
 fn capture_is_set_up_halted_resumed_and_dropped() {
-    let Some((server, directory)) = prepared("header_columns = { tenant = 'aggregateid' }") else { return };
+    let (server, directory) = prepared("header_columns = { tenant = 'aggregateid' }");
     insert(&server, "(7, 'existing')");
     assert!(call(&directory, "check --connect", 1).stdout.contains("wal init"));
     assert_eq!(call(&directory, "wal init --backfill --order-by id --output json", 0).json()["backfilled"], 1);
@@ -114,7 +114,7 @@ fn capture_is_set_up_halted_resumed_and_dropped() {
 
 #[test]
 fn readiness_status_check_and_console_show_why_capture_cannot_connect() {
-    let Some((server, directory)) = prepared("") else { return };
+    let (server, directory) = prepared("");
     call(&directory, "wal init", 0);
     assert!(call(&directory, "wal skip --reason none", 1).stderr.contains("nothing was skipped"));
     // Point `wal.url` at a listener that closes each connection at once, so that capture cannot connect.
@@ -137,7 +137,7 @@ fn readiness_status_check_and_console_show_why_capture_cannot_connect() {
 
 #[test]
 fn slot_advances_past_blocked_events_and_is_still_monitored_after_capture_is_unconfigured() {
-    let Some((server, directory)) = prepared("[relay]\non_dead = 'block'") else { return };
+    let (server, directory) = prepared("[relay]\non_dead = 'block'");
     call(&directory, "wal init", 0);
     insert(&server, "(7, NULL), (7, 'waiting'), (8, 'other')");
     let end = server.psql("SELECT pg_current_wal_flush_lsn()").unwrap();
@@ -164,7 +164,7 @@ fn slot_advances_past_blocked_events_and_is_still_monitored_after_capture_is_unc
 #[cfg(feature = "webhook")]
 #[test]
 fn replication_slot_advances_during_a_broker_outage() {
-    let Some((server, directory)) = prepared("") else { return };
+    let (server, directory) = prepared("");
     let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let webhook = format!("[route.webhook]\nsigning = 'none'\nurl = 'http://{}'", unresponsive.local_addr().unwrap());
     let path = directory.path().join("outbox.toml");
@@ -211,7 +211,7 @@ fn released_relay_hands_its_replication_slot_to_the_current_version_without_loss
         assert!(output.status.success(), "{args}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
-    let Some((server, directory)) = prepared_by("", run_released) else { return };
+    let (server, directory) = prepared_by("", run_released);
     run_released(&directory, "wal init");
     let mut old = Running::start_released(directory.path(), &[]);
     insert(&server, "(7, 'before')");

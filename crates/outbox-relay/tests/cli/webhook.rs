@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::mpsc::{Receiver, channel};
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::process::wait_until;
 
 use crate::binary::relay;
@@ -12,7 +12,7 @@ use crate::running::{Running, TIMEOUT};
 
 #[test]
 fn configured_headers_and_w3c_baggage_and_tracestate_reach_the_endpoint_unchanged() {
-    let Some(db) = test_database_or_skip("cli_webhook") else { return };
+    let db = require_database("cli_webhook");
     let (directory, endpoint) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let address = endpoint.local_addr().unwrap();
     let config =
@@ -62,7 +62,7 @@ fn serve(status: &'static str) -> (SocketAddr, Receiver<String>) {
 fn changed_secret_file_is_used_without_a_failed_request() {
     const OLD: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
     const NEW: &str = "whsec_C2FVsBQIhrscChlQIMV9b5sSYspob7oD";
-    let Some(db) = test_database_or_skip("cli_webhook_rotation") else { return };
+    let db = require_database("cli_webhook_rotation");
     let (directory, (address, heads)) = (tempfile::tempdir().unwrap(), serve("200 OK"));
     let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
     write("secret", OLD);
@@ -87,7 +87,7 @@ fn changed_secret_file_is_used_without_a_failed_request() {
 
 #[test]
 fn check_explains_proxy_and_token_endpoint_failures() {
-    let Some(db) = test_database_or_skip("cli_webhook_check") else { return };
+    let db = require_database("cli_webhook_check");
     let (directory, (address, _heads)) = (tempfile::tempdir().unwrap(), serve("407 Denied"));
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
     for (keys, cause) in [

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::binaries::any_psql;
 use super::{Options, Postgres, URL_VARIABLE, psql};
-use crate::{Result, ServiceError, require_or_skip};
+use crate::{Result, ServiceError, require, require_or_skip};
 
 /// PostgreSQL truncates identifiers to 63 bytes, and the unique suffix needs up to 24 of them.
 const MAX_PREFIX_LEN: usize = 36;
@@ -52,6 +52,32 @@ pub fn test_database(name: &str) -> Result<TestDb> {
     let name = format!("{stem}_{micros:x}_{:x}_{number}", std::process::id());
     psql::execute(&any_psql(), &server_url, &format!("CREATE DATABASE \"{name}\""))?;
     Ok(TestDb { url: with_database(&server_url, &name)?, name, server_url })
+}
+
+/// Like [`test_database`], but fails the test if PostgreSQL is unavailable. See [`require()`].
+#[track_caller]
+pub fn require_database(name: &str) -> TestDb {
+    require("pg", test_database(name))
+}
+
+/// Fails the test unless the server at `url` runs PostgreSQL `major` or later. See [`require()`].
+#[track_caller]
+pub fn require_major(url: &str, major: u32) {
+    let check = |found| match found >= major {
+        true => Ok(()),
+        false => Err(ServiceError::new(format!("the server runs PostgreSQL {found}; pass `--pg {major}`"))),
+    };
+    require(&format!("pg-{major}"), major_of(url).and_then(check));
+}
+
+/// Returns the major version of the server at `url`.
+///
+/// # Errors
+/// Fails if the server is unreachable.
+pub fn major_of(url: &str) -> Result<u32> {
+    let version = psql::execute(&any_psql(), url, "SHOW server_version_num")?;
+    let version = version.trim().parse::<u32>();
+    Ok(version.map_err(|error| ServiceError::with_context("can't read the server's version", error))? / 10_000)
 }
 
 /// Like [`test_database`], but skips the test if PostgreSQL is unavailable. See [`require_or_skip`].

@@ -1,6 +1,6 @@
 //! PostgreSQL: private servers, the shared server of a test run, and a separate database for each test.
 //!
-//! Most tests use [`test_database`]. A test that stops or kills its server starts a private one with
+//! Most tests use [`require_database`]. A test that stops or kills its server starts a private one with
 //! [`Postgres::start`].
 
 mod binaries;
@@ -12,7 +12,7 @@ mod server;
 mod standby;
 
 pub use binaries::{BIN_VARIABLE, Binaries};
-pub use database::{TestDb, shared, test_database, test_database_or_skip};
+pub use database::{TestDb, major_of, require_database, require_major, shared, test_database, test_database_or_skip};
 pub use pooler::Pooler;
 pub use server::{Mode, Options, Postgres};
 

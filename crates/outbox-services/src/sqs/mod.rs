@@ -12,10 +12,13 @@ mod shared;
 pub use emulator::Emulator;
 pub use install::install;
 pub use server::Sqs;
-pub use shared::{shared, shared_ministack_or_skip, shared_or_skip};
+pub use shared::{shared, shared_ministack, shared_ministack_or_skip, shared_or_skip};
 
 pub use crate::process::Detached;
 
 /// The environment variable that holds the endpoint of an existing SQS-compatible server, such as
 /// `http://127.0.0.1:4566`. The server must accept any credentials.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_SQS_URL";
+
+/// The environment variable that holds the endpoint of an existing server that emulates both SNS and SQS.
+pub const SNS_URL_VARIABLE: &str = "OUTBOX_TEST_SNS_URL";

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use super::{Emulator, Sqs, URL_VARIABLE};
+use super::{Emulator, SNS_URL_VARIABLE, Sqs, URL_VARIABLE};
 use crate::{Result, require_or_skip};
 
 /// Returns the endpoint of the shared emulator: [`URL_VARIABLE`] if it is set, or else an [`Emulator::Fauxqs`] that the
@@ -19,12 +19,20 @@ pub fn shared_or_skip() -> Option<String> {
     require_or_skip("sqs", shared())
 }
 
-/// Returns the endpoint of an [`Emulator::Ministack`] that the first call starts for this process, for SNS tests. Skips
-/// the test if it is unavailable. Ignores [`URL_VARIABLE`], whose server need not support SNS.
-pub fn shared_ministack_or_skip() -> Option<String> {
+/// Returns the endpoint of the shared SNS emulator: [`SNS_URL_VARIABLE`] if it is set, or else an
+/// [`Emulator::Ministack`] that the first call starts for this process. Tests must not stop or pause it.
+///
+/// # Errors
+/// Fails if the variable is not set and an emulator cannot be started.
+pub fn shared_ministack() -> Result<String> {
     static SERVER: OnceLock<Result<Sqs>> = OnceLock::new();
-    let server = SERVER.get_or_init(|| Sqs::start(Emulator::Ministack));
-    require_or_skip("sqs", server.as_ref().map(Sqs::url).map_err(Clone::clone))
+    let local = || SERVER.get_or_init(|| Sqs::start(Emulator::Ministack));
+    std::env::var(SNS_URL_VARIABLE).or_else(|_| local().as_ref().map(Sqs::url).map_err(Clone::clone))
+}
+
+/// Like [`shared_ministack`], but skips the test if the emulator is unavailable. See [`require_or_skip`].
+pub fn shared_ministack_or_skip() -> Option<String> {
+    require_or_skip("sqs", shared_ministack())
 }
 
 /// Starts the emulator on first use. Statics are never dropped, so a watchdog process kills the emulator when this

@@ -38,9 +38,9 @@ async fn fifo_topic() -> Option<Harness> {
 }
 
 async fn harness(kind: Kind) -> Option<Harness> {
-    let topic = Topic::create(kind).await?;
+    let topic = Topic::create(kind).await;
     let queue_url = topic.subscribe(&[RAW]).await;
-    let (_, authority) = topic.endpoint.split_once("://")?;
+    let (_, authority) = topic.endpoint.split_once("://").unwrap();
     let proxy = FaultProxy::start(authority).await.unwrap();
     let config = topic.config().with_endpoint_url(proxy.url_for(&topic.endpoint));
     Some(Harness { kind, topic, queue_url, proxy, config, arrived: Mutex::default(), stub: OnceCell::new() })

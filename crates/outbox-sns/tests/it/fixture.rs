@@ -18,11 +18,10 @@ pub(crate) struct Topic {
 }
 
 impl Topic {
-    /// Returns `None` if the emulator is unavailable.
-    pub(crate) async fn create(kind: Kind) -> Option<Self> {
-        let endpoint = sns::url()?;
+    pub(crate) async fn create(kind: Kind) -> Self {
+        let endpoint = sns::shared_url();
         let arn = sns::create_topic(&endpoint, &sns::unique_name(kind)).await;
-        Some(Self { endpoint, arn })
+        Self { endpoint, arn }
     }
 
     pub(crate) fn config(&self) -> SnsConfig {

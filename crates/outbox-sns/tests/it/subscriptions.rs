@@ -36,7 +36,7 @@ async fn receive(topic: &Topic, queue_url: &str, format: &Format) -> Vec<Receive
 async fn sqs_subscriber_reads_raw_and_enveloped_deliveries() {
     for kind in Kind::ALL {
         for name in ["plain", "cloudevents", "cloudevents-structured"] {
-            let Some(topic) = Topic::create(kind).await else { return };
+            let topic = Topic::create(kind).await;
             let queues = [topic.subscribe(&[RAW]).await, topic.subscribe(&[]).await];
             let format: Format = name.parse().unwrap();
             let publisher = SnsPublisher::connect(topic.config().with_format(format.clone())).unwrap();
@@ -56,7 +56,7 @@ async fn sqs_subscriber_reads_raw_and_enveloped_deliveries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filter_policy_matches_event_type_and_custom_header() {
-    let Some(topic) = Topic::create(Kind::Standard).await else { return };
+    let topic = Topic::create(Kind::Standard).await;
     let policy = ("FilterPolicy", r#"{"event-type": ["order.placed"], "tenant": ["blue"]}"#);
     let queues = [topic.subscribe(&[policy, RAW]).await, topic.subscribe(&[policy]).await];
     let mut batch = events(4);

@@ -9,7 +9,7 @@ use crate::fixture::{Stub, Topic, config, is_publish, refusal, success};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_reports_a_missing_topic() {
-    let Some(topic) = Topic::create(Kind::Standard).await else { return };
+    let topic = Topic::create(Kind::Standard).await;
     topic.publisher().check().await.unwrap();
     let missing = SnsPublisher::connect(config(&topic.endpoint, &format!("{}-missing", topic.arn))).unwrap();
     assert_eq!(missing.check().await.unwrap_err().kind(), ErrorKind::Misconfigured);
@@ -17,7 +17,7 @@ async fn check_reports_a_missing_topic() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_topic_of_a_template_does_not_affect_other_topics() {
-    let Some(topic) = Topic::create(Kind::Standard).await else { return };
+    let topic = Topic::create(Kind::Standard).await;
     let queue = topic.subscribe(&[RAW]).await;
     let (prefix, name) = topic.arn.rsplit_once(':').unwrap();
     let publisher = SnsPublisher::connect(config(&topic.endpoint, &format!("{prefix}:{{event_type}}"))).unwrap();

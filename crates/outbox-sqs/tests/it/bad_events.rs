@@ -2,12 +2,12 @@
 
 use outbox_core::{ErrorKind, Payload};
 
-use crate::fixture::{Kind, Queue, error, events, ids, publish, read, url};
+use crate::fixture::{Kind, Queue, error, events, ids, publish, read, shared_url};
 
 /// The batch of 100 contains one event for each kind of invalid content.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_events_are_rejected_or_encoded_without_affecting_the_batch() {
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     for kind in Kind::ALL {
         let queue = Queue::create(&endpoint, kind).await;
         let publisher = queue.publisher();
@@ -66,7 +66,7 @@ async fn invalid_events_are_rejected_or_encoded_without_affecting_the_batch() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifo_group_and_deduplication_ids_come_from_the_event() {
     use aws_sdk_sqs::types::MessageSystemAttributeName::{MessageDeduplicationId, MessageGroupId};
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     let mut batch = events(2);
     batch[1].aggregate_id = "a b".into();
     for kind in Kind::ALL {

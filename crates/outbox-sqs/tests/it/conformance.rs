@@ -11,7 +11,7 @@ use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::fixture::stub::{Response, Stub};
-use crate::fixture::{KEY, Kind, Queue, SECRET, url};
+use crate::fixture::{KEY, Kind, Queue, SECRET, shared_url};
 
 mod standard {
     outbox_testkit::publisher_suite!(super::standard_queue);
@@ -34,8 +34,8 @@ async fn fifo_queue() -> Option<Harness> {
 }
 
 async fn harness(kind: Kind) -> Option<Harness> {
-    let url = url()?;
-    let (_, authority) = url.split_once("://")?;
+    let url = shared_url();
+    let (_, authority) = url.split_once("://").unwrap();
     let proxy = FaultProxy::start(authority.trim_end_matches('/')).await.unwrap();
     let queue = Queue::create(&url, kind).await;
     let config = queue.config().with_endpoint_url(proxy.url_for(&url));

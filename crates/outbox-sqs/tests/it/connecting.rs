@@ -5,11 +5,11 @@ use std::time::Duration;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_sqs::{SqsConfig, SqsPublisher};
 
-use crate::fixture::{Kind, Queue, client, error, events, ids, publish, until, url};
+use crate::fixture::{Kind, Queue, client, error, events, ids, publish, shared_url, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_uses_a_client_supplied_by_the_application_until_the_publisher_is_closed() {
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     let queue = Queue::create(&endpoint, Kind::Fifo).await;
     let publisher = SqsPublisher::from_client(client(&endpoint), SqsConfig::new(&queue.url)).unwrap();
     publisher.check().await.unwrap();
@@ -36,7 +36,7 @@ async fn sdk_retries_are_disabled_on_a_client_supplied_by_the_application() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_reconnects_after_original_runtime_shuts_down() {
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     let queue = Queue::create(&endpoint, Kind::Standard).await;
     let publisher = std::sync::Arc::new(queue.publisher());
     let first = std::sync::Arc::clone(&publisher);

@@ -14,7 +14,7 @@ use outbox_sqs::{SqsConfig, SqsPublisher};
 use outbox_testkit::publisher_suite::Arrived;
 
 pub(crate) use outbox_fixtures::publishing::{arrived_ids, error, events, ids, publish, until};
-pub(crate) use outbox_fixtures::sqs::{KEY, Kind, REGION, SECRET, client, unique_name, url};
+pub(crate) use outbox_fixtures::sqs::{KEY, Kind, REGION, SECRET, client, shared_url, unique_name};
 
 /// A test queue, with a client that bypasses any proxy.
 pub(crate) struct Queue {

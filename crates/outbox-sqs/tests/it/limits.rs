@@ -8,12 +8,12 @@ use outbox_core::{ErrorKind, Payload};
 use outbox_sqs::SqsPublisher;
 
 use crate::fixture::stub::{Response, Stub};
-use crate::fixture::{Kind, Queue, error, events, ids, publish, unique_name, until, url};
+use crate::fixture::{Kind, Queue, error, events, ids, publish, shared_url, unique_name, until};
 
 /// When the queue's size limit is below `max_message_bytes`, SQS rejects the oversized event and states the limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_event_over_the_queue_size_limit_is_rejected() {
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     let limit = [(QueueAttributeName::MaximumMessageSize, "2048")];
     let queue = Queue::create_named(&endpoint, &unique_name(Kind::Standard), &limit).await;
     let publisher = queue.publisher();

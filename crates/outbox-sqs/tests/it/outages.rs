@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_testkit::services::require_or_skip;
+use outbox_testkit::services::require;
 use outbox_testkit::services::sqs::{Emulator, Sqs};
 
 use crate::fixture::{Kind, Queue, error, events, ids, publish, until};
@@ -12,8 +12,7 @@ use crate::fixture::{Kind, Queue, error, events, ids, publish, until};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
 async fn repeated_restarts_lose_no_confirmed_events_on_private_broker() {
-    let server = tokio::task::block_in_place(|| require_or_skip("sqs", Sqs::start(Emulator::Ministack)));
-    let Some(mut server) = server else { return };
+    let mut server = tokio::task::block_in_place(|| require("sns", Sqs::start(Emulator::Ministack)));
     for kind in Kind::ALL {
         let queue = Queue::create(&server.url(), kind).await;
         let publisher = queue.publisher();
@@ -37,8 +36,7 @@ async fn repeated_restarts_lose_no_confirmed_events_on_private_broker() {
 /// A paused server sends no response, so no publish may be reported as successful.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_are_unconfirmed_while_the_server_is_paused_and_succeed_afterwards_on_private_broker() {
-    let server = tokio::task::block_in_place(|| require_or_skip("sqs", Sqs::start(Emulator::Fauxqs)));
-    let Some(server) = server else { return };
+    let server = tokio::task::block_in_place(|| require("sqs", Sqs::start(Emulator::Fauxqs)));
     let queue = Queue::create(&server.url(), Kind::Fifo).await;
     let short = Duration::from_secs(1);
     let config = queue.config().with_request_timeout(short).with_connect_timeout(short);

@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use crate::fixture::{Kind, Queue, error, events, ids, publish, url};
+use crate::fixture::{Kind, Queue, error, events, ids, publish, shared_url};
 
 /// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -90,7 +90,7 @@ impl Terminator {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn custom_ca_is_trusted() {
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     let authority = Authority::new("ours");
     let terminator = Terminator::start(authority.server("localhost", 2100), &endpoint).await;
     let queue = Queue::create(&endpoint, Kind::Fifo).await;
@@ -104,7 +104,7 @@ async fn custom_ca_is_trusted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_server_certificate_fails_promptly_with_cause() {
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     let (authority, other) = (Authority::new("ours"), Authority::new("other"));
     let queue = Queue::create(&endpoint, Kind::Standard).await;
     for (server, expected_text) in [
@@ -145,7 +145,7 @@ async fn stalled_handshake_fails_at_connect_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_works_with_installed_crypto_provider() {
     let installed = rustls::crypto::ring::default_provider().install_default().is_ok();
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     let authority = Authority::new("ours");
     let terminator = Terminator::start(authority.server("localhost", 2100), &endpoint).await;
     let queue = Queue::create(&endpoint, Kind::Standard).await;

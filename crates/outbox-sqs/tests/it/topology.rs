@@ -2,11 +2,11 @@
 
 use outbox_core::{ErrorKind, Publisher};
 
-use crate::fixture::{Kind, Queue, error, events, ids, publish, unique_name, url};
+use crate::fixture::{Kind, Queue, error, events, ids, publish, shared_url, unique_name};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_queue_is_reported_as_misconfigured_until_created() {
-    let Some(endpoint) = url() else { return };
+    let endpoint = shared_url();
     for kind in Kind::ALL {
         let name = unique_name(kind);
         let queue = Queue::create_named(&endpoint, &name, &[]).await;

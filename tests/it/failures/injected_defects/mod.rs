@@ -118,10 +118,10 @@ impl Publisher for Gated {
     async fn close(&self) {}
 }
 
-async fn scenario() -> Option<(Database, Arc<Recorder>)> {
-    let db = Database::own().await?;
+async fn scenario() -> (Database, Arc<Recorder>) {
+    let db = Database::own().await;
     load::prepare(&db).await;
-    Some((db, Recorder::new()))
+    (db, Recorder::new())
 }
 
 /// Waits until `relay` is the only live relay and owns every bucket.
@@ -149,8 +149,8 @@ async fn verdict(db: &Database, recorder: &Recorder, arrivals: usize) -> Verdict
 
 /// An open transaction holds an aggregate's first event while another aggregate's event is delivered. That transaction
 /// and the aggregate's next event then both commit between two reads.
-async fn late_commit(bug: Bug) -> Option<Verdict> {
-    let (db, recorder) = scenario().await?;
+async fn late_commit(bug: Bug) -> Verdict {
+    let (db, recorder) = scenario().await;
     let store = FaultyStore::new(&db.url(), bug);
     let relay = Running::start(config(), Arc::<FaultyStore>::clone(&store), Arc::<Recorder>::clone(&recorder));
     relay.owns().await;
@@ -164,24 +164,24 @@ async fn late_commit(bug: Bug) -> Option<Verdict> {
     commit(&mut second, "late").await;
     drop(closed);
     let arrivals = if bug == Bug::NoLookBack { 2 } else { 3 };
-    Some(verdict(&db, &recorder, arrivals).await)
+    verdict(&db, &recorder, arrivals).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_missing_or_delayed_look_back() {
     within(seconds(90), async {
-        let Some(control) = late_commit(Bug::None).await else { return };
+        let control = late_commit(Bug::None).await;
         assert!(control.holds() && control.committed == 3, "{control}");
-        assert_eq!(late_commit(Bug::NoLookBack).await.unwrap().lost, 1);
-        assert_eq!(late_commit(Bug::LookBackByTimer).await.unwrap().order_violations, 1);
-        assert_eq!(late_commit(Bug::OtherSnapshot).await.unwrap().order_violations, 1);
+        assert_eq!(late_commit(Bug::NoLookBack).await.lost, 1);
+        assert_eq!(late_commit(Bug::LookBackByTimer).await.order_violations, 1);
+        assert_eq!(late_commit(Bug::OtherSnapshot).await.order_violations, 1);
     })
     .await;
 }
 
 /// The relay crashes after the publisher has accepted events but before it has sent them.
-async fn crash_before_acknowledgement(acks_early: bool) -> Option<Verdict> {
-    let (db, recorder) = scenario().await?;
+async fn crash_before_acknowledgement(acks_early: bool) -> Verdict {
+    let (db, recorder) = scenario().await;
     let mut dying = Gated::new(&recorder);
     dying.acks_early = acks_early;
     dying.gate.set_open(false);
@@ -199,24 +199,24 @@ async fn crash_before_acknowledgement(acks_early: bool) -> Option<Verdict> {
     drop(relay);
     let next = Running::start(config(), FaultyStore::new(&db.url(), Bug::None), Arc::<Recorder>::clone(&recorder));
     owns_all(&next, &db).await;
-    Some(verdict(&db, &recorder, if acks_early { 0 } else { 5 }).await)
+    verdict(&db, &recorder, if acks_early { 0 } else { 5 }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_premature_acknowledgement() {
     within(seconds(120), async {
-        let Some(control) = crash_before_acknowledgement(false).await else { return };
+        let control = crash_before_acknowledgement(false).await;
         assert!(control.holds() && control.committed == 5, "{control}");
-        assert_eq!(crash_before_acknowledgement(true).await.unwrap().lost, 5);
+        assert_eq!(crash_before_acknowledgement(true).await.lost, 5);
     })
     .await;
 }
 
 /// Two relays share the route. One never gets acknowledgements and then crashes. By then the other relay's cursor has
 /// moved past the crashed relay's events, so it must rescan the buckets that it takes over.
-async fn crash_of_peer(bug: Bug) -> Option<Verdict> {
-    let (db, recorder) = scenario().await?;
+async fn crash_of_peer(bug: Bug) -> Verdict {
+    let (db, recorder) = scenario().await;
     let mut config = config();
     config.lease = RouteConfig::MIN_LEASE;
     let survivor = Running::start(config.clone(), FaultyStore::new(&db.url(), bug), Arc::<Recorder>::clone(&recorder));
@@ -243,23 +243,23 @@ async fn crash_of_peer(bug: Bug) -> Option<Verdict> {
     drop(dying);
     owns_all(&survivor, &db).await;
     let arrivals = if bug == Bug::NoCatchUp { recorder.distinct() } else { 40 };
-    Some(verdict(&db, &recorder, arrivals).await)
+    verdict(&db, &recorder, arrivals).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_events_lost_by_a_relay_that_does_not_rescan_after_a_takeover() {
     within(seconds(180), async {
-        let Some(control) = crash_of_peer(Bug::None).await else { return };
+        let control = crash_of_peer(Bug::None).await;
         assert!(control.holds() && control.committed == 40, "{control}");
-        assert!(crash_of_peer(Bug::NoCatchUp).await.unwrap().lost > 0);
+        assert!(crash_of_peer(Bug::NoCatchUp).await.lost > 0);
     })
     .await;
 }
 
 /// A relay freezes before writing back a dead letter. Another relay takes over and is about to publish the same event.
-async fn late_write_back(bug: Bug) -> Option<Verdict> {
-    let (db, recorder) = scenario().await?;
+async fn late_write_back(bug: Bug) -> Verdict {
+    let (db, recorder) = scenario().await;
     let mut config = config();
     config.lease = RouteConfig::MIN_LEASE;
     let frozen = FaultyStore::new(&db.url(), bug);
@@ -299,23 +299,23 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
         Arc::<Recorder>::clone(&recorder),
     );
     owns_all(&third, &db).await;
-    Some(verdict(&db, &recorder, arrivals).await)
+    verdict(&db, &recorder, arrivals).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_unfenced_write_back() {
     within(seconds(180), async {
-        let Some(control) = late_write_back(Bug::None).await else { return };
+        let control = late_write_back(Bug::None).await;
         assert!(control.holds() && control.committed == 1, "{control}");
-        assert_eq!(late_write_back(Bug::NoFencing).await.unwrap().lost, 1);
+        assert_eq!(late_write_back(Bug::NoFencing).await.lost, 1);
     })
     .await;
 }
 
 /// The ID sequence restarts while an acknowledged event is about to be deleted.
-async fn reused_ids(bug: Bug) -> Option<Verdict> {
-    let (db, recorder) = scenario().await?;
+async fn reused_ids(bug: Bug) -> Verdict {
+    let (db, recorder) = scenario().await;
     let store = FaultyStore::new(&db.url(), bug);
     let relay = Running::start(config(), Arc::<FaultyStore>::clone(&store), Arc::<Recorder>::clone(&recorder));
     relay.owns().await;
@@ -335,23 +335,23 @@ async fn reused_ids(bug: Bug) -> Option<Verdict> {
         2
     };
     drop(closed);
-    Some(verdict(&db, &recorder, arrivals).await)
+    verdict(&db, &recorder, arrivals).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_settle_that_matches_row_id_but_not_event_id() {
     within(seconds(90), async {
-        let Some(control) = reused_ids(Bug::None).await else { return };
+        let control = reused_ids(Bug::None).await;
         assert!(control.holds() && control.committed == 2, "{control}");
-        assert_eq!(reused_ids(Bug::SettlesById).await.unwrap().lost, 1);
+        assert_eq!(reused_ids(Bug::SettlesById).await.lost, 1);
     })
     .await;
 }
 
 /// The first of an aggregate's two events fails. If the publisher falsely declares that it keeps order within a batch,
 /// the second event overtakes the first.
-async fn failed_head(keeps_order_in_batch: bool) -> Option<Verdict> {
-    let (db, recorder) = scenario().await?;
+async fn failed_head(keeps_order_in_batch: bool) -> Verdict {
+    let (db, recorder) = scenario().await;
     let store = FaultyStore::new(&db.url(), Bug::None);
     let closed = store.reads.write().await;
     let mut failing = Gated::new(&recorder);
@@ -362,15 +362,15 @@ async fn failed_head(keeps_order_in_batch: bool) -> Option<Verdict> {
     commit(&mut db.connect().await, "a").await;
     commit(&mut db.connect().await, "a").await;
     drop(closed);
-    Some(verdict(&db, &recorder, 2).await)
+    verdict(&db, &recorder, 2).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_later_event_overtaking_a_retry() {
     within(seconds(90), async {
-        let Some(control) = failed_head(false).await else { return };
+        let control = failed_head(false).await;
         assert!(control.holds() && control.committed == 2, "{control}");
-        assert_eq!(failed_head(true).await.unwrap().order_violations, 1);
+        assert_eq!(failed_head(true).await.order_violations, 1);
     })
     .await;
 }

@@ -1,6 +1,6 @@
 //! Tests that our transactions override a role's timeout settings.
 
-use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::postgres::require_database;
 
 use super::*;
 use crate::admin::operator;
@@ -8,7 +8,7 @@ use crate::admin::operator;
 /// On a busy machine, a short `idle_in_transaction_session_timeout` could end the session between two statements.
 #[tokio::test]
 async fn transactions_override_the_idle_in_transaction_timeout_of_the_role() {
-    let Some(database) = test_database_or_skip("impatient_role") else { return };
+    let database = require_database("impatient_role");
     let url = format!("{}?options[idle_in_transaction_session_timeout]=10ms", database.url);
     let mut conn = PgConnection::connect(&url).await.unwrap();
     let idle_timeout = async |conn: &mut PgConnection| -> String {

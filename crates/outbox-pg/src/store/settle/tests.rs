@@ -1,6 +1,6 @@
 //! Tests of settles, call deadlines and connection quotas on a real server.
 
-use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
+use outbox_testkit::services::postgres::{TestDb, require_database};
 use sqlx::Connection as _;
 use sqlx::postgres::PgConnection;
 
@@ -20,11 +20,11 @@ const SHORT: Duration = Duration::from_millis(400);
 const WAITING: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
                        AND wait_event_type = 'Lock'";
 
-async fn migrated(name: &str) -> Option<(TestDb, PgConnection)> {
-    let database = test_database_or_skip(name)?;
+async fn migrated(name: &str) -> (TestDb, PgConnection) {
+    let database = require_database(name);
     let mut conn = PgConnection::connect(&database.url).await.unwrap();
     migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
-    Some((database, conn))
+    (database, conn)
 }
 
 fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
@@ -53,7 +53,7 @@ async fn await_no_lock_waiters(conn: &mut PgConnection) {
 
 #[tokio::test]
 async fn timed_out_store_calls_do_not_pile_up_as_server_sessions_waiting_for_a_lock() {
-    let Some((database, mut conn)) = migrated("pile_up").await else { return };
+    let (database, mut conn) = migrated("pile_up").await;
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 2);
     let mut sql = SettleSql { deadline: SHORT, ..SettleSql::new(&SchemaName::default()) };
@@ -84,7 +84,7 @@ async fn timed_out_store_calls_do_not_pile_up_as_server_sessions_waiting_for_a_l
 
 #[tokio::test]
 async fn renewal_times_out_after_a_third_of_the_lease() {
-    let Some((database, mut conn)) = migrated("slow_renewal").await else { return };
+    let (database, mut conn) = migrated("slow_renewal").await;
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 0);
     let sql = OwnershipSql::new(&SchemaName::default());
@@ -105,7 +105,7 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
 
 #[tokio::test]
 async fn renewal_succeeds_while_all_work_connections_are_busy() {
-    let Some((database, _)) = migrated("reserved").await else { return };
+    let (database, _) = migrated("reserved").await;
     let sessions = sessions(&database, 0);
     let sql = OwnershipSql::new(&SchemaName::default());
     let lease = Duration::from_secs(60);
@@ -124,7 +124,7 @@ async fn renewal_succeeds_while_all_work_connections_are_busy() {
 
 #[tokio::test]
 async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
-    let Some((database, _)) = migrated("budgets").await else { return };
+    let (database, _) = migrated("budgets").await;
     let pool = Pool::new(PgConfig::new(&database.url).connector(), SchemaName::default());
     pool.share(1);
     let (hanging, other) = (Sessions::of_route(&pool), Sessions::of_route(&pool));
@@ -150,7 +150,7 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
 /// A lock on `history` prevents the copy, but the event can still be settled without it.
 #[tokio::test]
 async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enabled() {
-    let Some((database, mut conn)) = migrated("locked_history").await else { return };
+    let (database, mut conn) = migrated("locked_history").await;
     let sessions = sessions(&database, 2);
     let mut sql = SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default()) };
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: false, locked: false }];
@@ -185,7 +185,7 @@ fn nearly_consecutive_ids_are_deleted_as_a_range() {
 /// The range also contains unacknowledged events, and a row ID that another event had before a restore.
 #[tokio::test]
 async fn settling_a_range_of_row_ids_keeps_the_unacknowledged_events_in_that_range() {
-    let Some((database, mut conn)) = migrated("settled_range").await else { return };
+    let (database, mut conn) = migrated("settled_range").await;
     let (sessions, sql) = (sessions(&database, 2), SettleSql::new(&SchemaName::default()));
     let nil = Uuid::nil();
     for history in [History::Off, History::Kept] {
@@ -214,7 +214,7 @@ async fn settling_a_range_of_row_ids_keeps_the_unacknowledged_events_in_that_ran
 /// A lock on the whole `events` table blocks every settle. It must not be attributed to one event or to `history`.
 #[tokio::test]
 async fn locked_events_table_is_reported_as_unavailable() {
-    let Some((database, mut conn)) = migrated("locked_table").await else { return };
+    let (database, mut conn) = migrated("locked_table").await;
     let sessions = sessions(&database, 2);
     let sql = SettleSql { deadline: Duration::from_secs(1), ..SettleSql::new(&SchemaName::default()) };
     let insert =
