@@ -1,7 +1,7 @@
 //! Producers on diesel-async, SeaORM and sqlx 0.8.
 
 mod sqlx_08;
-#[path = "../../crates/outbox-pg/tests/drivers/suite.rs"]
+#[path = "../../crates/outbox-pg/tests/it/drivers/suite.rs"]
 mod suite;
 
 use diesel::result::Error::{NotInTransaction, RollbackTransaction};

@@ -21,7 +21,7 @@ pub(crate) fn lint() -> Outcome {
         config,
         config,
         ASSETS,
-        "crates/outbox-relay/tests/cli",
+        "crates/outbox-relay/tests/it/cli",
     ]))?;
     let options = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--skipLibCheck", "--target", "es2022"];
     execute(tool("tsc").args(options).arg(format!("{ASSETS}/console.js")))

@@ -1,5 +1,5 @@
 //! Checks the systemd unit with `systemd-analyze`, if that is installed. The other files in `deploy` are covered by the
-//! relay's `tests/cli/deploy.rs` and `kubernetes.rs`.
+//! relay's `tests/it/cli/deploy.rs` and `kubernetes.rs`.
 
 use std::fs;
 use std::process::Command;

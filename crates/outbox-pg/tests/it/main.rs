@@ -10,6 +10,7 @@ mod connecting;
 mod database;
 mod dead_letters;
 mod discard;
+mod drivers;
 mod encodings;
 mod enqueued;
 mod history;
@@ -39,3 +40,5 @@ mod skipping;
 mod status;
 mod store_contract;
 mod unusual_rows;
+#[cfg(feature = "wal")]
+mod wal;

@@ -1,0 +1,63 @@
+//! Tests that WAL capture reports the cause when it cannot make progress.
+
+use outbox_pg::operator::Operator;
+use outbox_testkit::proxy::Mode;
+use outbox_testkit::services::postgres::Mode as Shutdown;
+use outbox_testkit::services::postgres::require_major;
+
+use crate::wal::fixture::{Fixture, Running, eventually, insert};
+
+/// Asserts that both the task's health and the stored status report the cause.
+async fn reports(pg: &Fixture, capture: &Running, cause: &str) {
+    eventually(cause, async || capture.health.problem().is_some_and(|error| error.to_string().contains(cause))).await;
+    let problem = pg.admin().status().await.unwrap().problem.unwrap();
+    assert!(problem.contains(cause), "{cause}: {problem}");
+}
+
+async fn recovers(pg: &Fixture, capture: &Running) {
+    eventually("no problem", async || capture.health.problem().is_none()).await;
+    assert_eq!(pg.admin().status().await.unwrap().problem, None);
+}
+
+#[tokio::test]
+async fn unavailable_replication_connection_is_reported() {
+    let mut pg = Fixture::initialized().await;
+    assert!(pg.admin().status().await.unwrap().problem.unwrap().contains("no relay is reading"));
+    let (proxy, url) = pg.proxy().await;
+    pg.config = pg.config.with_url(url);
+    proxy.apply(Mode::Refuse).await;
+    let capture = pg.capture();
+    reports(&pg, &capture, "replication connection").await;
+    proxy.set_mode(Mode::Pass);
+    recovers(&pg, &capture).await;
+
+    pg.sql("ALTER SYSTEM SET max_wal_senders = 0").await;
+    pg.server.restart(Shutdown::Immediate).unwrap();
+    reports(&pg, &capture, "max_wal_senders").await;
+}
+
+#[tokio::test]
+async fn absent_synchronized_standby_is_reported() {
+    let pg = Fixture::initialized().await;
+    require_major(&pg.server.url(), 17);
+    let (first, second) = (pg.capture(), pg.capture());
+    pg.sql("SELECT pg_create_physical_replication_slot('standby')").await;
+    pg.set("synchronized_standby_slots", "standby").await;
+    for capture in [&first, &second] {
+        reports(&pg, capture, "standby in synchronized_standby_slots").await;
+    }
+    let findings = pg.admin().check().await.unwrap();
+    assert!(findings.iter().any(|finding| finding.to_string().starts_with("error: capture is waiting")));
+    pg.set("synchronized_standby_slots", "").await;
+    recovers(&pg, &first).await;
+}
+
+#[tokio::test]
+async fn missing_source_column_is_named_by_the_status_and_accept_commands() {
+    let pg = Fixture::initialized().await;
+    let capture = pg.capture();
+    pg.sql(&format!("ALTER TABLE outboxevent DROP payload; {}", insert("a"))).await;
+    reports(&pg, &capture, "has no column").await;
+    let error = pg.admin().accept(&Operator::default()).await.unwrap_err().to_string();
+    assert!(error.contains("has no column payload"), "{error}");
+}

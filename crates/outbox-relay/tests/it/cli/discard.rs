@@ -1,0 +1,45 @@
+//! `events discard`, as a command and over the API.
+
+use outbox_testkit::services::postgres::require_database;
+use serde_json::json;
+
+use crate::cli::api_client::Client;
+use crate::cli::binary::relay;
+use crate::cli::running::Running;
+
+const EVENTS: &str = "
+  INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+  VALUES ('user', '1', 'created', '1'), ('user', '1', 'renamed', '1'), ('user', '2', 'created', '1'),
+         ('user', '3', 'created', '1')";
+
+#[test]
+fn pending_and_unrouted_events_are_discarded_by_filter_and_audited() {
+    let db = require_database("cli_discard");
+    let directory = tempfile::tempdir().unwrap();
+    let env = [
+        ("OUTBOX__DATABASE__URL", db.url.as_str()),
+        ("OUTBOX__ROUTE__0__STDOUT", "{}"),
+        ("OUTBOX__ROUTE__0__MATCH__AGGREGATE_TYPE", "order"),
+        ("USER", "ewa"),
+    ];
+    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
+    db.psql(EVENTS).unwrap();
+
+    let discard = |args: &[&str]| relay(directory.path(), &[&["events", "discard"], args].concat(), &env, "");
+    assert_eq!(discard(&["--reason", "no filter"]).code, Some(2));
+    assert_eq!(discard(&["--aggregate-id", "1"]).code, Some(2));
+    assert_eq!(discard(&["--aggregate-id", "1", "--before", "1h", "--reason", "too new"]).stdout, "0 deleted\n");
+    assert_eq!(discard(&["--aggregate-id", "1", "--dry-run"]).stdout, "2 would be deleted\n");
+    assert_eq!(discard(&["--aggregate-id", "1", "--reason", "erasure"]).stdout, "2 deleted\n");
+
+    let running = Running::start(directory.path(), &env);
+    let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
+    let api = Client::new(&address, "Host: localhost\r\n");
+    assert_eq!(api.post("/events/discard", r#"{"all": true, "dry_run": true}"#), json!({ "affected": 2 }));
+    let request = r#"{"aggregate_id": "2", "reason": "unrouted", "actor": "ops"}"#;
+    assert_eq!(api.post("/events/discard", request), json!({ "affected": 1 }));
+
+    assert_eq!(db.psql("SELECT aggregate_id FROM outbox.events").unwrap(), "3");
+    let audit = "SELECT os_user, action, filter->>'aggregate_id', affected, reason FROM outbox.audit ORDER BY id";
+    assert_eq!(db.psql(audit).unwrap(), "ewa|events discard|1|2|erasure\nops|events discard|2|1|unrouted");
+}

@@ -1,0 +1,208 @@
+//! Event diagnosis, route pauses, the audit log and the read-only token, through the CLI and the API.
+
+use outbox_testkit::services::postgres::{TestDb, require_database};
+use outbox_testkit::services::process::wait_until;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::cli::api_client::Client;
+use crate::cli::binary::{Finished, relay};
+use crate::cli::running::{Running, TIMEOUT};
+
+const OPERATOR: &str = "Authorization: Bearer operator-0123456789\r\n";
+const READER: &str = "Authorization: Bearer reader-0123456789\r\n";
+
+const FAIL_FIRST: &str = "
+    INSERT INTO outbox.retries
+    SELECT id, event_id, bucket, aggregate_type, aggregate_id, 2, 0, now() + interval '1 day', false, 'failed', 'refused'
+      FROM outbox.events WHERE id = 1";
+
+struct Outbox {
+    db: TestDb,
+    directory: TempDir,
+}
+
+impl Outbox {
+    fn new(name: &str) -> Self {
+        let outbox = Self { db: require_database(name), directory: tempfile::tempdir().unwrap() };
+        let config = format!(
+            "database.url = '{}'
+             admin = {{ token = 'operator-0123456789', read_token = 'reader-0123456789' }}
+             route = [{{ name = 'orders', match.aggregate_type = ['order'], stdout = {{}} }}]",
+            outbox.db.url
+        );
+        std::fs::write(outbox.directory.path().join("outbox.toml"), config).unwrap();
+        outbox.json("migrate up");
+        outbox
+    }
+
+    fn run(&self, command: &str) -> Finished {
+        relay(self.directory.path(), &command.split(' ').collect::<Vec<_>>(), &[("USER", "ewa")], "")
+    }
+
+    fn json(&self, command: &str) -> Value {
+        self.run(&format!("{command} --output json")).json()
+    }
+
+    fn sql(&self, sql: &str) -> String {
+        self.db.psql(sql).unwrap()
+    }
+
+    fn enqueue(&self, aggregate_type: &str, id: u8) -> String {
+        self.sql(&format!("SELECT outbox.enqueue('{aggregate_type}', '{id}', 'created', '{{}}')"))
+    }
+
+    fn start(&self) -> (Running, Client) {
+        let running = Running::start(self.directory.path(), &[]);
+        let api = Client::new(running.log_with("admin")["admin"].as_str().unwrap(), OPERATOR);
+        (running, api)
+    }
+
+    /// Waits for three lease renewals. The first may have begun before this call, and the third proves that the relay
+    /// has processed the second.
+    fn await_heartbeats(&self) {
+        for _ in 0..3 {
+            let renewed =
+                format!("SELECT count(*) > 0 FROM outbox.relays WHERE renewed_at > '{}'", self.sql("SELECT now()"));
+            assert!(wait_until(TIMEOUT, || self.sql(&renewed) == "t"));
+        }
+    }
+}
+
+#[test]
+fn events_show_explains_why_an_event_is_waiting() {
+    let outbox = Outbox::new("cli_causes");
+    let [head, behind, other, unrouted] =
+        [("order", 1), ("order", 1), ("order", 2), ("invoice", 1)].map(|(kind, id)| outbox.enqueue(kind, id));
+    let cause = |id: &str| outbox.json(&format!("events show {id}"))["event"]["waiting"]["cause"].clone();
+    assert_eq!(cause(&other), "no_relay");
+
+    outbox.sql(FAIL_FIRST);
+    // Simulate a running relay of the previous release that owns all buckets.
+    outbox.sql(
+        r#"UPDATE outbox.config_in_force SET routes = '[{"name":"orders","match":{"aggregate_type":["order"]}}]';
+           UPDATE outbox.events SET created_at = now() - interval '1 hour';
+           INSERT INTO outbox.relays VALUES (gen_random_uuid(), 'orders', 'old', now() + interval '1 day', '', '0.1.0');
+           INSERT INTO outbox.buckets SELECT route, generate_series(0, 63), id FROM outbox.relays"#,
+    );
+    assert_eq!(
+        [&head, &behind, &other, &unrouted].map(|id| cause(id)),
+        ["backoff", "behind_event", "queued", "no_route"]
+    );
+    assert_eq!(cause(&format!("{behind} --set relay.ordering=none")), "queued");
+    assert!(outbox.run(&format!("events show {behind}")).stdout.contains(&format!("behind        {head}")));
+    assert_eq!(outbox.json("status")["unrouted"], json!({ "rows": 1, "exact": true }));
+
+    assert!(outbox.run("routes pause orders --reason test").stderr.contains("relay old (version 0.1.0) is too old"));
+    assert_eq!(cause(&other), "queued");
+    for (field, expected) in [
+        ("paused_topic", "topic_paused"),
+        ("database_error", "database_error"),
+        ("destination_error", "broker_unavailable"),
+    ] {
+        outbox.sql(&format!("UPDATE outbox.relays SET condition = json_build_object('{field}', 'down')"));
+        assert_eq!(cause(&other), expected);
+        assert_eq!(outbox.json("routes list")["items"][0]["problem"]["cause"], expected);
+    }
+    outbox.sql("UPDATE outbox.relays SET lease_end = now()");
+    assert_eq!(cause(&other), "route_paused");
+    outbox.json("routes resume orders");
+    assert_eq!(cause(&other), "no_relay");
+
+    for (command, code, message) in [
+        ("events list --aggregate-id absent", 0, "may have been delivered"),
+        ("events show 00000000-0000-4000-8000-000000000001", 1, "may have been delivered"),
+        ("events list --state stuck", 2, "--state: `stuck` is not a state"),
+        ("events list --cursor 5", 2, "--cursor: not a cursor"),
+        ("routes pause oders --reason test", 1, "known routes: orders"),
+    ] {
+        let failed = outbox.run(command);
+        assert!(failed.code == Some(code) && failed.stderr.contains(message), "{failed:?}");
+    }
+}
+
+#[test]
+fn paused_route_stays_paused_across_a_restart_and_its_events_use_no_attempts() {
+    let outbox = Outbox::new("cli_pause");
+    let (mut first, api) = outbox.start();
+    let delivered = outbox.enqueue("order", 1);
+    assert!(first.stdout.recv_timeout(TIMEOUT).unwrap().contains(&delivered));
+    assert!(wait_until(TIMEOUT, || outbox.sql("SELECT count(*) FROM outbox.events") == "0"));
+    let has_renewed = format!("SELECT bool_and(renewed_at > '{}') FROM outbox.relays", outbox.sql("SELECT now()"));
+    for changed in [true, false] {
+        let paused = api.post("/routes/pause", r#"{"route": "orders", "reason": "maintenance", "actor": "ada"}"#);
+        assert_eq!(paused, json!({ "changed": changed, "warnings": [] }));
+        assert_eq!(outbox.sql(&has_renewed), "t", "the call waits for the relay");
+    }
+    outbox.await_heartbeats();
+    let held = outbox.enqueue("order", 1);
+    outbox.await_heartbeats();
+    first.signal("-TERM");
+    assert_eq!(first.exit_code(), Some(0));
+
+    let (second, api) = outbox.start();
+    outbox.await_heartbeats();
+    let event = &api.get(&format!("/events/{held}"))["event"];
+    assert_eq!((&event["waiting"]["cause"], &event["attempts"]), (&json!("route_paused"), &json!(0)));
+    assert_eq!(api.get("/status")["paused_routes"], json!(["orders"]));
+    assert_eq!(api.get("/routes")["items"][0]["pause"]["actor"], "ada");
+    outbox.json("routes resume orders");
+    assert!(second.stdout.recv_timeout(TIMEOUT).unwrap().contains(&held));
+
+    let newest = &api.get("/audit?limit=1")["items"][0];
+    assert_eq!([&newest["action"], &newest["actor"]], ["routes resume", "ewa"]);
+    let older = outbox.run(&format!("audit list --after {}", newest["id"])).stdout;
+    assert!(older.lines().count() == 1 && older.contains("ada") && older.contains("maintenance"), "{older}");
+}
+
+#[test]
+fn retry_now_skips_the_backoff_and_is_denied_to_the_read_only_token() {
+    let outbox = Outbox::new("cli_retry_now");
+    let id = outbox.enqueue("order", 1);
+    outbox.sql(FAIL_FIRST);
+    let (running, api) = outbox.start();
+    let reader = api.with_headers(READER);
+    for (path, _) in api.description["paths"].as_object().unwrap().iter().filter(|(_, item)| item["post"].is_object()) {
+        assert_eq!(reader.expect(403, "POST", path, "")["code"], "denied");
+    }
+    assert_eq!(reader.get("/events?state=retrying")["items"][0]["event_id"], id);
+    assert_eq!(outbox.json("retries now --error other")["affected"], 0);
+    assert_eq!(api.post("/retries/now", r#"{"error": "refused"}"#)["affected"], 1);
+    assert!(running.stdout.recv_timeout(TIMEOUT).unwrap().contains(&id));
+}
+
+#[test]
+fn dead_letters_are_grouped_and_selected_by_error() {
+    let outbox = Outbox::new("cli_reasons");
+    outbox.sql(
+        "INSERT INTO outbox.dead_letters SELECT n, gen_random_uuid(), 'order', '1', 'e', '1', NULL, NULL, NULL, now(), 1,
+           'failed', reason FROM unnest('{a,b,b,c,c,c}'::text[]) WITH ORDINALITY AS reasons (reason, n)",
+    );
+    let reasons = || outbox.run("dead-letters reasons").stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(reasons(), "3 failed: c 2 failed: b 1 failed: a 6 in total");
+    assert_eq!(outbox.json("dead-letters discard --error b --reason test")["affected"], 2);
+    assert_eq!(outbox.json("dead-letters redrive --error c")["affected"], 3);
+    assert_eq!(reasons(), "1 failed: a 1 in total");
+}
+
+#[test]
+fn search_reports_the_tables_that_a_role_cannot_read() {
+    let outbox = Outbox::new("cli_search_roles");
+    outbox.sql(&outbox.run("migrate roles").stdout);
+    let id = outbox.enqueue("order", 1);
+    let run_as = |role: &str, command: &str| {
+        let login = format!("{role}_{}", outbox.db.name);
+        outbox.sql(&format!("CREATE ROLE {login} LOGIN IN ROLE outbox_{role}"));
+        let url = outbox.db.url.replacen("postgres@", &format!("{login}@"), 1);
+        let args: Vec<&str> = command.split(' ').collect();
+        let finished = relay(outbox.directory.path(), &args, &[("OUTBOX__DATABASE__URL", &url)], "");
+        outbox.sql(&format!("DROP ROLE {login}"));
+        finished.stdout + &finished.stderr
+    };
+    let partial = run_as("relay", "events list");
+    assert!(partial.contains(&id) && partial.contains("dead_letters and history; GRANT outbox_reader"), "{partial}");
+    let complete = run_as("reader", "events list");
+    assert!(complete.contains(&id) && !complete.contains("GRANT"), "{complete}");
+    assert!(run_as("reader", "routes pause orders --reason test").contains("GRANT outbox_operator"));
+    assert!(run_as("operator", "routes pause orders --reason test").starts_with("paused"));
+}

@@ -1,0 +1,77 @@
+//! `init` creates a working configuration and never overwrites a file.
+
+use std::fs;
+use std::time::Duration;
+
+use outbox_testkit::services::postgres::require_database;
+
+use crate::cli::binary::relay;
+use crate::cli::running::Running;
+
+#[test]
+fn every_template_passes_the_offline_check() {
+    let directory = tempfile::tempdir().unwrap();
+    let brokers = [
+        ("stdout", true),
+        ("rabbitmq", cfg!(feature = "rabbitmq")),
+        ("nats", cfg!(feature = "nats")),
+        ("kafka", cfg!(feature = "kafka")),
+        ("sqs", cfg!(feature = "sqs")),
+        ("sns", cfg!(feature = "sns")),
+        ("redis", cfg!(feature = "redis")),
+        ("webhook", cfg!(feature = "webhook")),
+    ];
+    for (broker, _) in brokers.into_iter().filter(|(_, enabled)| *enabled) {
+        let created =
+            relay(directory.path(), &["init", "--broker", broker, "--config", broker, "--output=json"], &[], "");
+        assert_eq!(created.json(), serde_json::json!({ "file": broker, "broker": broker }));
+        let checked =
+            relay(directory.path(), &["check", "--config", broker], &[("AWS_EC2_METADATA_DISABLED", "true")], "");
+        assert_eq!(checked.code, Some(0), "{checked:?}");
+    }
+}
+
+#[test]
+fn failed_init_reports_the_cause_and_changes_no_file() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("taken"), "mine").unwrap();
+    for (arguments, code, message) in [
+        ("init --broker stdout --config taken", 1, "already exists"),
+        ("init --broker stdout --config missing/a.toml", 1, "cannot create"),
+        ("init --broker rabbit", 2, "available: stdout"),
+        ("init --broker stdout --set relay.window=5", 2, "does not accept --set"),
+    ] {
+        let done = relay(directory.path(), &arguments.split(' ').collect::<Vec<_>>(), &[], "");
+        assert!(done.code == Some(code) && done.stderr.contains(message), "{done:?}");
+    }
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+    assert_eq!(fs::read_to_string(directory.path().join("taken")).unwrap(), "mine");
+}
+
+#[test]
+fn generated_configuration_delivers_an_event() {
+    let db = require_database("cli_init");
+    let (directory, env) = (tempfile::tempdir().unwrap(), [("OUTBOX__DATABASE__URL", db.url.as_str())]);
+    assert_eq!(relay(directory.path(), &["init", "--broker", "stdout"], &[], "").code, Some(0));
+    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
+    db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', payload => '{}')").unwrap();
+    let running = Running::start(directory.path(), &env);
+    assert!(running.stdout.recv_timeout(Duration::from_secs(60)).unwrap().contains("order.placed"));
+}
+
+#[cfg(feature = "nats")]
+#[test]
+fn check_warns_when_no_nats_stream_matches_the_topic() {
+    use outbox_testkit::services::nats::{Nats, Version};
+    use outbox_testkit::services::require;
+
+    let db = require_database("cli_init_nats");
+    let nats = require("nats", Nats::start(Version::New));
+    let (directory, url) = (tempfile::tempdir().unwrap(), nats.url());
+    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__NATS__URL", url.as_str())];
+    assert_eq!(relay(directory.path(), &["init", "--broker", "nats"], &[], "").code, Some(0));
+    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
+    let done = relay(directory.path(), &["check", "--connect"], &env, "");
+    let warning = "broker: warning: route `events`: no stream captures the subject `events.>`";
+    assert!(done.code == Some(0) && done.stdout.contains(warning), "{done:?}");
+}

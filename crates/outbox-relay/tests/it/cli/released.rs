@@ -1,0 +1,98 @@
+//! Compatibility with earlier releases: their interface, their data and, with `cargo xtask compat`, their relays.
+
+use std::collections::BTreeSet;
+
+use outbox_testkit::services::postgres::require_database;
+use outbox_testkit::services::process::wait_until;
+use serde_json::Value;
+
+use crate::cli::api_client::Client;
+use crate::cli::binary::relay;
+use crate::cli::running::{Running, TIMEOUT};
+
+#[test]
+fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
+    let directory = tempfile::tempdir().unwrap();
+    let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
+    let running = Running::start(directory.path(), &env);
+    let api: Value =
+        Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
+    // Look up metric names in the documentation. Another test checks that it matches the metrics that the relay serves.
+    let metrics = include_str!("../../../../../docs/metrics.md");
+    let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
+        ["command", ref rest @ ..] => {
+            let (command, flags) = rest.split_at(rest.iter().position(|word| *word == ":").unwrap());
+            let help = relay(directory.path(), &[command, &["--help"]].concat(), &[], "").stdout;
+            flags[1..].iter().all(|flag| help.split_whitespace().any(|word| word == *flag))
+        }
+        ["key", key] => {
+            !relay(directory.path(), &["check", "--set", &format!("{key}=1")], &[], "").stderr.contains(": unknown ")
+        }
+        ["route", method, path] => api["paths"][path][method].is_object(),
+        ["metric", name] => metrics.contains(&format!("| `{name}` |")),
+        _ => entry.starts_with('#'),
+    };
+    let missing: Vec<_> = include_str!("../../released/interface.txt").lines().filter(|entry| !exists(entry)).collect();
+    assert_eq!(missing, [""; 0]);
+    assert!(!["command run : --gone", "key relay.gone", "route get /gone", "metric gone"].into_iter().any(exists));
+}
+
+#[test]
+fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() {
+    let db = require_database("released_data");
+    let directory = tempfile::tempdir().unwrap();
+    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
+    let run = |command: &str| {
+        let finished = relay(directory.path(), &command.split(' ').collect::<Vec<_>>(), &env, "");
+        assert_eq!(finished.code, Some(0), "{command}: {finished:?}");
+    };
+    db.psql(include_str!("../../released/database.sql")).unwrap();
+    let rows = || db.psql("SELECT * FROM outbox.all_events ORDER BY state").unwrap();
+    let before = rows();
+    run("migrate up");
+    assert_eq!(rows(), before);
+    // Reset the stored timestamps, so that the test does not depend on today's date.
+    db.psql("UPDATE outbox.retries SET next_attempt_at = now(), updated_at = now(); UPDATE outbox.scheduled SET due_at = now();
+             UPDATE outbox.dead_letters SET died_at = now(); UPDATE outbox.history SET published_at = now()").unwrap();
+    for command in ["blocked retry", "dead-letters redrive", "replay"] {
+        run(&format!("{command} --aggregate-type order"));
+    }
+    let running = Running::start(directory.path(), &env);
+    let delivered: Vec<String> = (0..6).map(|_| running.stdout.recv_timeout(TIMEOUT).unwrap()).collect();
+    assert!(delivered.iter().all(|line| line.contains(r#"{"total": 1.10}"#) && line.contains('ü')), "{delivered:?}");
+    let position =
+        |state| delivered.iter().position(|line| line.contains(&format!(r#""event_type":"{state}""#))).unwrap();
+    let [blocked, pending, ..] = ["blocked", "pending", "retrying", "dead", "published", "scheduled"].map(position);
+    assert!(blocked < pending);
+}
+
+#[test]
+#[ignore = "needs the released binary; run `cargo xtask compat`"]
+fn released_relay_shares_a_route_with_the_current_version_on_the_new_schema() {
+    let db = require_database("released_relay");
+    let directory = tempfile::tempdir().unwrap();
+    let env = [
+        ("OUTBOX__DATABASE__URL", db.url.as_str()),
+        ("OUTBOX__ROUTE__0__STDOUT", "{}"),
+        ("OUTBOX__HISTORY__KEEP", "1d"),
+    ];
+    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
+    let old = Running::start_released(directory.path(), &env);
+    let new = Running::start(directory.path(), &env);
+    assert!(wait_until(2 * TIMEOUT, || db.psql("SELECT count(DISTINCT owner) FROM outbox.buckets").unwrap() == "2"));
+    db.psql("SELECT outbox.enqueue('order', (i % 200)::text, 'x', to_json(i)) FROM generate_series(1, 2000) AS i")
+        .unwrap();
+    assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.history").unwrap() == "2000"));
+    let mut delivered = BTreeSet::new();
+    for mut running in [old, new] {
+        running.signal("-TERM");
+        assert_eq!(running.exit_code(), Some(0));
+        let numbers: Vec<_> =
+            running.stdout.iter().map(|line| line.parse::<Value>().unwrap()["payload"].as_u64().unwrap()).collect();
+        assert!(
+            !numbers.is_empty() && (0..200).all(|key| numbers.iter().filter(|number| *number % 200 == key).is_sorted())
+        );
+        delivered.extend(numbers);
+    }
+    assert_eq!(delivered.len(), 2000);
+}

@@ -1,0 +1,35 @@
+//! Engine tests with an in-memory store and publisher. Time is paused, so every wait is virtual.
+
+mod allocations;
+mod ambiguous;
+mod backlog;
+mod backpressure;
+mod blocking;
+mod broker_outages;
+mod crash_recovery;
+mod crashes;
+mod crashing_events;
+mod database;
+mod delivery;
+mod fan_out;
+mod fixture;
+mod flapping;
+mod history;
+mod idle;
+mod liveness;
+mod logging;
+mod metrics;
+mod observers;
+mod ordered_batches;
+mod ownership;
+mod pauses;
+mod publisher_faults;
+mod readiness;
+mod rebalancing;
+mod rejected_writes;
+mod retries;
+mod routes;
+mod row_locks;
+mod shutdown;
+mod unconfirmed;
+mod unresponsive_topics;

@@ -1,0 +1,165 @@
+//! Tests of the admin router in an application: the axum example, and authentication by the application.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::middleware::map_request;
+use outbox_pg::{PgConfig, migrate};
+use outbox_relay::http::{AdminRouter, Auth, User};
+use outbox_testkit::services::postgres::require_database;
+use outbox_testkit::services::process::{Identity, wait_until};
+use outbox_testkit::services::{browser, require};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const OPERATOR: &str = "Authorization: Bearer operator-0123456789\r\n";
+
+/// The running axum example.
+struct Service {
+    process: Child,
+    address: String,
+    events: Lines<BufReader<ChildStdout>>,
+}
+
+impl Service {
+    /// Returns once the relay has joined its route.
+    async fn start(url: &str) -> Self {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_axum-service"));
+        command.args([url, "127.0.0.1:0"]).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command.envs([("OUTBOX_TOKEN", "operator-0123456789"), ("OUTBOX_READ_TOKEN", "reader-0123456789")]);
+        let mut process = command.spawn().unwrap();
+        let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
+        let address = log.next_line().await.unwrap().unwrap().replace("listening on ", "");
+        while !log.next_line().await.unwrap().unwrap().contains("this relay owns the route") {}
+        tokio::spawn(async move { while let Ok(Some(_)) = log.next_line().await {} });
+        Self { events: BufReader::new(process.stdout.take().unwrap()).lines(), process, address }
+    }
+
+    async fn stop(mut self) {
+        Identity::of(self.process.id().unwrap()).unwrap().signal("TERM").unwrap();
+        assert!(self.process.wait().await.unwrap().success());
+    }
+}
+
+async fn request(address: &str, line: &str, headers: &str, body: &str) -> String {
+    let (mut stream, mut response) = (tokio::net::TcpStream::connect(address).await.unwrap(), String::new());
+    let head = format!("{line} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n{headers}\r\n", body.len());
+    stream.write_all((head + body).as_bytes()).await.unwrap();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn axum_example_publishes_order_events_and_requires_authentication_for_metrics() {
+    let db = require_database("axum_service");
+    let scenario = async {
+        let mut service = Service::start(&db.url).await;
+        let address = service.address.clone();
+        let call = async |line, headers| request(&address, line, headers, "").await;
+        assert!(call("POST /orders/17", "").await.contains("201 Created"));
+        assert!(call("POST /orders/17", "").await.contains("409 Conflict"));
+        assert!(service.events.next_line().await.unwrap().unwrap().contains(r#"{"order":17}"#));
+
+        assert!(call("GET /outbox/metrics", "").await.contains("401 Unauthorized"));
+        assert!(call("GET /outbox/metrics", OPERATOR).await.contains("outbox_listener_up"));
+        let anonymous = call("GET /outbox/livez", "").await;
+        assert!(anonymous.contains("200 OK") && !anonymous.contains("orders"), "{anonymous}");
+        assert!(call("GET /outbox/livez", OPERATOR).await.contains("orders"));
+        assert!(call("GET /outbox/api/v1/openapi.json", OPERATOR).await.contains(r#""url":"/outbox/api/v1""#));
+        assert!(call("GET /outbox", "").await.contains("location: ./outbox/ui/"));
+        service.stop().await;
+    };
+    timeout(TIMEOUT, scenario).await.unwrap();
+    assert_eq!(db.psql("SELECT count(*) FROM outbox.events").unwrap(), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standalone_console_publishes_no_events_while_the_service_restarts() {
+    let db = require_database("axum_restart");
+    let binary = std::env::var("OUTBOX_RELAY_BIN");
+    let binary = binary.map_err(|_| outbox_testkit::services::ServiceError::new("run `cargo xtask test`"));
+    let binary = require("relay", binary);
+    let scenario = async {
+        let service = Service::start(&db.url).await;
+        let mut console = Command::new(binary);
+        console.args(["console", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json"]).env_clear();
+        console.env("OUTBOX__DATABASE__URL", &db.url).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut console = console.kill_on_drop(true).spawn().unwrap();
+        let mut log = BufReader::new(console.stderr.take().unwrap()).lines();
+        let started: serde_json::Value = serde_json::from_str(&log.next_line().await.unwrap().unwrap()).unwrap();
+        let address = started["admin"].as_str().unwrap();
+        assert!(request(address, "GET /readyz", "", "").await.contains(r#""ready":true"#));
+
+        service.stop().await;
+        db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', to_json(n)) FROM generate_series(1, 5) AS n")
+            .unwrap();
+        assert!(request(address, "GET /ui/", "", "").await.contains("orders: No relay"));
+        assert_eq!(db.psql("SELECT (SELECT count(*) FROM outbox.relays), count(*) FROM outbox.events").unwrap(), "0|5");
+
+        let mut service = Service::start(&db.url).await;
+        for number in 1..=5 {
+            assert!(service.events.next_line().await.unwrap().unwrap().contains(&format!(r#""payload":{number}"#)));
+        }
+        console.start_kill().unwrap();
+        assert!(console.wait_with_output().await.unwrap().stdout.is_empty());
+    };
+    timeout(TIMEOUT, scenario).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn application_middleware_grants_read_or_write_access_to_the_admin_router() {
+    let db = require_database("own_authentication");
+    let database = PgConfig::new(&db.url);
+    migrate::up(&mut database.connect().await.unwrap(), &database.schema).await.unwrap();
+    db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', '{}')").unwrap();
+    let identify = async |mut request: Request| {
+        let role = request.headers().get("x-role").cloned();
+        if let Some(role) = role {
+            request.extensions_mut().insert(if role == "operator" {
+                User::operator("ada")
+            } else {
+                User::reader("bob")
+            });
+        }
+        request
+    };
+    let router = AdminRouter::without_relay(database, Auth::from_extension()).unwrap().build();
+    let app = axum::Router::new().nest("/a/b", router).layer(map_request(identify));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(axum::serve(listener, app).into_future());
+
+    for path in ["GET /a/b/ui/", "GET /a/b/api/v1/status"] {
+        assert!(request(&address, path, "", "").await.contains("403 Forbidden"), "{path}");
+        assert!(request(&address, path, "X-Role: reader\r\n", "").await.contains("200 OK"), "{path}");
+    }
+    let forged = "X-Role: operator\r\nOrigin: http://other.example\r\n";
+    assert!(request(&address, "POST /a/b/ui/change", forged, "").await.contains("did not come from this console"));
+    for (role, status) in [("reader", "403 Forbidden"), ("operator", "200 OK")] {
+        let headers = format!("X-Role: {role}\r\nContent-Type: application/json\r\n");
+        let body = r#"{"all": true, "reason": "test", "actor": "someone else"}"#;
+        assert!(request(&address, "POST /a/b/api/v1/events/discard", &headers, body).await.contains(status), "{role}");
+    }
+    assert_eq!(db.psql("SELECT os_user, affected FROM outbox.audit").unwrap(), "ada|1");
+}
+
+/// The browser script, `console.cjs`, puts a proxy with another path prefix in front of the example's `/outbox`.
+#[tokio::test(flavor = "multi_thread")]
+async fn console_works_in_a_browser_under_a_prefix() {
+    const MARKUP: &str = r#""><mark>&amp;</mark>"#;
+    let db = require_database("axum_console");
+    let mut node = require("browser", browser::playwright(&|line| eprintln!("{line}")));
+    let service = timeout(TIMEOUT, Service::start(&db.url)).await.unwrap();
+    db.psql(
+        &include_str!("../../../crates/outbox-relay/tests/it/cli/console_dead_letters.sql").replace("{markup}", MARKUP),
+    )
+    .unwrap();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/outbox-relay/tests/it/cli/console.cjs");
+    node.args([script, &format!("http://{}/outbox", service.address), MARKUP]);
+    assert!(Command::from(node).status().await.unwrap().success());
+    assert_eq!(db.psql("SELECT reason FROM outbox.dead_letters").unwrap(), "kept");
+    assert!(wait_until(TIMEOUT, || db.psql("SELECT paused_routes FROM outbox.config_in_force").unwrap() == "{}"));
+}

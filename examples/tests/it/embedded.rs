@@ -1,0 +1,54 @@
+//! Tests of the embedded relay, through `PgRelay`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{Envelope, NewEvent, Payload};
+use outbox_pg::{Outbox, Partition, PgConfig, migrate};
+use outbox_relay::{HandlerPublisher, PgRelay, PgRelayBuilder, RouteConfig};
+use outbox_testkit::memory::MemoryPublisher;
+use outbox_testkit::services::postgres::require_database;
+use outbox_testkit::services::process::wait_until;
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn builder_enables_notifications_scheduling_history_and_health() {
+    let db = require_database("pg_relay");
+    let database = PgConfig::new(&db.url);
+    let mut conn = database.connect().await.unwrap();
+    migrate::up(&mut conn, &database.schema).await.unwrap();
+    let (sender, mut delivered) = tokio::sync::mpsc::unbounded_channel();
+    let publisher = HandlerPublisher::new(move |event: Envelope| {
+        std::future::ready(sender.send(event.event_id).map_err(Into::into))
+    });
+    let builder = PgRelay::builder(database).with_history(Duration::from_secs(3_600), Partition::Day);
+    let relay = builder.route(RouteConfig::new("orders"), Arc::new(publisher)).build().unwrap();
+    let health = relay.health();
+    assert!(!health.is_ready());
+    let running = tokio::spawn(relay.run(async move { delivered.recv().await }));
+    let is_listening = |line: &str| line.starts_with("outbox_listener_up{") && line.ends_with("} 1");
+    assert!(wait_until(TIMEOUT, || health.is_ready() && health.metrics().lines().any(is_listening)));
+    assert!(health.is_live() && health.metrics().contains("\noutbox_retention_age_seconds"));
+
+    let event = NewEvent::new("order", "17", "order.expired", Payload::raw_json("{}"));
+    let id = Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event).await.unwrap();
+    assert_eq!(timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap(), Some(id));
+    assert!(health.is_live() && !health.is_ready());
+    assert_eq!(db.psql("SELECT event_id FROM outbox.history").unwrap().trim(), id.to_string());
+}
+
+#[tokio::test]
+async fn builder_names_the_invalid_setting() {
+    let database = || PgConfig::new("postgres://127.0.0.1/unused");
+    let routed = |database, route| PgRelay::builder(database).route(route, Arc::new(MemoryPublisher::new()));
+    let valid = || routed(database(), RouteConfig::new("a"));
+    let field = |builder: PgRelayBuilder| builder.build().unwrap_err().into_iter().next().unwrap().field;
+    assert_eq!(field(PgRelay::builder(database())), "route");
+    assert_eq!(field(routed(database(), RouteConfig::new("a").with_window(0))), "route[0].window");
+    assert_eq!(field(routed(database().with_max_connections(1), RouteConfig::new("a"))), "max_connections");
+    assert_eq!(field(valid().with_doorbell(Duration::ZERO)), "fallback");
+    assert_eq!(field(valid().with_history(Duration::MAX, Partition::Day)), "history.keep");
+    assert_eq!(field(valid().with_dead_letter_retention(Duration::ZERO)), "dead_letters.keep");
+}
