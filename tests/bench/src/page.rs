@@ -19,7 +19,7 @@ const SCRATCH_DIR: &str = "target/bench";
 
 /// Writes the report files and prints their location.
 pub(crate) fn write(scenario: &str, report: &Report, machine: &Machine, settings: &Settings) -> Outcome {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let default_dir = if settings.are_default() { PUBLISHED_DIR } else { SCRATCH_DIR };
     let dir = settings.out().unwrap_or_else(|| root.join(default_dir));
     fs::create_dir_all(&dir).map_err(|error| format!("can't create {}: {error}", dir.display()))?;
