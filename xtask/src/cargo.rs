@@ -21,10 +21,20 @@ pub(crate) fn cargo(arguments: &[&str]) -> Command {
     in_workspace(Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())), arguments)
 }
 
-/// `cargo nextest run` over the whole workspace. Installs the runner if it is missing.
-pub(crate) fn nextest() -> Outcome<Command> {
+/// Builds a cargo-nextest command. Installs the runner if it is missing.
+pub(crate) fn nextest(subcommand: &str) -> Outcome<Command> {
     let program = outbox_services::install::nextest(&|line| println!("{line}")).map_err(|error| error.to_string())?;
-    Ok(in_workspace(Command::new(program), &["nextest", "run", "--workspace", "--all-features"]))
+    Ok(in_workspace(Command::new(program), &["nextest", subcommand]))
+}
+
+/// Builds a package's binaries with the features of the tests, so that no library is compiled twice.
+pub(crate) fn build_binaries(package: &str) -> Outcome {
+    execute(&mut cargo(&["build", "--all-features", "--bins", "-p", "outbox-features", "-p", package]))
+}
+
+/// Runs clippy, and fails on a warning.
+pub(crate) fn clippy(arguments: &[&str]) -> Outcome {
+    execute(cargo(&["clippy"]).args(arguments).args(["--", "-D", "warnings"]))
 }
 
 fn in_workspace(mut command: Command, arguments: &[&str]) -> Command {

@@ -1,12 +1,7 @@
 //! `cargo xtask chaos`: runs three relays, a database and a broker under a seeded fault schedule.
 
-use outbox_services::REQUIRE_VARIABLE;
-
-use crate::brokers::{self, BROKERS, Broker, Chaos};
-use crate::cargo::{execute, nextest};
-use crate::servers::{Purpose, Servers};
-use crate::test::{build, set_binary_paths};
-use crate::{Outcome, database};
+use crate::brokers::BROKERS;
+use crate::{Outcome, test};
 
 const OPTIONS: &str = "  --minutes N  duration of fault injection per seed (default 1)
   --seed S     first seed (default 1); the seed determines the fault schedule
@@ -15,7 +10,7 @@ const OPTIONS: &str = "  --minutes N  duration of fault injection per seed (defa
 
 Prints the fault schedule, a timeline and the result of the history check.";
 
-const TEST: &str = "package(outbox-tests) and test(=chaos::delivery_guarantees_hold_under_random_faults)";
+const TEST: &str = "test(=chaos::delivery_guarantees_hold_under_random_faults)";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     let names = broker_names();
@@ -43,35 +38,19 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         return Err(format!("--broker must be one of {}, got `{broker}`", names.join(", ")));
     }
 
-    println!("== services");
-    let servers = Servers::acquire(Purpose::Tests, None, &brokers::servers())?;
-    println!("== build");
-    build()?;
     for seed in seed..seed + seeds {
         println!("== seed {seed}: {minutes} min on {broker}");
-        let mut command = nextest()?;
-        command.args(["--no-capture", "-E", TEST]);
-        servers.set_environment(&mut command);
-        set_binary_paths(&mut command);
-        command.env(REQUIRE_VARIABLE, required_services());
-        command.env("OUTBOX_CHAOS_SEED", seed.to_string()).env("OUTBOX_CHAOS_BROKER", &broker);
-        execute(command.env("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string()))?;
+        let environment = [
+            ("OUTBOX_CHAOS_SEED", seed.to_string()),
+            ("OUTBOX_CHAOS_BROKER", broker.clone()),
+            ("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string()),
+        ];
+        test::run_with(&["-p", "outbox-tests", "--no-capture", "-E", TEST], &environment)?;
     }
     Ok(())
 }
 
 /// The names of the brokers that the chaos test supports.
 pub(crate) fn broker_names() -> Vec<&'static str> {
-    supported_brokers().map(|broker| broker.name).collect()
-}
-
-fn supported_brokers() -> impl Iterator<Item = &'static Broker> {
-    BROKERS.iter().filter(|broker| broker.chaos != Chaos::Unsupported)
-}
-
-/// The value of [`REQUIRE_VARIABLE`], so that the test fails instead of being skipped if its server is unavailable.
-fn required_services() -> String {
-    let mut keys = vec![database::SERVICE.test_key];
-    keys.extend(supported_brokers().filter_map(|broker| broker.server.as_ref()).map(|server| server.service.test_key));
-    keys.join(",")
+    BROKERS.iter().filter(|broker| broker.supports_chaos).map(|broker| broker.name).collect()
 }

@@ -24,7 +24,7 @@ const TITLE: &str = "# Conformance
 Every publisher runs the checks in `outbox_testkit::publisher_suite` against the [servers](#servers) listed below.
 **SNS and SQS are tested on emulators, not on AWS.**
 
-`cargo xtask test` fails if its results differ from this page. Regenerate the page with `UPDATE_DOCS=1 cargo xtask test`.
+`cargo xtask test --ci` fails if its results differ from this page. Regenerate the page with `UPDATE_DOCS=1 cargo xtask test --ci`.
 
 ## Publisher checks
 
@@ -64,16 +64,9 @@ struct Line<'a> {
     remarks: &'a str,
 }
 
-/// Prints the results. After an unfiltered run, compares them with the page or regenerates it.
-pub(crate) fn verify(ledger: &str, all_ran: bool, full: bool) -> Outcome {
+/// Compares the results of a complete run with the page, or regenerates it.
+pub(crate) fn verify(ledger: &str) -> Outcome {
     let table = table(&lines(ledger)?);
-    print!("{table}");
-    if !all_ran {
-        return Ok(());
-    }
-    if full && let Some(test) = missing_cluster_run(ledger) {
-        return Err(format!("{PAGE} lists {test}, which did not run"));
-    }
     let path = root().join(PAGE);
     let results = format!("{TITLE}{table}{SUBSTITUTES}{CLUSTERS}{}", cluster_table());
     if std::env::var_os(UPDATE_VARIABLE).is_some() {
@@ -102,10 +95,6 @@ fn cluster_runs() -> impl Iterator<Item = &'static ClusterRun> {
     sorted_servers().into_iter().filter_map(|server| server.cluster_run.as_ref())
 }
 
-fn missing_cluster_run(ledger: &str) -> Option<&'static str> {
-    cluster_runs().map(|run| run.test).find(|test| !ledger.contains(&format!("\tused\t{test}\n")))
-}
-
 fn cluster_table() -> String {
     let mut rows = vec![vec!["Server", "Destination", "Test"]];
     rows.extend(cluster_runs().map(|run| vec![run.product, run.destination, run.test]));
@@ -123,7 +112,7 @@ fn server_table() -> outbox_services::Result<String> {
 }
 
 fn is_emulated(package: &str) -> bool {
-    let uses_emulator = |broker: &Broker| broker.used_server().is_some_and(|server| server.is_emulator);
+    let uses_emulator = |broker: &Broker| broker.server.as_ref().is_some_and(|server| server.is_emulator);
     BROKERS.iter().any(|broker| broker.package == package && uses_emulator(broker))
 }
 
@@ -209,7 +198,7 @@ fn aligned(rows: &[Vec<&str>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{SERVERS, cluster_runs, is_current, lines, missing_cluster_run, table};
+    use super::{SERVERS, cluster_runs, is_current, lines, table};
 
     #[test]
     fn staleness_check_compares_results_but_ignores_server_versions() {
@@ -222,11 +211,15 @@ mod tests {
     }
 
     #[test]
-    fn cluster_test_that_did_not_run_is_reported_as_missing() {
-        let ledger: Vec<String> = cluster_runs().map(|run| format!("pg\tused\t{}\n", run.test)).collect();
-        assert_eq!(missing_cluster_run(&ledger.concat()), None);
-        let first = cluster_runs().next().unwrap();
-        assert_eq!(missing_cluster_run(&ledger[1..].concat()), Some(first.test));
+    fn listed_cluster_tests_exist() {
+        let source = include_str!("../../tests/it/clusters/mod.rs");
+        for run in cluster_runs() {
+            assert!(
+                source.contains(&format!("async fn {}(", run.test.trim_start_matches("clusters::"))),
+                "{}",
+                run.test
+            );
+        }
     }
 
     #[test]

@@ -10,7 +10,6 @@ use crate::{Outcome, error_text, progress};
 pub(crate) static SERVICE: Service = Service {
     key: "postgres",
     display_name: "PostgreSQL",
-    test_key: "pg",
     url_variable: URL_VARIABLE,
     management_url_variable: None,
     // `SIGINT` requests a fast shutdown, whereas `SIGTERM` would wait for all clients to disconnect.

@@ -1,10 +1,10 @@
 //! `cargo xtask demo`: starts the required services and runs the demo from the examples package.
 
 use crate::Outcome;
-use crate::brokers::{self, BROKERS, Broker, Server};
+use crate::brokers::{self, Server};
 use crate::cargo::{bin_dir, cargo, execute};
 use crate::database::find_postgres;
-use crate::servers::{Purpose, Servers};
+use crate::servers::Servers;
 use crate::test::set_binary_paths;
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
@@ -15,7 +15,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     run_built(arguments)
 }
 
-/// Runs the demo without building it. `ci` calls this after the test step has built the binaries.
+/// Runs the demo without building it.
 pub(crate) fn run_built(arguments: &[String]) -> Outcome {
     let servers = if arguments.iter().any(|argument| argument == "--help" || argument == "-h") {
         Servers::default()
@@ -26,7 +26,11 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
             // binaries.
             find_postgres(None)?;
         }
-        Servers::acquire(Purpose::Demo, None, &servers(arguments))?
+        let mut started = Servers::postgres(None)?;
+        for server in servers(arguments) {
+            started.add(Servers::broker(server)?);
+        }
+        started
     };
     println!("== demo");
     let mut command = std::process::Command::new(bin_dir().join("demo"));
@@ -52,8 +56,9 @@ fn features(arguments: &[String]) -> String {
 
 /// Returns the servers of the brokers selected with `--broker`.
 fn servers(arguments: &[String]) -> Vec<&'static Server> {
-    let named = BROKERS.iter().filter(|broker| is_named(arguments, broker.name));
-    named.filter_map(Broker::used_server).collect()
+    // The SNS demo runs on the SQS emulator.
+    let is_used = |name| name != "sns" && is_named(arguments, name) || name == "sqs" && is_named(arguments, "sns");
+    brokers::servers().into_iter().filter(|server| is_used(server.service.key)).collect()
 }
 
 fn is_named(arguments: &[String], broker: &str) -> bool {
@@ -64,10 +69,7 @@ fn is_named(arguments: &[String], broker: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::{features, servers};
-
-    fn words(text: &str) -> Vec<String> {
-        text.split_whitespace().map(str::to_owned).collect()
-    }
+    use crate::words;
 
     #[test]
     fn starts_only_the_server_of_the_selected_broker() {

@@ -1,10 +1,8 @@
 //! `cargo xtask drivers`: checks the `drivers` workspace, which holds the diesel-async, SeaORM and sqlx 0.8 producers.
 
-use outbox_services::REQUIRE_VARIABLE;
-
 use crate::Outcome;
 use crate::cargo::{bin_dir, cargo, execute, root, share_lock};
-use crate::servers::{Purpose, Servers};
+use crate::servers::Servers;
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     if !arguments.is_empty() {
@@ -18,8 +16,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     };
     execute(&mut in_drivers(&["fmt", "--check"]))?;
     execute(&mut in_drivers(&["clippy", "--all-targets", "--", "-D", "warnings"]))?;
-    let (servers, mut test) =
-        (Servers::acquire(Purpose::Tests, None, &[])?, in_drivers(&["test", "--test", "drivers"]));
+    let (servers, mut test) = (Servers::postgres(None)?, in_drivers(&["test", "--test", "drivers"]));
     servers.set_environment(&mut test);
-    execute(test.env(REQUIRE_VARIABLE, "pg"))
+    execute(&mut test)
 }

@@ -9,8 +9,6 @@ pub(crate) struct Service {
     /// The key in the state file, and the argument of `cargo xtask services up`.
     pub(crate) key: &'static str,
     pub(crate) display_name: &'static str,
-    /// The name that tests pass to `require_or_skip`, which also appears in `OUTBOX_TEST_REQUIRE` and the ledger.
-    pub(crate) test_key: &'static str,
     pub(crate) url_variable: &'static str,
     /// The variable for the URL of the management API, if the server has one.
     pub(crate) management_url_variable: Option<&'static str>,

@@ -19,7 +19,7 @@ mod scripts;
 mod servers;
 mod services;
 mod state;
-mod suites;
+mod steps;
 mod test;
 mod tidy;
 
@@ -74,10 +74,12 @@ cargo xtask <command>
 
   demo [--broker stdout|{all_brokers}] [--capture] [--ui] [...]
                                            start the required services and run the demo
-  test [--full] [--strict] [--pg MAJOR] [--relays N] [nextest arguments]
-                                           run the tests against real services, and list the suites that cannot
-                                           run; --strict fails instead; --relays sets relays per test
-  test --unit                              run the tests that need no server
+  test [--ci|--full] [-p PACKAGE] [-E FILTERSET] [NAME...] [nextest options]
+                                           run the tests with the servers that they need; list those that cannot run
+       --unit                              only tests that need no server or tool
+       --ignored                           include the slowest tests, in their short variants
+       --strict                            fail if a selected test cannot run
+       --pg MAJOR, --relays N              set the PostgreSQL version, and the relays per end-to-end test
   bench [SCENARIO...] [--quick] [--help]   benchmark the relay against baselines (docs/performance.md)
   chaos [--minutes N] [--seed S] [--seeds N] [--broker {chaos_brokers}]
                                            inject faults and verify the delivery history
@@ -85,14 +87,19 @@ cargo xtask <command>
   install-check                            install the relay from its packages and from Git, and run it
   drivers                                  lint and test the diesel-async, SeaORM and sqlx 0.8 producers
   fuzz [--minutes N] [TARGET]              fuzz the input parsers
-  compat                                   check compatibility with a build of the last release
+  compat [api|data]                        check compatibility with the earlier releases
   tidy                                     check repository conventions and documentation links
-  ci [--full]                              run the CI checks; --full adds the release checks
+  ci [--full] [--from PART | PART...]      run the CI checks; --full adds the release checks, which --list names
   services up [--pg MAJOR] | down | status keep services running between runs
 
 To use an existing service, set OUTBOX_TEST_<{variables}>_URL. Otherwise the service is started from
 installed binaries or downloaded to target/services. Root access is not required."
     )
+}
+
+/// Splits a command line that has no quoted arguments.
+fn words(text: &str) -> Vec<String> {
+    text.split_whitespace().map(str::to_owned).collect()
 }
 
 /// Prints a download's progress message.

@@ -6,99 +6,50 @@ use crate::brokers::Server;
 use crate::environment::{Environment, variable, without_password};
 use crate::launch::{Service, Started};
 use crate::state::State;
-use crate::suites::Missing;
 use crate::{Outcome, database};
 
 /// The servers of a run and the environment variables that point to them. `Drop` kills those started for the run.
 #[derive(Default)]
 pub(crate) struct Servers {
     environment: Environment,
-    // Kept so that the servers are dropped with this value.
-    _started: Vec<Started>,
-}
-
-/// The kind of run that needs the servers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// Some tests also start private servers, to kill or reconfigure them or to use another version. They need the
-    /// server binaries even if a URL variable is set.
-    Tests,
-    /// The demo needs only one server of each kind.
-    Demo,
+    started: Vec<Started>,
 }
 
 impl Servers {
-    /// Reuses or starts PostgreSQL and the given brokers. They start concurrently.
-    pub(crate) fn acquire(purpose: Purpose, pg_major: Option<u32>, brokers: &[&'static Server]) -> Outcome<Self> {
-        let (servers, missing) = Self::acquire_available(purpose, pg_major, brokers)?;
-        let problems: Vec<String> = missing.into_iter().map(|missing| missing.cause).collect();
-        if problems.is_empty() { Ok(servers) } else { Err(problems.join("\n")) }
+    /// Reuses an existing PostgreSQL server or starts one. If `major` requests a version, it always starts a new one.
+    pub(crate) fn postgres(major: Option<u32>) -> Outcome<Self> {
+        let existing = if major.is_none() { existing(&database::SERVICE) } else { None };
+        Self::reuse_or_start(existing, || database::start_service(major))
     }
 
-    /// Like [`acquire`](Self::acquire), but returns the brokers that are unavailable. Only PostgreSQL is required.
-    pub(crate) fn acquire_available(
-        purpose: Purpose,
-        pg_major: Option<u32>,
-        brokers: &[&'static Server],
-    ) -> Outcome<(Self, Vec<Missing>)> {
-        let spawn = |broker: &'static Server| (broker, std::thread::spawn(move || acquire_broker(broker, purpose)));
-        let threads: Vec<_> = brokers.iter().copied().map(spawn).collect();
-        let postgres = acquire_postgres(pg_major);
-        let (mut acquired, mut missing) = (Vec::new(), Vec::new());
-        for (broker, thread) in threads {
-            let Service { display_name: name, test_key: key, .. } = broker.service;
-            let (server, problem) = thread.join().map_err(|_| format!("starting {name} panicked"))?;
-            acquired.extend(server);
-            missing.extend(problem.map(|cause| Missing { name, key, needs: broker.needs, cause }));
-        }
-        // On an error, dropping `acquired` kills the servers that did start.
-        acquired.insert(0, postgres?);
-        let mut servers = Self::default();
-        for server in acquired {
-            match server {
-                Acquired::Existing(environment) => servers.environment.extend(environment),
-                Acquired::Started(started) => {
-                    servers.environment.extend_from_slice(&started.environment);
-                    servers._started.push(started);
-                }
-            }
-        }
+    /// Reuses an existing broker or starts one.
+    pub(crate) fn broker(server: &Server) -> Outcome<Self> {
+        Self::reuse_or_start(existing(&server.service), server.start)
+    }
+
+    fn reuse_or_start(existing: Option<Environment>, start: impl FnOnce() -> Outcome<Started>) -> Outcome<Self> {
+        let servers = match existing {
+            Some(environment) => Self { environment, started: Vec::new() },
+            None => start().map(|started| Self { environment: started.environment.clone(), started: vec![started] })?,
+        };
         for (name, value) in &servers.environment {
             println!("  {name}={}", without_password(value));
         }
-        Ok((servers, missing))
+        Ok(servers)
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        self.environment.extend(other.environment);
+        self.started.extend(other.started);
+    }
+
+    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
+        self.environment.iter().find(|(other, _)| *other == name).map(|(_, value)| value.as_str())
     }
 
     /// Sets the environment variables that point a command to these servers.
     pub(crate) fn set_environment(&self, command: &mut Command) {
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-    }
-}
-
-enum Acquired {
-    Existing(Environment),
-    Started(Started),
-}
-
-/// Reuses an existing PostgreSQL server or starts one. If `major` requests a version, it always starts a new one.
-fn acquire_postgres(major: Option<u32>) -> Outcome<Acquired> {
-    if major.is_none()
-        && let Some(environment) = existing(&database::SERVICE)
-    {
-        return Ok(Acquired::Existing(environment));
-    }
-    database::start_service(major).map(Acquired::Started)
-}
-
-/// Returns the broker's shared server, if available, and the first error. Both are returned if the shared server works
-/// but the binaries for the tests' private servers could not be installed.
-fn acquire_broker(broker: &Server, purpose: Purpose) -> (Option<Acquired>, Option<String>) {
-    let problem = if purpose == Purpose::Tests { (broker.install_for_tests)().err() } else { None };
-    match existing(&broker.service)
-        .map_or_else(|| (broker.start)().map(Acquired::Started), |found| Ok(Acquired::Existing(found)))
-    {
-        Ok(server) => (Some(server), problem),
-        Err(failure) => (None, problem.or(Some(failure))),
     }
 }
 

@@ -106,6 +106,27 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
         let tree = output(cargo(&arguments).arg(rule.package).args(&rule.features))?;
         findings.extend(violations(&rule, &tree));
     }
+    check_features(findings)
+}
+
+/// Checks that `outbox-features` alone resolves every library to the same features as the whole workspace.
+fn check_features(findings: &mut Vec<Finding>) -> Outcome {
+    let resolve = |selection: &str| -> Outcome<BTreeSet<String>> {
+        let tree = output(&mut cargo(&[
+            "tree",
+            "--locked",
+            "--all-features",
+            "--prefix=none",
+            "--format={lib}: {f}",
+            selection,
+        ]))?;
+        let libraries = tree.lines().filter(|line| line.starts_with(char::is_alphabetic));
+        Ok(libraries.map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
+    };
+    for library in resolve("--workspace")?.difference(&resolve("--package=outbox-features")?) {
+        let remedy = "add the dependency or feature, or each selection of tests compiles it again";
+        findings.push(Finding::new("tests/features/Cargo.toml", format!("lacks `{library}`"), remedy));
+    }
     Ok(())
 }
 

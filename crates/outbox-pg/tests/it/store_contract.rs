@@ -17,7 +17,7 @@ mod contract {
 }
 
 async fn setup() -> Option<Postgres> {
-    Database::migrated("contract").await.map(Postgres)
+    Some(Postgres(Database::migrated("contract").await))
 }
 
 struct Postgres(Database);

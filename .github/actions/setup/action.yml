@@ -1,0 +1,28 @@
+name: Set up
+description: Installs Rust and the tools with which the tests download their servers
+runs:
+  using: composite
+  steps:
+    - shell: bash
+      run: |
+        rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt
+        rustup default 1.95.0
+    - uses: actions/setup-python@v5
+      with:
+        python-version: "3.11"
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 20
+    - uses: actions/setup-java@v4
+      with:
+        distribution: temurin
+        java-version: 17
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
+    # Only Debian 12 packages the oldest supported NATS.
+    - if: runner.os == 'Linux'
+      shell: bash
+      run: |
+        go install github.com/nats-io/nats-server/v2@v2.9.25
+        echo "$(go env GOPATH)/bin" >> "$GITHUB_PATH"

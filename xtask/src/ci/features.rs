@@ -1,0 +1,27 @@
+//! Lints each published crate without features, and with each feature alone.
+
+use serde_json::Value;
+
+use crate::cargo::{cargo, clippy, output};
+use crate::{Outcome, brokers};
+
+pub(super) fn check() -> Outcome {
+    let metadata = output(&mut cargo(&["metadata", "--no-deps", "--format-version=1"]))?;
+    let metadata: Value =
+        serde_json::from_str(&metadata).map_err(|error| format!("can't read the metadata: {error}"))?;
+    for package in metadata["packages"].as_array().into_iter().flatten().filter(|package| package["publish"].is_null())
+    {
+        let name = package["name"].as_str().unwrap_or_default();
+        let features = package["features"].as_object().into_iter().flatten().map(|(feature, _)| feature.as_str());
+        for feature in std::iter::once("").chain(features).filter(|feature| *feature != "default") {
+            clippy(&["-p", name, "--no-default-features", "--features", feature])?;
+        }
+    }
+    // The binary has code of its own for each of these features.
+    for feature in brokers::names().into_iter().chain(["traces"]) {
+        clippy(&["-p", "outbox-relay", "--features", &format!("cli,{feature}")])?;
+    }
+    // What plain `cargo test` builds.
+    clippy(&["--all-targets"])?;
+    clippy(&["-p", "outbox-examples"])
+}
