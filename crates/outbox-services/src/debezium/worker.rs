@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::connector::Connector;
 use crate::cache::{base_dir, remove};
 use crate::java::{self, Profile};
-use crate::process::{Guard, Identity, free_port, log_tail, private_dir, run, spawn_server};
+use crate::process::{Guard, Identity, free_port, kill_and_reap, log_tail, private_dir, run, spawn_server};
 use crate::{Result, ServiceError};
 
 /// The version that is downloaded on first use.
@@ -134,7 +134,7 @@ impl Drop for Debezium {
         if std::thread::panicking() {
             eprintln!("Debezium's log:\n{}", self.log());
         }
-        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
+        if let Err(error) = kill_and_reap(&mut self.child) {
             eprintln!("can't kill Debezium: {error}");
         }
     }

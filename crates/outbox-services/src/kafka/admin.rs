@@ -161,6 +161,7 @@ fn call(address: &str, (key, version): Api, body: &[u8]) -> io::Result<io::BufRe
 
     let mut socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_write_timeout(Some(TIMEOUT))?;
     socket.write_all(&[length.as_slice(), request.as_slice()].concat())?;
     let mut response = io::BufReader::new(socket);
     read_bytes::<8>(&mut response)?; // length, correlation ID

@@ -5,8 +5,13 @@ use std::io::Read;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
 
 use crate::{Result, ServiceError};
+
+/// Long enough for a large download on a slow connection, or for building a tool from source.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Searches the `PATH` for a program.
 pub(crate) fn on_path(program: &str) -> Option<PathBuf> {
@@ -14,22 +19,45 @@ pub(crate) fn on_path(program: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
-/// Runs a command to completion and returns its output.
+/// Runs a command to completion and captures its standard output and standard error.
 ///
 /// # Errors
-/// Fails if the command cannot be started or exits with an error. The message includes the end of its output.
+/// Fails if the command cannot be started, runs for more than 15 minutes, or exits with an error. In the last case, the
+/// message includes the end of its output.
 pub fn run(command: &mut Command) -> Result<Output> {
+    run_within(COMMAND_TIMEOUT, command)
+}
+
+/// Like [`run`], but kills the command after `limit`.
+pub(super) fn run_within(limit: Duration, command: &mut Command) -> Result<Output> {
     let label = format!("{:?}", command.get_program());
-    let output = command
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|error| ServiceError::with_context(&format!("can't start {label}"), error))?;
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let child = child.map_err(|error| ServiceError::with_context(&format!("can't start {label}"), error))?;
+    let pid = child.id();
+    let (sender, finished) = mpsc::channel();
+    std::thread::spawn(move || sender.send(child.wait_with_output()));
+    let Ok(output) = finished.recv_timeout(limit) else {
+        // The thread reaps the child last, so the PID has not been reused.
+        send_signal(pid, "KILL")?;
+        return Err(ServiceError::new(format!("{label} did not finish within {limit:?}")));
+    };
+    let output = output.map_err(|error| ServiceError::with_context(&format!("can't wait for {label}"), error))?;
     if output.status.success() {
         return Ok(output);
     }
     let mut printed = String::from_utf8_lossy(&output.stdout).into_owned();
     printed.push_str(&String::from_utf8_lossy(&output.stderr));
     Err(ServiceError::new(format!("{label} failed ({}): {}", output.status, tail(&printed, 1500))))
+}
+
+/// Uses the shell builtin: `std` cannot send arbitrary signals, and a `kill` executable may not be installed.
+pub(super) fn send_signal(pid: u32, signal: &str) -> Result<()> {
+    let operation = format!("can't send {signal} to process {pid}");
+    match Command::new("sh").arg("-c").arg(format!("kill -{signal} {pid}")).output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(ServiceError::with_context(&operation, String::from_utf8_lossy(&output.stderr).trim())),
+        Err(error) => Err(ServiceError::with_context(&operation, error)),
+    }
 }
 
 /// Spawns a server with its output appended to `log`. The server gets its own process group, so that Ctrl-C interrupts
@@ -76,5 +104,11 @@ mod tests {
         assert_eq!(tail("aé", 1), "");
         assert_eq!(tail("aé", 2), "é");
         assert_eq!(tail(" ab ", 10), "ab");
+    }
+
+    #[test]
+    fn command_that_never_exits_times_out() {
+        let result = run_within(Duration::from_millis(10), Command::new("tail").args(["-f", "/dev/null"]));
+        assert_eq!(result.unwrap_err().to_string(), r#""tail" did not finish within 10ms"#);
     }
 }

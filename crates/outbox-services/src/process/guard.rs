@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::identity::Identity;
+use super::wait::reap;
 use crate::{Result, ServiceError};
 
 /// Creates a uniquely named directory in the system's temporary directory.
@@ -35,8 +36,8 @@ pub struct Guard {
     dir: PathBuf,
 }
 
-/// Reads `pid start-time signal` lines. At end-of-file, signals each process whose start time still matches, kills it
-/// if it has not exited after 10 s, and removes `$1`.
+/// Reads `pid start-time signal` lines until `end` or end-of-file. Then signals each process whose start time still
+/// matches, kills it if it has not exited after 10 s, and removes `$1`.
 const GUARD_SCRIPT: &str = r#"
 trap '' HUP INT TERM
 state() {
@@ -47,6 +48,7 @@ state() {
 all=''
 while read -r pid started signal; do
   [ "$pid" = release ] && exit 0
+  [ "$pid" = end ] && break
   all="$all $pid:$signal:$started"
 done
 for one in $all; do
@@ -112,8 +114,11 @@ impl Guard {
 impl Drop for Guard {
     /// Closes the pipe and waits for the watchdog to kill the servers and remove the directory.
     fn drop(&mut self) {
+        // macOS cannot create a pipe with close-on-exec atomically, so another thread's child may hold this one open.
+        // The write fails only if the watchdog has already exited.
+        let _ = self.write("end\n");
         drop(self.shell.stdin.take());
-        if let Err(error) = self.shell.wait() {
+        if let Err(error) = reap(&mut self.shell) {
             eprintln!("can't wait for the watchdog for {}: {error}", self.dir.display());
         }
     }

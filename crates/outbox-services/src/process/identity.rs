@@ -1,10 +1,9 @@
 //! Identifies a process and sends signals to it.
 
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
-use super::command::run;
+use super::command::send_signal;
 use super::wait::wait_until;
 use crate::{Result, ServiceError};
 
@@ -48,12 +47,11 @@ impl Identity {
         if !self.is_alive() {
             return Ok(());
         }
-        // Use the shell builtin: `std` cannot send arbitrary signals, and a `kill` executable may not be installed.
-        let sent = run(Command::new("sh").arg("-c").arg(format!("kill -{signal} {}", self.pid)));
+        let sent = send_signal(self.pid, signal);
         if sent.is_err() && !self.is_alive() {
             return Ok(());
         }
-        sent.map(|_| ())
+        sent
     }
 
     /// Suspends the process with `SIGSTOP` and waits for all its threads to stop. Its connections stay open.
@@ -91,7 +89,7 @@ impl Identity {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Stdio;
+    use std::process::{Command, Stdio};
 
     use super::*;
 

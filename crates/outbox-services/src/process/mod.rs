@@ -17,4 +17,5 @@ pub use server::Detached;
 pub(crate) use server::{Server, Spec};
 pub(crate) use user::chown_unprivileged;
 pub use user::{is_root, unprivileged};
+pub(crate) use wait::kill_and_reap;
 pub use wait::wait_until;

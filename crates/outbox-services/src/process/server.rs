@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::command::{log_tail, spawn_server};
 use super::guard::{Guard, private_dir};
 use super::identity::Identity;
-use super::wait::wait_until;
+use super::wait::{kill_and_reap, wait_until};
 use crate::{Result, ServiceError};
 
 /// The lifecycle settings that differ between kinds of server.
@@ -114,9 +114,7 @@ impl Server {
             process.wait_gone(self.spec.stop_timeout)?;
         }
         let Some(mut child) = self.child.take() else { return Ok(()) };
-        child
-            .wait()
-            .map(drop)
+        kill_and_reap(&mut child)
             .map_err(|error| ServiceError::with_context(&format!("can't wait for {}", self.spec.name), error))
     }
 
@@ -140,7 +138,7 @@ impl Server {
         if let Some(guard) = self.guard.take() {
             guard.release()?;
         }
-        // Forget the child processes; otherwise `Drop` would wait for them to exit.
+        // Forget the child processes; otherwise `Drop` would kill them.
         self.child = None;
         self.sidecar = None;
         Ok(Detached { process, dir: self.dir.clone(), url })
@@ -189,7 +187,7 @@ impl Drop for Server {
         // Dropping the guard kills the processes and removes the directory. They still have to be reaped.
         drop(self.guard.take());
         for mut child in self.child.take().into_iter().chain(self.sidecar.take()) {
-            if let Err(error) = child.wait() {
+            if let Err(error) = kill_and_reap(&mut child) {
                 eprintln!("can't wait for {}: {error}", self.spec.name);
             }
         }
@@ -238,5 +236,15 @@ mod tests {
         drop(server);
         assert!(!processes.iter().any(Identity::is_alive));
         assert!(!dir.exists());
+    }
+
+    #[test]
+    fn drop_kills_a_server_that_the_watchdog_missed() {
+        let mut server = Server::new(&SPEC).unwrap();
+        let _guard = server.guard.take();
+        server.start(&mut script(&server, "exec tail -f /dev/null"), |_| true).unwrap();
+        let process = server.process().unwrap();
+        drop(server);
+        assert!(!process.is_alive());
     }
 }

@@ -1,13 +1,39 @@
 //! Polls for a condition.
 
+use std::io;
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 /// The polling interval, well below the fastest server start-up (0.2 s) and well above the cost of one check.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
+/// Checking a child costs one system call, and every test waits for several.
+const REAP_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Longer than the watchdog needs to stop a server and remove its directory.
+const REAP_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Polls until `condition` returns `true`. Returns `false` if `limit` elapses first.
 #[must_use]
-pub fn wait_until(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
+pub fn wait_until(limit: Duration, condition: impl FnMut() -> bool) -> bool {
+    poll(POLL_INTERVAL, limit, condition)
+}
+
+/// Waits for a child that is about to exit.
+pub(super) fn reap(child: &mut Child) -> io::Result<()> {
+    poll(REAP_INTERVAL, REAP_TIMEOUT, || !matches!(child.try_wait(), Ok(None)));
+    child.try_wait()?.map(drop).ok_or_else(|| io::ErrorKind::TimedOut.into())
+}
+
+/// Kills a child unless it has exited, and reaps it.
+pub(crate) fn kill_and_reap(child: &mut Child) -> io::Result<()> {
+    if child.try_wait()?.is_none() {
+        child.kill()?;
+    }
+    reap(child)
+}
+
+fn poll(interval: Duration, limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + limit;
     loop {
         if condition() {
@@ -16,7 +42,7 @@ pub fn wait_until(limit: Duration, mut condition: impl FnMut() -> bool) -> bool 
         if Instant::now() >= deadline {
             return false;
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(interval);
     }
 }
 
