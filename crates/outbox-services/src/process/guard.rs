@@ -40,19 +40,27 @@ pub struct Guard {
 /// matches, kills it if it has not exited after 10 s, and removes `$1`.
 const GUARD_SCRIPT: &str = r#"
 trap '' HUP INT TERM
+set -f
 state() {
-  stat=$(cat "/proc/$pid/stat" 2>/dev/null) || return 1
-  set -- ${stat##*) }
-  [ "${20}" = "$started" ] && state=$1
+  case $started in
+    *_*)
+      set -- $(LC_ALL=C TZ=UTC0 ps -ww -o stat= -o lstart= -p "$pid")
+      found=$2_$3_$4_$5_$6 ;;
+    *)
+      read -r stat < "/proc/$pid/stat" || return 1
+      set -- ${stat##*) }
+      found=${20} ;;
+  esac
+  [ "$found" = "$started" ] && state=${1%"${1#?}"}
 }
 all=''
 while read -r pid started signal; do
   [ "$pid" = release ] && exit 0
   [ "$pid" = end ] && break
-  all="$all $pid:$signal:$started"
+  all="$all $pid,$signal,$started"
 done
 for one in $all; do
-  pid=${one%%:*}; started=${one##*:}; signal=${one#*:}; signal=${signal%:*}
+  pid=${one%%,*}; started=${one##*,}; signal=${one#*,}; signal=${signal%,*}
   if [ "$signal" != KILL ] && state; then
     kill "-$signal" "$pid"; kill -CONT "$pid"
     tries=0

@@ -1,9 +1,9 @@
 //! Identifies a process and sends signals to it.
 
-use std::fs;
 use std::time::Duration;
 
 use super::command::send_signal;
+use super::table::Table;
 use super::wait::wait_until;
 use crate::{Result, ServiceError};
 
@@ -15,7 +15,7 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Identity {
     /// The process ID.
     pub pid: u32,
-    /// The kernel's start time of the process, in clock ticks since boot.
+    /// The kernel's start time of the process, in a format that depends on the platform.
     pub started: String,
 }
 
@@ -23,20 +23,13 @@ impl Identity {
     /// Returns the identity of a running process, or `None` if the PID is unused or belongs to a zombie.
     #[must_use]
     pub fn of(pid: u32) -> Option<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The command name is in parentheses and may contain spaces, so count fields from the last parenthesis.
-        let (_, rest) = stat.rsplit_once(')')?;
-        let mut fields = rest.split_whitespace();
-        if matches!(fields.next()?, "Z" | "X") {
-            return None;
-        }
-        Some(Self { pid, started: fields.nth(18)?.to_owned() })
+        Some(Self { pid, started: Table::preferred().start_time(pid)? })
     }
 
     /// Whether the process is still running.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        Self::of(self.pid).as_ref() == Some(self)
+        Table::source_of(&self.started).start_time(self.pid).as_ref() == Some(&self.started)
     }
 
     /// Sends a signal, such as `KILL`, `TERM` or `STOP`. Does nothing if the process has exited.
@@ -60,19 +53,10 @@ impl Identity {
     /// Fails if the process cannot be signalled or has not stopped after 10 s.
     pub fn pause(&self) -> Result<()> {
         self.signal("STOP")?;
-        if wait_until(PAUSE_TIMEOUT, || self.is_suspended()) {
+        if wait_until(PAUSE_TIMEOUT, || Table::source_of(&self.started).is_suspended(self.pid)) {
             return Ok(());
         }
         Err(ServiceError::new(format!("process {} has not stopped after {PAUSE_TIMEOUT:?}", self.pid)))
-    }
-
-    /// Whether every thread is in the stopped state. `SIGSTOP` does not stop them all at once.
-    fn is_suspended(&self) -> bool {
-        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.pid)) else { return false };
-        threads.flatten().all(|thread| {
-            let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-            stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with(['T', 't']))
-        })
     }
 
     /// Waits for the process to exit.

@@ -5,6 +5,7 @@ mod guard;
 mod identity;
 mod port;
 mod server;
+mod table;
 mod user;
 mod wait;
 

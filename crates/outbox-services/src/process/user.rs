@@ -1,6 +1,7 @@
 //! Drops privileges for servers that refuse to run as root.
 
 use std::fs;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -14,7 +15,9 @@ const NOBODY: u32 = 65_534;
 /// Whether this process runs as root.
 #[must_use]
 pub fn is_root() -> bool {
-    fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0)
+    // `std` has no `geteuid`, but POSIX makes the effective user the owner of a new pipe.
+    let pipe = std::io::pipe().and_then(|(reader, _writer)| fs::File::from(OwnedFd::from(reader)).metadata());
+    pipe.is_ok_and(|pipe| pipe.uid() == 0)
 }
 
 /// Runs the command as `nobody` if this process is root. `std` also drops the supplementary groups.
@@ -29,4 +32,15 @@ pub(crate) fn chown_unprivileged(path: &Path) -> Result<()> {
     given.map_err(|error| {
         ServiceError::with_context(&format!("can't set the owner and permissions of {}", path.display()), error)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::process::run;
+
+    #[test]
+    fn is_root_agrees_with_id() {
+        assert_eq!(is_root(), run(Command::new("id").arg("-u")).unwrap().stdout == b"0\n");
+    }
 }
