@@ -3,9 +3,14 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
-use crate::process::is_root;
+use crate::process::{is_root, wait_until};
 use crate::{Result, ServiceError};
+
+/// The holder of a lock may be downloading on a slow connection.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Returns the directory for downloads and the state of `cargo xtask services`, normally `target/services`.
 ///
@@ -47,9 +52,33 @@ pub(crate) fn recreate_dir(path: &Path) -> Result<PathBuf> {
     Ok(path.to_owned())
 }
 
-/// Returns a temporary path next to `target`. It includes the PID, because two processes may download concurrently.
+/// Returns a unique temporary path next to `target`. Processes and threads may download concurrently.
 pub(crate) fn staging_path(target: &Path) -> PathBuf {
-    target.with_extension(format!("part-{}", std::process::id()))
+    unique_path(target, "part")
+}
+
+/// Returns a unique path next to `target` whose extension starts with `label`.
+pub(crate) fn unique_path(target: &Path, label: &str) -> PathBuf {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    target.with_extension(format!("{label}-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)))
+}
+
+/// Creates the directory `target` atomically: `fill` writes to a temporary directory, which is removed on failure.
+pub(crate) fn populate<T>(target: &Path, fill: impl FnOnce(&Path) -> Result<T>) -> Result<()> {
+    let work = recreate_dir(&staging_path(target))?;
+    fill(&work).and_then(|_| move_into_place(&work, target)).and(remove(&work))
+}
+
+/// Excludes other threads and processes that lock the same name, until the file is dropped.
+pub(crate) fn lock(name: &str) -> Result<fs::File> {
+    let path = make_base_dir()?.join(format!("{name}.lock"));
+    let operation = format!("can't lock {}", path.display());
+    let file = fs::File::create(&path).map_err(|error| ServiceError::with_context(&operation, error))?;
+    // A file system that does not support locks must not prevent downloads.
+    if wait_until(LOCK_TIMEOUT, || !matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock))) {
+        return Ok(file);
+    }
+    Err(ServiceError::with_context(&operation, "another download has not finished"))
 }
 
 /// Atomically renames a completed download to its final path.
@@ -69,5 +98,26 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
             Err(ServiceError::with_context(&format!("can't remove {}", path.display()), error))
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::process::private_dir;
+
+    #[test]
+    fn failed_and_overlapping_downloads_leave_one_complete_directory() {
+        let dir = private_dir("outbox-cache-test").unwrap();
+        let target = dir.join("tool");
+        populate::<()>(&target, |_| Err(ServiceError::new("offline"))).unwrap_err();
+        let overlapping = |slow: &Path| {
+            populate(&target, |fast| recreate_dir(&fast.join("fast")))?;
+            recreate_dir(&slow.join("slow"))
+        };
+        populate(&target, overlapping).unwrap();
+        assert!(target.join("fast").is_dir() && !target.join("slow").exists());
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+        remove(&dir).unwrap();
     }
 }

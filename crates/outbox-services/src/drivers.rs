@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::cache::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
-use crate::packages::{debian, npm};
+use crate::cache::make_base_dir;
+use crate::packages::{debian, npm, pip_install};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
@@ -44,15 +44,8 @@ fn pip(module: &str, packages: &[&str], progress: &dyn Fn(&str)) -> Result<PathB
         return Ok(target);
     }
     progress(&format!("{module}: downloading with pip (at most 5 MB)"));
-    let work = recreate_dir(&staging_path(&target))?;
-    run(Command::new("python3")
-        .args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"])
-        .args(["--only-binary", ":all:", "--root-user-action", "ignore", "--target"])
-        .arg(&work)
-        .args(packages))
-    .map_err(|error| unavailable(module, "python3 with pip", &error))?;
-    move_into_place(&work, &target)?;
-    remove(&work)?;
+    pip_install(&[&["--only-binary", ":all:"], packages].concat(), &target)
+        .map_err(|error| unavailable(module, "python3 with pip", &error))?;
     Ok(target)
 }
 

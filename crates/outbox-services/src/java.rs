@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cache::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
+use crate::cache::{lock, populate};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
@@ -24,16 +24,16 @@ pub(crate) enum Profile {
 
 /// Creates `home` with the dependencies of `pom` in `libs`. `property` is a Maven property, as `name=value`.
 pub(crate) fn download(home: &Path, pom: &str, property: &str) -> Result<()> {
-    make_base_dir()?;
-    let work = recreate_dir(&staging_path(home))?;
-    fs::write(work.join("pom.xml"), pom).map_err(|error| ServiceError::with_context("can't write pom.xml", error))?;
-    let fetched = run(Command::new("mvn")
-        .args(["--batch-mode", "--quiet", MAVEN_GOAL, "-DoutputDirectory=libs", "-DincludeScope=runtime"])
-        .arg(format!("-D{property}"))
-        .current_dir(&work))
-    .and_then(|_| move_into_place(&work, home));
-    remove(&work)?;
-    fetched
+    // Maven's local repository is not safe for concurrent processes.
+    let _lock = lock("maven")?;
+    populate(home, |work| {
+        fs::write(work.join("pom.xml"), pom)
+            .map_err(|error| ServiceError::with_context("can't write pom.xml", error))?;
+        run(Command::new("mvn")
+            .args(["--batch-mode", "--quiet", MAVEN_GOAL, "-DoutputDirectory=libs", "-DincludeScope=runtime"])
+            .arg(format!("-D{property}"))
+            .current_dir(work))
+    })
 }
 
 /// A JDK program, from `JAVA_HOME` or else `PATH`.

@@ -4,10 +4,14 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
-use crate::cache::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
+use crate::cache::{lock, make_base_dir, move_into_place, populate, recreate_dir, remove, staging_path, unique_path};
 use crate::process::{on_path, run};
 use crate::{Result, ServiceError};
+
+/// How long apt's package lists are reused. Mirrors delete the packages that older lists name.
+const APT_LISTS_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// Installs conda-forge packages and their dependencies. Executables are placed in `bin` under `target`.
 ///
@@ -17,7 +21,7 @@ pub(crate) fn conda(packages: &[&str], target: &Path) -> Result<()> {
     let client = on_path("micromamba").ok_or_else(|| ServiceError::new("`micromamba` is not on the PATH"))?;
     // Installed files embed their absolute path and cannot be moved. Install into a private directory, then atomically
     // create `target` as a symlink to it.
-    let (home, link) = (target.with_extension(format!("home-{}", std::process::id())), staging_path(target));
+    let (home, link) = (unique_path(target, "home"), staging_path(target));
     remove(&home)?;
     run(Command::new(client)
         .args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"])
@@ -35,17 +39,31 @@ pub(crate) fn python(package: &str, size: &str, progress: &dyn Fn(&str)) -> Resu
         return Ok(target);
     }
     progress(&format!("{package}: downloading with pip ({size})"));
-    let work = recreate_dir(&staging_path(&target))?;
-    run(Command::new("python3")
-        .args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", "--target"])
-        .arg(&work)
-        .arg(package))
-    .map_err(|error| {
+    pip_install(&[package], &target).map_err(|error| {
         ServiceError::new(format!("{package} could not be downloaded (install python3 with pip): {error}"))
     })?;
-    move_into_place(&work, &target)?;
-    remove(&work)?;
     Ok(target)
+}
+
+/// Creates `target` with `pip install`. The options must exist in pip 21, which macOS ships.
+pub(crate) fn pip_install(arguments: &[&str], target: &Path) -> Result<()> {
+    populate(target, |work| {
+        run(Command::new("python3")
+            .args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", "--target"])
+            .arg(work)
+            .args(arguments))
+    })
+}
+
+/// Creates `target` with `npm install`.
+pub(crate) fn npm_install(packages: &[&str], target: &Path) -> Result<()> {
+    populate(target, |work| {
+        run(Command::new("npm")
+            .args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix"])
+            .arg(work)
+            .args(packages)
+            .current_dir(work))
+    })
 }
 
 /// Downloads Node.js packages into a directory of this name, unless it exists, and returns its `node_modules`.
@@ -54,17 +72,9 @@ pub(crate) fn npm(name: &str, packages: &[&str], progress: &dyn Fn(&str)) -> Res
     if !target.is_dir() {
         let wanted = packages.join(", ");
         progress(&format!("{wanted}: downloading with npm"));
-        let work = recreate_dir(&staging_path(&target))?;
-        run(Command::new("npm")
-            .args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix"])
-            .arg(&work)
-            .args(packages)
-            .current_dir(&work))
-        .map_err(|error| {
+        npm_install(packages, &target).map_err(|error| {
             ServiceError::new(format!("{wanted} could not be downloaded (install Node.js with npm): {error}"))
         })?;
-        move_into_place(&work, &target)?;
-        remove(&work)?;
     }
     Ok(target.join("node_modules"))
 }
@@ -86,32 +96,50 @@ fn unpack_debian(
     target: &Path,
     prepare: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<()> {
-    let work = recreate_dir(&staging_path(target))?;
-    let (downloads, root) = (work.join("cache/archives"), work.join("root"));
-    for dir in ["root", "lists/partial", "cache/archives/partial"] {
-        let made = fs::create_dir_all(work.join(dir));
-        made.map_err(|error| ServiceError::with_context("can't create the download directory", error))?;
-    }
-    // Use private package lists: the system's may be missing or stale, and only root can update them.
+    on_path("apt-get").ok_or_else(|| ServiceError::new("`apt-get` is not on the PATH"))?;
+    populate(target, |root| {
+        let archives = root.join("archives");
+        recreate_dir(&archives.join("partial"))?;
+        apt_get(&[download, packages].concat(), &archives)?;
+        for package in files(&archives, "deb")? {
+            run(Command::new("dpkg").arg("-x").arg(&package).arg(root))?;
+        }
+        remove(&archives)?;
+        prepare(root)
+    })
+}
+
+/// Runs an `apt-get` command that downloads into `archives`.
+///
+/// All downloads share private package lists: the system's may be missing or stale, and only root can update them.
+fn apt_get(arguments: &[&str], archives: &Path) -> Result<()> {
+    let _lock = lock("apt")?;
+    let state = make_base_dir()?.join("apt");
     let options = [
-        format!("Dir::State::lists={}", work.join("lists").display()),
-        format!("Dir::Cache={}", work.join("cache").display()),
-        "Debug::NoLocking=1".to_owned(),
-        "APT::Sandbox::User=".to_owned(),
+        &format!("Dir::State::lists={}", state.join("lists").display()),
+        &format!("Dir::Cache={}", state.display()),
+        &format!("Dir::Cache::archives={}", archives.display()),
+        // Container images disable this cache, and every command then parses the lists again.
+        "Dir::Cache::pkgcache=pkgcache.bin",
+        "Acquire::Languages=none",
+        "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false",
+        "Debug::NoLocking=1",
+        "APT::Sandbox::User=",
     ];
-    let apt = || {
-        let mut command = Command::new("apt-get");
-        command.arg("-qq").args(options.iter().flat_map(|option| ["-o", option.as_str()])).current_dir(&downloads);
-        command
+    let apt = |arguments: &[&str]| {
+        let options = options.iter().flat_map(|option| ["-o", option]);
+        run(Command::new("apt-get").arg("-qq").args(options).args(arguments).current_dir(archives)).map(drop)
     };
-    run(apt().arg("update"))?;
-    run(apt().args(download).args(packages))?;
-    for package in files(&downloads, "deb")? {
-        run(Command::new("dpkg").arg("-x").arg(&package).arg(&root))?;
+    let stamp = state.join("updated");
+    let age = fs::metadata(&stamp).and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
+    if age.is_some_and(|age| age < APT_LISTS_LIFETIME) {
+        return apt(arguments);
     }
-    prepare(&root)?;
-    move_into_place(&root, target)?;
-    remove(&work)
+    recreate_dir(&state.join("lists/partial"))?;
+    apt(&["update"])?;
+    // `update` succeeds even when offline, so only a download shows that the lists are usable.
+    apt(arguments)?;
+    fs::write(stamp, "\n").map_err(|error| ServiceError::with_context("can't record the update of apt's lists", error))
 }
 
 /// Lists the files in `dir` that have this extension.

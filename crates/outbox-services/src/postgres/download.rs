@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cache::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
+use crate::cache::{make_base_dir, move_into_place, populate, recreate_dir, remove, staging_path};
 use crate::packages::{conda, debian, debian_with_dependencies, only_file};
 use crate::process::run;
 use crate::{Result, ServiceError};
@@ -105,11 +105,10 @@ pub fn distribution_postgres(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let programs = POSTGRES_MAJORS.rev().map(|major| root.join(format!("usr/lib/postgresql/{major}/bin")));
     let programs = programs.into_iter().find(|dir| dir.is_dir());
     let programs = programs.ok_or_else(|| ServiceError::new("apt-get offers no PostgreSQL from 14 to 18"))?;
-    let work = recreate_dir(&staging_path(&target))?;
-    write_wrappers(&programs, &root, &work.join("bin"))
-        .map_err(|error| ServiceError::with_context("cannot write wrappers for PostgreSQL's programs", error))?;
-    move_into_place(&work, &target)?;
-    remove(&work)?;
+    populate(&target, |work| {
+        write_wrappers(&programs, &root, &work.join("bin"))
+            .map_err(|error| ServiceError::with_context("cannot write wrappers for PostgreSQL's programs", error))
+    })?;
     Ok(target.join("bin"))
 }
 

@@ -265,15 +265,11 @@ fn template(binaries: &Binaries) -> Result<PathBuf> {
     let work = private_dir("outbox-pg-template")?;
     chown_unprivileged(&work)?;
     initdb(binaries, &work.join("data"))?;
-    // Copy to a temporary name and then rename, so that other processes never see a partial template.
-    let staging = templates.join(format!("part-{}-{version}", std::process::id()));
-    run(Command::new("cp").arg("-a").arg(&work).arg(&staging))?;
-    fs::remove_dir_all(&work).map_err(|error| ServiceError::with_context("can't remove a work directory", error))?;
-    if fs::rename(&staging, &cached).is_err() {
-        // Another process created the template first.
-        fs::remove_dir_all(&staging)
-            .map_err(|error| ServiceError::with_context("can't remove a duplicate template", error))?;
-    }
+    cache::populate(&cached, |staging| {
+        chown_unprivileged(staging)?;
+        run(Command::new("cp").arg("-Rp").arg(work.join("data")).arg(staging))
+    })?;
+    cache::remove(&work)?;
     Ok(cached.join("data"))
 }
 
