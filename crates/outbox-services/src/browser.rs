@@ -11,7 +11,14 @@ use crate::{Result, ServiceError};
 /// Selects a Chromium or Chrome executable that is not on the `PATH`.
 const CHROMIUM_VARIABLE: &str = "OUTBOX_TEST_CHROMIUM";
 
-const PROGRAMS: [&str; 3] = ["chromium-headless-shell", "chromium", "google-chrome"];
+/// Names on the `PATH`, or absolute paths.
+const PROGRAMS: [&str; 5] = [
+    "chromium-headless-shell",
+    "chromium",
+    "google-chrome",
+    "/Applications/Chromium.app/Contents/MacOS/Chromium",
+    "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome",
+];
 
 const NODE_PACKAGES: [&str; 7] = [
     "axe-core@4.11.0",

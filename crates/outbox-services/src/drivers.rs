@@ -8,8 +8,8 @@ use std::process::Command;
 
 use crate::cache::make_base_dir;
 use crate::packages::{debian, npm, pip_install};
-use crate::process::run;
-use crate::{Result, ServiceError};
+use crate::process::{on_path, run};
+use crate::{Result, ServiceError, java};
 
 /// The Python driver, with a bundled libpq.
 const PSYCOPG: [&str; 2] = ["psycopg==3.3.10", "psycopg-binary==3.3.10"];
@@ -21,6 +21,9 @@ const NODE_PG: &str = "pg@8.23.1";
 
 /// The Debian package of the Java driver. Its version depends on the distribution.
 const JDBC: &str = "libpostgresql-jdbc-java";
+
+/// The version of the Java driver that Maven downloads on other systems.
+const JDBC_VERSION: &str = "42.7.7";
 
 /// Downloads psycopg unless it is cached, and returns the directory for `PYTHONPATH`.
 ///
@@ -57,13 +60,16 @@ pub fn node_pg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     npm("node-pg", &[NODE_PG], progress)
 }
 
-/// Downloads the JDBC driver with `apt-get` unless it is cached, and returns the JAR file.
+/// Downloads the JDBC driver with `apt-get`, or else Maven, unless it is cached, and returns the JAR file.
 ///
 /// # Errors
-/// Fails if `javac`, `apt-get` or `dpkg` is not installed, or the download fails.
+/// Fails if `javac` or both package managers are missing, or the download fails.
 pub fn jdbc(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     // Running a Java source file requires a JDK, not only a JRE.
     run(Command::new("javac").arg("-version")).map_err(|error| unavailable("the JDBC driver", "a JDK", &error))?;
+    if on_path("apt-get").is_none() {
+        return jdbc_from_maven(progress);
+    }
     let target = make_base_dir()?.join("jdbc");
     let archive = target.join("usr/share/java/postgresql.jar");
     if archive.is_file() {
@@ -72,6 +78,16 @@ pub fn jdbc(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     progress("JDBC driver: downloading with apt-get (about 1 MB)");
     debian(&[JDBC], &target, |_| Ok(())).map_err(|error| unavailable("the JDBC driver", "apt-get and dpkg", &error))?;
     Ok(archive)
+}
+
+fn jdbc_from_maven(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    let home = make_base_dir()?.join(format!("jdbc-{JDBC_VERSION}"));
+    if !home.is_dir() {
+        progress("JDBC driver: downloading with Maven (about 1 MB)");
+        java::download(&home, include_str!("drivers/pom.xml"), &format!("jdbc.version={JDBC_VERSION}"))
+            .map_err(|error| unavailable("the JDBC driver", "Maven", &error))?;
+    }
+    Ok(home.join(format!("libs/postgresql-{JDBC_VERSION}.jar")))
 }
 
 fn unavailable(driver: &str, needs: &str, error: &ServiceError) -> ServiceError {

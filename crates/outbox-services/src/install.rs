@@ -5,7 +5,6 @@
 
 mod nextest;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 pub use self::nextest::nextest;
@@ -13,7 +12,7 @@ pub use crate::cache::{base_dir, make_base_dir};
 pub use crate::kafka::download::download as kafka;
 use crate::packages::{conda, debian, python};
 pub use crate::postgres::download::{POSTGRES_MAJORS, distribution_postgres, pgbouncer, postgres};
-use crate::process::on_path;
+use crate::process::{children, on_path};
 pub use crate::rabbitmq::download::download as rabbitmq;
 use crate::{Result, ServiceError};
 
@@ -24,9 +23,8 @@ use crate::{Result, ServiceError};
 pub fn faketime(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let target = make_base_dir()?.join("faketime");
     let library = |root: &Path| {
-        let found =
-            |dir: fs::DirEntry| Some(dir.path().join("faketime/libfaketime.so.1")).filter(|path| path.is_file());
-        fs::read_dir(root.join("usr/lib")).ok()?.flatten().find_map(found)
+        let dirs = children(&root.join("usr/lib")).chain([root.join("usr/lib64"), root.join("usr/lib")]);
+        dirs.map(|dir| dir.join("faketime/libfaketime.so.1")).find(|path| path.is_file())
     };
     if let Some(found) = library(Path::new("/")).or_else(|| library(&target)) {
         return Ok(found);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cache::{lock, populate};
-use crate::process::run;
+use crate::process::{homebrew, run};
 use crate::{Result, ServiceError};
 
 const MAVEN_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
@@ -36,10 +36,11 @@ pub(crate) fn download(home: &Path, pom: &str, property: &str) -> Result<()> {
     })
 }
 
-/// A JDK program, from `JAVA_HOME` or else `PATH`.
+/// A JDK program, from `JAVA_HOME`, Homebrew (which does not put its JDK on the `PATH`) or else the `PATH`.
 pub(crate) fn tool(name: &str) -> Command {
-    let path = std::env::var_os("JAVA_HOME").map(|jdk| PathBuf::from(jdk).join("bin").join(name));
-    Command::new(path.filter(|path| path.is_file()).unwrap_or_else(|| PathBuf::from(name)))
+    let jdks = std::env::var_os("JAVA_HOME").map(PathBuf::from).into_iter().chain(homebrew("opt/openjdk"));
+    let path = jdks.map(|jdk| jdk.join("bin").join(name)).find(|path| path.is_file());
+    Command::new(path.unwrap_or_else(|| PathBuf::from(name)))
 }
 
 pub(crate) fn class_archive(home: &Path) -> PathBuf {

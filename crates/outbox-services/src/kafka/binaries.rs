@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::URL_VARIABLE;
 use crate::cache::base_dir;
+use crate::process::homebrew;
 use crate::{Result, ServiceError, java};
 
 /// The version that is downloaded.
@@ -16,13 +17,14 @@ pub const OLDEST_VERSION: &str = "3.6.2";
 /// Selects another Kafka installation: a directory with the JAR files in `libs`.
 pub const HOME_VARIABLE: &str = "OUTBOX_TEST_KAFKA_HOME";
 
-/// Returns the installation named by [`HOME_VARIABLE`], or else the downloaded one.
+/// Returns the installation named by [`HOME_VARIABLE`], the downloaded one or Homebrew's, in that order.
 ///
 /// # Errors
-/// Fails if neither installation exists.
+/// Fails if no installation exists.
 pub fn find() -> Result<PathBuf> {
     let named = std::env::var_os(HOME_VARIABLE).and_then(|home| fs::canonicalize(home).ok());
-    named.into_iter().chain([download_dir()]).find(|home| home.join("libs").is_dir()).ok_or_else(|| {
+    let mut homes = named.into_iter().chain([download_dir()]).chain(homebrew("opt/kafka/libexec"));
+    homes.find(|home| home.join("libs").is_dir()).ok_or_else(|| {
         ServiceError::new(format!(
             "Kafka is not installed: set {URL_VARIABLE} to a running broker, or run `cargo xtask services up`"
         ))

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::URL_VARIABLE;
-use crate::process::run;
+use crate::process::{installed, run};
 use crate::{Result, ServiceError, cache, packages};
 
 /// The release series of the server. The two differ in features and in their responses.
@@ -40,16 +40,13 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Searches the `PATH`, `/usr/sbin` and the downloads of `cargo xtask services up`, in that order.
+    /// Searches the `PATH`, Homebrew, `/usr/sbin` and the downloads of `cargo xtask services up`, in that order.
     ///
     /// # Errors
     /// Fails if no server of this release series is found.
     pub fn find(series: Version) -> Result<Self> {
-        let on_path = std::env::var_os("PATH").unwrap_or_default();
-        let mut candidates: Vec<PathBuf> = std::env::split_paths(&on_path).map(|dir| dir.join("nats-server")).collect();
-        candidates.push(PathBuf::from("/usr/sbin/nats-server"));
-        candidates.push(downloaded(series));
-        candidates.iter().find_map(|path| Self::at(path).filter(|binary| binary.is_in_series(series))).ok_or_else(|| {
+        let mut candidates = installed("nats-server").chain([downloaded(series)]);
+        candidates.find_map(|path| Self::at(&path).filter(|binary| binary.is_in_series(series))).ok_or_else(|| {
             let wanted = series.requirement();
             ServiceError::new(format!(
                 "{wanted} is not installed: set {URL_VARIABLE} to a running server with JetStream (enough for tests \

@@ -1,11 +1,10 @@
 //! Locates the PostgreSQL binaries.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::download::{DISTRIBUTION_DIR, POSTGRES_MAJORS, downloaded_postgres};
-use crate::process::run;
+use crate::process::{homebrew, installed, run};
 use crate::{Result, ServiceError, cache};
 
 /// Names a directory with `initdb`, `postgres` and `psql` that takes precedence over other installations.
@@ -21,14 +20,17 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Searches [`BIN_VARIABLE`], the `PATH`, `/usr/lib/postgresql/*/bin` (newest first) and the downloads of
-    /// `cargo xtask services up`, in that order.
+    /// Searches [`BIN_VARIABLE`], the `PATH`, the directories of Linux packages, Homebrew and Postgres.app (newest
+    /// first) and the downloads of `cargo xtask services up`, in that order. Without `major`, it ignores versions that
+    /// are too old.
     ///
     /// # Errors
     /// Fails if no installation is found, or none has the requested major version.
     pub fn find(major: Option<u32>) -> Result<Self> {
         let found = candidates().into_iter().filter_map(|dir| Self::in_dir(&dir).ok());
-        let fits = |binaries: &Self| major.is_none_or(|wanted| wanted == binaries.major);
+        let fits = |binaries: &Self| {
+            major.map_or(binaries.major >= *POSTGRES_MAJORS.start(), |wanted| wanted == binaries.major)
+        };
         found.into_iter().find(fits).ok_or_else(|| {
             let product = major.map_or_else(|| "PostgreSQL".to_owned(), |major| format!("PostgreSQL {major}"));
             let flag = major.map_or_else(String::new, |major| format!(" --pg {major}"));
@@ -72,15 +74,9 @@ pub(super) fn any_psql() -> PathBuf {
 
 fn candidates() -> Vec<PathBuf> {
     let mut dirs: Vec<PathBuf> = std::env::var_os(BIN_VARIABLE).map(PathBuf::from).into_iter().collect();
-    for dir in std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()) {
-        // `initdb` on the `PATH` may be a symlink into the directory that contains the other binaries.
-        if let Ok(real) = dir.join("initdb").canonicalize() {
-            dirs.extend(real.parent().map(Path::to_owned));
-        }
-    }
-    let mut packaged: Vec<PathBuf> = children("/usr/lib/postgresql".as_ref()).map(|dir| dir.join("bin")).collect();
-    packaged.sort();
-    dirs.extend(packaged.into_iter().rev());
+    // `initdb` on the `PATH` may be a symlink into the directory that contains the other binaries.
+    dirs.extend(installed("initdb").filter_map(|initdb| Some(initdb.canonicalize().ok()?.parent()?.to_owned())));
+    dirs.extend(POSTGRES_MAJORS.rev().flat_map(packaged));
     let base = cache::base_dir();
     for major in POSTGRES_MAJORS.rev() {
         dirs.extend(downloaded_postgres(&base.join(format!("postgresql-{major}"))));
@@ -90,8 +86,17 @@ fn candidates() -> Vec<PathBuf> {
     dirs
 }
 
-fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+/// The directories in which packages install a major version.
+fn packaged(major: u32) -> Vec<PathBuf> {
+    let dirs = [
+        format!("/usr/lib/postgresql/{major}/bin"),      // Debian
+        format!("/usr/pgsql-{major}/bin"),               // Red Hat
+        format!("/usr/lib/postgresql{major}/bin"),       // SUSE
+        format!("/usr/libexec/postgresql{major}"),       // Alpine
+        format!("/opt/local/lib/postgresql{major}/bin"), // MacPorts
+        format!("/Applications/Postgres.app/Contents/Versions/{major}/bin"),
+    ];
+    dirs.into_iter().map(PathBuf::from).chain(homebrew(&format!("opt/postgresql@{major}/bin"))).collect()
 }
 
 /// Extracts 15 from `initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)`.

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::download::pgbouncer;
-use crate::process::{Server, Spec, chown_unprivileged, free_port, is_listening, unprivileged};
+use crate::process::{Server, Spec, chown_unprivileged, free_port, is_listening, run, unprivileged};
 use crate::{Result, ServiceError};
 
 const SPEC: Spec = Spec {
@@ -47,12 +47,16 @@ impl Pooler {
         let mut server = Server::new(&SPEC)?;
         let port = free_port()?;
         let config = server.dir().join("pgbouncer.ini");
-        let text = format!(
+        let mut text = format!(
             "[databases]\n* = host={host} port={server_port} user=postgres\n\
              [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\
              pool_mode = transaction\nmax_client_conn = 200\ndefault_pool_size = {POOL_SIZE}\n\
              min_pool_size = {POOL_SIZE}\nserver_round_robin = 1\n"
         );
+        let version = run(Command::new(&program).arg("--version").env("LD_LIBRARY_PATH", &libraries))?;
+        if can_track_prepared_statements(&String::from_utf8_lossy(&version.stdout)) {
+            text += "max_prepared_statements = 0\n";
+        }
         fs::write(&config, text).map_err(|error| ServiceError::with_context("can't configure PgBouncer", error))?;
         chown_unprivileged(server.dir())?;
         let mut command = Command::new(program);
@@ -67,4 +71,10 @@ impl Pooler {
     pub fn url_of(&self, database: &str) -> String {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
     }
+}
+
+/// PgBouncer accepts `max_prepared_statements` from 1.21, and enables it by default from 1.24.
+fn can_track_prepared_statements(version: &str) -> bool {
+    let minor = version.strip_prefix("PgBouncer 1.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+    minor.is_some_and(|minor| minor >= 21)
 }

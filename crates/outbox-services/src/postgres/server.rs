@@ -1,6 +1,5 @@
 //! Launches a private PostgreSQL server.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -26,6 +25,9 @@ const SPEC: Spec = Spec {
     // After `SIGKILL`, the server's shared memory would stay allocated until a reboot. Linux allows 4,096 segments.
     drop_signal: "QUIT",
 };
+
+/// The longest path of a Unix socket on macOS, in bytes. Linux allows 107.
+const MAX_SOCKET_PATH: usize = 103;
 
 /// Options for starting a server.
 #[derive(Debug, Clone, Default)]
@@ -187,6 +189,8 @@ impl Postgres {
         let (data, port) = (self.data(), self.port);
         let mut command = Command::new(self.binaries.path("postgres"));
         command.arg("-D").arg(&data).arg("-p").arg(port.to_string()).current_dir(self.dir());
+        // Without a valid locale, macOS starts a thread to look one up, and a multithreaded postmaster exits.
+        command.env("LC_ALL", "C");
         for (name, value) in self.settings() {
             command.arg("-c").arg(format!("{name}={value}"));
         }
@@ -216,7 +220,7 @@ impl Postgres {
         }
         let template = template(&self.binaries)?;
         let mut copy = Command::new("cp");
-        copy.args([OsStr::new("-a"), OsStr::new("--reflink=auto"), template.as_os_str(), self.data().as_os_str()]);
+        copy.arg("-Rp").arg(template).arg(self.data());
         run(unprivileged(&mut copy)).map(|_| ())
     }
 
@@ -224,7 +228,7 @@ impl Postgres {
         let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let mut all = vec![
             setting("listen_addresses", "127.0.0.1"),
-            setting("unix_socket_directories", &self.dir().to_string_lossy()),
+            setting("unix_socket_directories", &socket_dir(self.dir()).to_string_lossy()),
             setting("shared_buffers", "64MB"),
             setting("max_connections", "200"),
             setting("max_prepared_transactions", "10"),
@@ -237,6 +241,11 @@ impl Postgres {
         all.extend(self.options.settings.iter().cloned());
         all
     }
+}
+
+/// Returns the server's directory, unless its path is too long for a socket. The port makes the socket's name unique.
+fn socket_dir(dir: &Path) -> &Path {
+    if dir.join(".s.PGSQL.65535").as_os_str().len() <= MAX_SOCKET_PATH { dir } else { Path::new("/tmp") }
 }
 
 /// Whether `postmaster.pid` shows that the server with this PID accepts connections, as a primary or a standby.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Read;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -12,12 +12,6 @@ use crate::{Result, ServiceError};
 
 /// Long enough for a large download on a slow connection, or for building a tool from source.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-
-/// Searches the `PATH` for a program.
-pub(crate) fn on_path(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file())
-}
 
 /// Runs a command to completion and captures its standard output and standard error.
 ///

@@ -3,6 +3,7 @@
 mod command;
 mod guard;
 mod identity;
+mod locate;
 mod port;
 mod server;
 mod table;
@@ -10,9 +11,10 @@ mod user;
 mod wait;
 
 pub use command::run;
-pub(crate) use command::{log_tail, on_path, spawn_server, tail};
+pub(crate) use command::{log_tail, spawn_server, tail};
 pub use guard::{Guard, private_dir};
 pub use identity::Identity;
+pub(crate) use locate::{children, homebrew, installed, on_path};
 pub use port::{free_port, is_listening};
 pub use server::Detached;
 pub(crate) use server::{Server, Spec};

@@ -1,9 +1,9 @@
 //! Locates RabbitMQ and its Erlang runtime.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::URL_VARIABLE;
+use crate::process::{children, homebrew, installed};
 use crate::{Result, ServiceError, cache};
 
 /// The version installed from conda-forge.
@@ -26,7 +26,8 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Searches [`ROOT_VARIABLE`], the conda-forge download, the system packages and the Debian download, in order.
+    /// Searches [`ROOT_VARIABLE`], the conda-forge download, the system packages, the Debian download, and the `PATH`
+    /// and Homebrew, in that order.
     ///
     /// # Errors
     /// Fails if no installation is found.
@@ -37,7 +38,7 @@ impl Binaries {
             Some(PathBuf::from("/")),
             Some(cache::base_dir().join("rabbitmq")),
         ];
-        roots.into_iter().flatten().find_map(|root| Self::in_root(&root)).ok_or_else(|| {
+        roots.into_iter().flatten().find_map(|root| Self::in_root(&root)).or_else(Self::standalone).ok_or_else(|| {
             ServiceError::new(format!(
                 "RabbitMQ is not installed: set {URL_VARIABLE} to a running broker, or install `rabbitmq-server`, \
                  or run `cargo xtask services up`"
@@ -60,9 +61,23 @@ impl Binaries {
         // Debian nests the release in a versioned directory; conda-forge does not.
         let mut releases = children(&lib.join("rabbitmq/lib")).chain([lib.join("rabbitmq")]);
         let release = releases.find(|release| release.join("sbin/rabbitmq-server").is_file())?;
-        let erlang = lib.join("erlang");
+        [lib.join("erlang"), root.join("usr/lib64/erlang")]
+            .iter()
+            .find_map(|erlang| Self::with_erlang(&release, erlang))
+    }
+
+    /// Finds an upstream release, which is how Homebrew installs RabbitMQ, and a separate Erlang.
+    fn standalone() -> Option<Self> {
+        let home = |program: PathBuf| Some(program.canonicalize().ok()?.parent()?.parent()?.to_owned());
+        let release = installed("rabbitmq-server").filter_map(home).find(|release| release.join("plugins").is_dir())?;
+        // Homebrew does not link Erlang into `bin` while RabbitMQ depends on an older version.
+        let unlinked = homebrew("opt").flat_map(|opt| children(&opt)).map(|formula| formula.join("lib/erlang"));
+        installed("erl").filter_map(home).chain(unlinked).find_map(|erlang| Self::with_erlang(&release, &erlang))
+    }
+
+    fn with_erlang(release: &Path, erlang: &Path) -> Option<Self> {
         let erlang_bin = Some(erlang.join("bin")).filter(|bin| bin.join("erl").is_file())?;
-        let epmd = children(&erlang).map(|dir| dir.join("bin/epmd")).find(|epmd| epmd.is_file())?;
+        let epmd = children(erlang).map(|dir| dir.join("bin/epmd")).find(|epmd| epmd.is_file())?;
         Some(Self { sbin: release.join("sbin"), erlang_bin, epmd })
     }
 }
@@ -70,8 +85,4 @@ impl Binaries {
 /// The location of the conda-forge download.
 pub(super) fn conda_prefix() -> PathBuf {
     cache::base_dir().join(format!("rabbitmq-{VERSION}"))
-}
-
-fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }

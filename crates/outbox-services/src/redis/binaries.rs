@@ -5,16 +5,18 @@ use std::process::Command;
 
 use super::URL_VARIABLE;
 use crate::packages::conda;
-use crate::process::{on_path, run};
+use crate::process::{installed, run};
 use crate::{Result, ServiceError, cache};
 
 const PROGRAM: &str = "valkey-server";
 /// The major version installed from conda-forge.
 const MAJOR: u32 = 9;
+/// The oldest major version of Redis that can replace Valkey, which is a fork of Redis 7.
+const OLDEST_REDIS: u32 = 7;
 /// The download's directory in the cache.
 const PREFIX: &str = "valkey";
 
-/// A `valkey-server` executable.
+/// A `valkey-server` or `redis-server` executable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binary {
     /// The path of the executable.
@@ -24,13 +26,16 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Searches the `PATH` and the downloads of `cargo xtask services up`, in that order.
+    /// Searches for an installed Valkey, the download of `cargo xtask services up` and an installed Redis, in order.
     ///
     /// # Errors
     /// Fails if no server is found.
     pub fn find() -> Result<Self> {
         let downloaded = cache::base_dir().join(PREFIX).join("bin").join(PROGRAM);
-        on_path(PROGRAM).into_iter().chain([downloaded]).find_map(Self::at).ok_or_else(|| {
+        let is_recent =
+            |redis: &Self| redis.version.split('.').next().and_then(|major| major.parse().ok()) >= Some(OLDEST_REDIS);
+        let redis = || installed("redis-server").filter_map(Self::at).find(is_recent);
+        installed(PROGRAM).chain([downloaded]).find_map(Self::at).or_else(redis).ok_or_else(|| {
             ServiceError::new(format!(
                 "Valkey is not installed: set {URL_VARIABLE} to a running server (enough for tests without a private \
                  server), or put `{PROGRAM}` on the PATH, or run `cargo xtask services up`"
