@@ -23,7 +23,9 @@ pub(crate) use self::error::{AdminError, ErrorCode};
 #[cfg(feature = "cli")]
 pub(crate) use self::job::Job;
 pub(crate) use self::local::LocalConfig;
+pub(crate) use self::request::{
+    Action, Change, ERROR_KINDS, EventQuery, Filter, Page, RECOMMENDED_REASON_CHARS, RouteChange,
+};
 #[cfg(feature = "cli")]
-pub(crate) use self::request::Due;
-pub(crate) use self::request::{Action, Change, ERROR_KINDS, EventQuery, Filter, MAX_REASON_CHARS, Page, RouteChange};
+pub(crate) use self::request::{Due, length_warnings};
 pub(crate) use self::service::AdminService;

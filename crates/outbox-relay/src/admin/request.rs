@@ -14,8 +14,11 @@ use crate::failure::problem::nearest;
 /// The error kinds that can be recorded for an event.
 pub(crate) const ERROR_KINDS: [&str; 5] = ["failed", "rejected", "unconfirmed", "undecodable", "crash"];
 
-/// The length limit of the reason and of the actor that a change records.
-pub(crate) const MAX_REASON_CHARS: usize = 500;
+/// A longer reason or actor is recorded with a warning.
+pub(crate) const RECOMMENDED_REASON_CHARS: usize = 500;
+
+/// The length limit of the reason and of the actor that a change records. No API request body is large enough to reach it.
+const MAX_REASON_CHARS: usize = 100_000;
 
 /// Selects the events that meet every condition.
 #[derive(Debug, Default)]
@@ -188,16 +191,27 @@ impl Change {
         let has_pattern = filter.error_pattern.is_some();
         ensure(action != Action::Replay || !has_pattern, "error_pattern", "published events have no error")?;
         ensure(filter.all || filter.has_conditions(), "all", "is required when no event filter is given")?;
-        let has_reason = self.dry_run || self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty());
         match action {
             Action::Discard => {
+                // A blank reason is only a warning, because existing scripts may pass one.
+                let has_reason = self.dry_run || self.reason.is_some();
                 ensure(has_reason, "reason", "is missing; give a reason for permanently deleting dead letters")
             }
             Action::DiscardEvents => {
+                let has_reason = self.dry_run || self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty());
                 ensure(has_reason, "reason", "is missing; give a reason for permanently deleting events")
             }
             _ => Ok(()),
         }
+    }
+
+    /// Problems with the reason or actor that do not prevent the change.
+    pub(crate) fn warnings(&self, action: Action) -> Vec<String> {
+        let mut warnings = length_warnings(self.reason.as_deref(), self.actor.as_deref());
+        if action == Action::Discard && self.reason.as_ref().is_some_and(|reason| reason.trim().is_empty()) {
+            warnings.push("reason: is blank; give a reason for permanently deleting dead letters".to_owned());
+        }
+        warnings
     }
 
     pub(super) fn until(&self) -> Result<Option<SystemTime>> {
@@ -221,6 +235,16 @@ pub(super) fn ensure_auditable(reason: Option<&str>, actor: Option<&str>) -> Res
         let length = text.map_or(0, |text| text.chars().count());
         ensure(length <= MAX_REASON_CHARS, field, &format!("has {length} characters; the limit is {MAX_REASON_CHARS}"))
     })
+}
+
+/// Warns of a reason or actor that is accepted, but longer than recommended.
+pub(crate) fn length_warnings(reason: Option<&str>, actor: Option<&str>) -> Vec<String> {
+    let warning = |(field, text): (&str, Option<&str>)| {
+        let length = text?.chars().count();
+        let is_long = (RECOMMENDED_REASON_CHARS + 1..=MAX_REASON_CHARS).contains(&length);
+        is_long.then(|| format!("{field}: has {length} characters; at most {RECOMMENDED_REASON_CHARS} are recommended"))
+    };
+    [("reason", reason), ("actor", actor)].into_iter().filter_map(warning).collect()
 }
 
 pub(super) fn parse_state(name: &str) -> Result<State> {

@@ -74,7 +74,7 @@ pub(crate) struct UnroutedType {
 pub(crate) struct RouteChanged {
     /// `false` if the route was already in the requested state.
     pub(crate) changed: bool,
-    /// A warning for each live relay that ignores the route's pause.
+    /// A warning for each live relay that ignores the route's pause, and for a reason or actor over 500 characters.
     pub(crate) warnings: Vec<String>,
 }
 

@@ -17,7 +17,9 @@ use super::error::{AdminError, ErrorCode, Result};
 use super::events::{self, EventDetail, EventList};
 use super::job::Job;
 use super::local::LocalConfig;
-use super::request::{Action, Change, Due, EventQuery, Filter, Page, RouteChange, parse_cursor, parse_state};
+use super::request::{
+    Action, Change, Due, EventQuery, Filter, Page, RouteChange, length_warnings, parse_cursor, parse_state,
+};
 use super::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
     WholeDeadLetter,
@@ -81,15 +83,17 @@ impl AdminService {
         change.validate()?;
         let (routing, route) = (read!(self.database, routes::list), &change.route);
         ensure_known(&routing, &self.local, route)?;
+        let mut warnings = length_warnings(change.reason.as_deref(), change.actor.as_deref());
         let mut operator = Operator::default();
         (operator.os_user, operator.reason) = (change.actor, change.reason);
         let (conn, schema) = self.database.open().await?;
         if !change.paused {
             let changed = query(schema, routes::resume(conn, schema, route, &operator)).await?;
-            return Ok(RouteChanged { changed, warnings: Vec::new() });
+            return Ok(RouteChanged { changed, warnings });
         }
         let changed = query(schema, routes::pause(conn, schema, route, &operator)).await?;
-        Ok(RouteChanged { changed, warnings: self.await_pause(route).await? })
+        warnings.extend(self.await_pause(route).await?);
+        Ok(RouteChanged { changed, warnings })
     }
 
     /// Waits until the route's relays have read its pause, and returns a warning for each that has not. Otherwise a

@@ -55,7 +55,12 @@ impl From<RepublishArgs> for Change {
 /// Runs a bulk change and prints the result. `change.batch_size`, if set, is also the limit on events per second.
 pub(super) async fn apply(admin: AdminService, action: Action, change: Change, output: Output) -> Result<(), Failure> {
     let Change { dry_run, new_id, batch_size, .. } = change;
-    let mut job = admin.start(action, Change { actor: os_user(), ..change }).await?;
+    let change = Change { actor: os_user(), ..change };
+    let warnings = change.warnings(action);
+    let mut job = admin.start(action, change).await?;
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
     if !dry_run && job.progress().until.is_some() {
         let cutoff = rfc3339_micros(job.cutoff());
         eprintln!("selecting events before {cutoff}; if interrupted, resume with --before {cutoff}");

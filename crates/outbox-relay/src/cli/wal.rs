@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::change::os_user;
 use super::output::{Output, print};
-use crate::admin::CaptureService;
+use crate::admin::{CaptureService, length_warnings};
 use crate::failure::Failure;
 use crate::settings::parse_duration;
 
@@ -161,7 +161,11 @@ async fn init(service: &CaptureService, args: InitArgs, output: Output) -> Resul
     print(output, &text, &json!({ "state": "on", "changed": copied.is_some(), "backfilled": copied.unwrap_or(0) }))
 }
 
+/// The user and reason to record in the `audit` table. Prints a warning if the reason is long.
 fn operator(reason: Option<String>) -> Operator {
+    for warning in length_warnings(reason.as_deref(), None) {
+        eprintln!("warning: {warning}");
+    }
     let mut operator = Operator::default();
     (operator.os_user, operator.reason) = (os_user(), reason);
     operator

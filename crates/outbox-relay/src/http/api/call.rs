@@ -109,6 +109,9 @@ pub(crate) struct Changed {
     /// Invalid dead letters or history rows that were skipped, each with a suggested fix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) unfit: Vec<String>,
+    /// Problems that did not prevent the change: a reason or actor over 500 characters, or a blank reason for a discard.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 /// One request's access to the admin service.
@@ -168,12 +171,13 @@ impl Call {
         let change = Change { actor: self.actor.clone().or(change.actor), ..change };
         change.validate(action)?;
         let batch = Box::pin(async {
+            let warnings = change.warnings(action);
             let mut job = self.admin().start(action, change).await?;
             job.step().await?;
             let progress = job.progress();
             let until = progress.next.and(progress.until).map(rfc3339_micros);
             let unfit = progress.rejected.iter().map(|row| format!("{row}; {}", job.fix())).collect();
-            Ok(Changed { affected: progress.affected, next: progress.next, until, unfit })
+            Ok(Changed { affected: progress.affected, next: progress.next, until, unfit, warnings })
         });
         self.run(batch).await
     }

@@ -105,10 +105,10 @@ macro_rules! change {
             /// Count matching events without changing them.
             #[serde(default)]
             dry_run: bool,
-            /// Reason to record in the `audit` table.
+            /// Reason to record in the `audit` table. More than 500 characters cause a warning.
             #[schema(nullable = false)]
             reason: Option<String>,
-            /// Name to record in the `audit` table.
+            /// Name to record in the `audit` table. More than 500 characters cause a warning.
             #[schema(nullable = false)]
             actor: Option<String>,
             $(
@@ -179,10 +179,10 @@ pub(super) struct ListAudit {
 #[serde(deny_unknown_fields)]
 pub(super) struct ChangeRoute {
     route: String,
-    /// Reason to record in the `audit` table. Required to pause.
+    /// Reason to record in the `audit` table. More than 500 characters cause a warning. Required to pause.
     #[schema(nullable = false)]
     reason: Option<String>,
-    /// Name to record in the `audit` table.
+    /// Name to record in the `audit` table. More than 500 characters cause a warning.
     #[schema(nullable = false)]
     actor: Option<String>,
 }
@@ -210,10 +210,10 @@ pub(super) struct Purge {
     /// Count matching events without changing them.
     #[serde(default)]
     dry_run: bool,
-    /// Reason to record in the `audit` table.
+    /// Reason to record in the `audit` table. More than 500 characters cause a warning.
     #[schema(nullable = false)]
     reason: Option<String>,
-    /// Name to record in the `audit` table.
+    /// Name to record in the `audit` table. More than 500 characters cause a warning.
     #[schema(nullable = false)]
     actor: Option<String>,
 }

@@ -6,7 +6,7 @@ use maud::{Markup, Render, html};
 use outbox_core::parse_rfc3339;
 
 use super::format;
-use crate::admin::MAX_REASON_CHARS;
+use crate::admin::RECOMMENDED_REASON_CHARS;
 use crate::escape::one_line;
 
 /// A status color, in order of severity. Renders as its CSS class.
@@ -132,7 +132,7 @@ pub(super) fn reason_field(required: bool) -> Markup {
     html! {
         label {
             "Reason" @if !required { " (optional)" }
-            input name="reason" required[required] autofocus maxlength=(MAX_REASON_CHARS) autocomplete="off";
+            input name="reason" required[required] autofocus maxlength=(RECOMMENDED_REASON_CHARS) autocomplete="off";
             small { "Recorded in the audit log." }
         }
     }

@@ -213,8 +213,8 @@ fn dead_letters_are_grouped_and_redriven_by_error_pattern() {
     assert_eq!(groups.iter().map(|group| group["events"].as_u64().unwrap()).collect::<Vec<_>>(), [20, 15, 10, 5, 1]);
     assert_eq!([&groups[0]["error"], &groups[4]["error"]], ["the body has * bytes (max. *)", "\u{9b}\u{202e}"]);
 
-    let too_long = outbox.run(&["dead-letters", "redrive", "--all", "--reason", &"x".repeat(100_000)]);
-    assert!(too_long.code == Some(2) && too_long.stderr.contains("the limit is 500"), "{too_long:?}");
+    let too_long = outbox.run(&["dead-letters", "redrive", "--all", "--reason", &"x".repeat(100_001)]);
+    assert!(too_long.code == Some(2) && too_long.stderr.contains("the limit is 100000"), "{too_long:?}");
     for group in &groups {
         let redriven = outbox.json(&["dead-letters", "redrive", "--error-pattern", group["error"].as_str().unwrap()]);
         assert_eq!(redriven["affected"], group["events"]);

@@ -23,6 +23,7 @@ mod inspection;
 mod kubernetes;
 mod lifecycle;
 mod migrate_sql;
+mod reasons;
 mod released;
 mod roles;
 mod run;

@@ -1,0 +1,49 @@
+//! Blank and long audit reasons, in commands and over the API.
+
+use outbox_testkit::services::{postgres, require};
+use serde_json::json;
+
+use super::api_client::Client;
+use super::binary::relay;
+use super::running::Running;
+
+#[test]
+fn blank_and_long_reasons_are_accepted_with_a_warning() {
+    let db = require("pg", postgres::test_database("cli_reasons"));
+    let directory = tempfile::tempdir().unwrap();
+    let env = [
+        ("OUTBOX__DATABASE__URL", db.url.as_str()),
+        ("OUTBOX__ROUTE__0__NAME", "orders"),
+        ("OUTBOX__ROUTE__0__STDOUT", "{}"),
+    ];
+    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
+    let stderr = |command: &str, reason: &str| {
+        let args: Vec<&str> = command.split(' ').chain(["--reason", reason]).collect();
+        let finished = relay(directory.path(), &args, &env, "");
+        assert_eq!(finished.code, Some(0), "{command}: {finished:?}");
+        finished.stderr
+    };
+    for (command, blank) in [("dead-letters discard --all", ""), ("purge --dead-letters --before 1d", " ")] {
+        assert!(stderr(command, blank).contains("warning: reason: is blank"), "{command}");
+    }
+    assert!(!stderr("dead-letters discard --all", &"ä".repeat(500)).contains("warning: reason"));
+    let longest = "x".repeat(100_000);
+    for command in ["retries now --all", "purge --before 1d", "wal drop", "routes pause orders", "routes resume orders"]
+    {
+        assert!(stderr(command, &longest).contains("warning: reason: has 100000 characters"), "{command}");
+    }
+    assert_eq!(db.psql("SELECT max(length(reason)) FROM outbox.audit").unwrap(), "100000");
+
+    let running = Running::start(directory.path(), &env);
+    let api = Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n");
+    let blank = api.post("/dead-letters/discard", r#"{"all": true, "reason": ""}"#);
+    assert!(blank["warnings"][0].as_str().unwrap().starts_with("reason: is blank"), "{blank}");
+    let long = "ä".repeat(501);
+    let expected = ["reason", "actor"].map(|field| format!("{field}: has 501 characters; at most 500 are recommended"));
+    for (path, body) in [
+        ("/dead-letters/redrive", json!({ "all": true, "reason": long, "actor": long })),
+        ("/routes/resume", json!({ "route": "orders", "reason": long, "actor": long })),
+    ] {
+        assert_eq!(api.post(path, &body.to_string())["warnings"], json!(expected), "{path}");
+    }
+}
