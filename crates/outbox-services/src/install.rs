@@ -3,11 +3,11 @@
 //! Downloads use the installed package managers (`apt-get`, `micromamba`, `mvn`, `pip`, `npm`) with their configured
 //! sources, and are cached in [`base_dir`]. Nothing is installed system-wide, and no package script starts a server.
 
-mod nextest;
+mod cargo_tools;
 
 use std::path::{Path, PathBuf};
 
-pub use self::nextest::nextest;
+pub use self::cargo_tools::{nextest, semver_checks};
 pub use crate::cache::{base_dir, make_base_dir};
 pub use crate::kafka::download::download as kafka;
 use crate::packages::{conda, debian, python};
