@@ -1,5 +1,7 @@
 //! Compatibility with earlier releases: their interface, their data and, with `cargo xtask compat`, their relays.
 
+mod adopt;
+
 use std::collections::BTreeSet;
 
 use outbox_testkit::services::postgres::require_database;

@@ -203,31 +203,35 @@ fn invalid_capture_settings_are_named_in_the_error() {
     assert!(sql.contains(r#"CREATE PUBLICATION "app" FOR TABLE "a"."b""c""#), "{sql}");
 }
 
-#[test]
-#[ignore = "needs the released binary; run `cargo xtask compat`"]
-fn released_relay_hands_its_replication_slot_to_the_current_version_without_loss() {
-    let run_released = |directory: &TempDir, args: &str| {
-        let output = released(directory.path(), args, &[]).output().unwrap();
-        assert!(output.status.success(), "{args}: {output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
-    let (server, directory) = prepared_by("", run_released);
-    run_released(&directory, "wal init");
-    let mut old = Running::start_released(directory.path(), &[]);
-    insert(&server, "(7, 'before')");
-    published(&old, "before");
-    old.signal("-TERM");
-    assert_eq!(old.exit_code(), Some(0));
+mod released {
+    use super::*;
 
-    insert(&server, "(7, 'between')");
-    call(&directory, "migrate up", 0);
-    call(&directory, "check --connect", 0);
-    let (new, address) = start(&directory);
-    insert(&server, "(7, 'after')");
-    for expected in ["between", "after"] {
-        let line = new.stdout.recv_timeout(TIMEOUT).unwrap();
-        assert!(line.contains(&format!(r#""event_type":"{expected}""#)), "{line}");
+    #[test]
+    #[ignore = "needs the released binary; run `cargo xtask compat`"]
+    fn released_relay_hands_its_replication_slot_to_the_current_version_without_loss() {
+        let run_released = |directory: &TempDir, args: &str| {
+            let output = released(directory.path(), args, &[]).output().unwrap();
+            assert!(output.status.success(), "{args}: {output:?}");
+            String::from_utf8(output.stdout).unwrap()
+        };
+        let (server, directory) = prepared_by("", run_released);
+        run_released(&directory, "wal init");
+        let mut old = Running::start_released(directory.path(), &[]);
+        insert(&server, "(7, 'before')");
+        published(&old, "before");
+        old.signal("-TERM");
+        assert_eq!(old.exit_code(), Some(0));
+
+        insert(&server, "(7, 'between')");
+        call(&directory, "migrate up", 0);
+        call(&directory, "check --connect", 0);
+        let (new, address) = start(&directory);
+        insert(&server, "(7, 'after')");
+        for expected in ["between", "after"] {
+            let line = new.stdout.recv_timeout(TIMEOUT).unwrap();
+            assert!(line.contains(&format!(r#""event_type":"{expected}""#)), "{line}");
+        }
+        responds(&address, "/readyz", &["HTTP/1.1 200"]);
+        assert_eq!(call(&directory, "wal status --output json", 0).json()["state"], "on");
     }
-    responds(&address, "/readyz", &["HTTP/1.1 200"]);
-    assert_eq!(call(&directory, "wal status --output json", 0).json()["state"], "on");
 }

@@ -1,0 +1,3 @@
+//! Tests of the consumer that need PostgreSQL but no broker.
+
+mod released;
