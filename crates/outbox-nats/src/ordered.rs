@@ -180,6 +180,10 @@ impl OrderedCall<'_> {
         let length = items.len();
         let _permits = transmitter.reserve_batch(length, send_by).await?;
         let mut waiter = session.register(&items[0].message.subject, Expected::Batch(Progress::new(length)));
+        // A denial ends only the batches that are registered, and it may have arrived since this one was planned.
+        if !session.receives_batch_replies() {
+            return Ok(BatchResult::unacknowledged(Support::Missing));
+        }
         let exchange = async {
             for (item, position) in items.iter_mut().zip(1..) {
                 let sent = session.send_in_batch(&mut item.message, &waiter, position, length).await;
