@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::Finding;
 use crate::Outcome;
-use crate::cargo::{output, root};
+use crate::cargo::{has_program, output, root};
 
 const LINK: &str = "crates/outbox-pg/migrations";
 const FROZEN: &str = "migrations/FROZEN";
@@ -27,7 +27,9 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
             findings.push(Finding::new(&path, "has no down migration", "add the matching .down.sql file"));
         }
         if name.ends_with(".sql") {
-            let sum = output(Command::new("sha256sum").arg(root().join(&path)))?;
+            let (program, options): (_, &[&str]) =
+                if has_program("sha256sum") { ("sha256sum", &[]) } else { ("shasum", &["-a", "256"]) };
+            let sum = output(Command::new(program).args(options).arg(root().join(&path)))?;
             sums.insert(name, sum.split_whitespace().next().unwrap_or_default().to_owned());
         }
     }

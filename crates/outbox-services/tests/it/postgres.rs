@@ -29,6 +29,7 @@ fn server_keeps_data_across_restarts_and_cleans_up_on_drop() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn dropped_server_frees_its_shared_memory() {
     let server = require("pg", Postgres::start(Options::default()));
     let pid = server.process().unwrap().pid.to_string();

@@ -48,7 +48,9 @@ fn run(emulator: Emulator, keeps_queues: bool) {
     let mut server = require("sqs", Sqs::start(emulator));
     let (port, long, create) = (server.port(), Duration::from_secs(20), r#"{"QueueName":"kept"}"#);
     let lists = |port| request(port, "ListQueues", "{}", long).unwrap().contains("/kept");
-    assert!(!listens_beyond_loopback(port));
+    if cfg!(target_os = "linux") {
+        assert!(!listens_beyond_loopback(port));
+    }
     assert!(request(port, "CreateQueue", create, long).unwrap().contains("/kept"));
     assert!(lists(port));
 

@@ -258,6 +258,7 @@ fn relay_starts_a_new_line_if_its_output_file_ends_with_a_partial_line() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn closed_stdout_fails_startup() {
     let directory = tempfile::tempdir().unwrap();
     let script = format!("exec {} run >&-", env!("CARGO_BIN_EXE_outbox-relay"));
