@@ -120,7 +120,7 @@ pub use {decode::decode_json as __decode_json, serde::Deserialize as __Deseriali
 pub use serde::Serialize as __Serialize;
 pub use store::{Change, Confirmed, Promotion, RetryState, Store, WriteBack, WriteBackStatus};
 pub use store_error::{StoreError, StoreErrorKind};
-pub use subscriber::{Delivery, SubscribeError, Subscriber, Undecodable};
+pub use subscriber::{Decoding, Delivery, MAX_RECEIVE_BYTES, Origin, SubscribeError, Subscriber, Undecodable, Unpack};
 pub use timestamp::{parse_rfc3339, rfc3339_micros};
 pub use topic::{TopicError, TopicSyntax, TopicTemplate};
 pub use wakeup::{Activity, WakeCause, Wakeup};

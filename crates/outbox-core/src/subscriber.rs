@@ -7,7 +7,10 @@ use bytes::Bytes;
 
 use crate::Headers;
 use crate::error::{MAX_ERROR_BYTES, sanitize};
-use crate::wire::{Received, Unreadable};
+use crate::wire::{Format, Received, Unreadable};
+
+/// The size at which a [`Subscriber`] ends a batch. A consumer holds several copies of a batch while it stores it.
+pub const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
 
 /// One message from a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,10 +27,19 @@ impl Delivery {
         decoded.map_or_else(
             |error| {
                 let (headers, body) = original();
-                Self::Undecodable(Undecodable { reason: error.to_string(), headers, body })
+                Self::Undecodable(Undecodable::new(error.to_string(), headers, body))
             },
             Self::Event,
         )
+    }
+
+    /// Records where an undecodable message came from. `origin` is not called for a decoded event.
+    #[must_use]
+    pub fn with_origin(mut self, origin: impl FnOnce() -> Origin) -> Self {
+        if let Self::Undecodable(message) = &mut self {
+            message.origin = origin();
+        }
+        self
     }
 }
 
@@ -41,6 +53,71 @@ pub struct Undecodable {
     pub headers: Headers,
     /// The body.
     pub body: Bytes,
+    /// Where the broker held the message.
+    pub origin: Origin,
+}
+
+impl Undecodable {
+    /// Creates a message of unknown origin.
+    pub fn new(reason: impl Into<String>, headers: Headers, body: Bytes) -> Self {
+        Self { reason: reason.into(), headers, body, origin: Origin::default() }
+    }
+}
+
+/// What the broker knows about a message, apart from its headers and body.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Origin {
+    /// The Kafka topic, NATS subject, RabbitMQ routing key, Redis stream or SQS queue name.
+    pub topic: Option<String>,
+    /// The Kafka key or SQS message group.
+    pub key: Option<Bytes>,
+    /// Distinguishes messages with equal content, such as a partition and offset. A redelivery has the same position
+    /// if the broker identifies its messages.
+    pub position: Option<String>,
+}
+
+impl Origin {
+    /// Creates an origin without a key.
+    pub fn new(topic: impl Into<String>, position: impl Into<String>) -> Self {
+        Self { topic: Some(topic.into()), key: None, position: Some(position.into()) }
+    }
+
+    /// Sets [`key`](Self::key).
+    #[must_use]
+    pub fn with_key(mut self, key: Option<Bytes>) -> Self {
+        self.key = key;
+        self
+    }
+}
+
+/// Removes a protocol's own encoding, such as percent-encoded headers or an envelope, from a message as it arrived.
+/// The result is suitable for [`Format::read`].
+pub type Unpack = fn(Headers, Bytes) -> Result<(Headers, Bytes), Unreadable>;
+
+/// How a subscriber decodes messages. A consumer needs it to decode a stored [`Undecodable`] again.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Decoding {
+    /// The configured format.
+    pub format: Format,
+    /// The step before [`Format::read`]. By default it changes nothing.
+    pub unpack: Unpack,
+}
+
+impl Decoding {
+    /// Describes a protocol that carries headers and bodies unchanged.
+    #[must_use]
+    pub fn new(format: Format) -> Self {
+        Self { format, unpack: |headers, body| Ok((headers, body)) }
+    }
+
+    /// Sets [`unpack`](Self::unpack).
+    #[must_use]
+    pub fn with_unpack(mut self, unpack: Unpack) -> Self {
+        self.unpack = unpack;
+        self
+    }
 }
 
 /// Shows the length of the body, never its content.
@@ -76,6 +153,7 @@ impl SubscribeError {
 ///   been acknowledged or precedes it in the same batch. This holds across subscribers, crashes and reconnects.
 ///   Duplicates are allowed.
 /// - The subscriber connects on first use, reconnects after errors, bounds every wait and bounds what it prefetches.
+/// - A batch ends at about [`MAX_RECEIVE_BYTES`]. A larger message is still returned.
 /// - A message that cannot be decoded is returned as [`Delivery::Undecodable`], and acknowledged like any other.
 /// - Errors, logs and `Debug` output never contain secrets or payloads.
 ///
@@ -98,6 +176,12 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
 
     /// Leaves the subscription, so that other subscribers take over promptly. Acknowledges nothing. Idempotent.
     async fn close(&mut self);
+
+    /// Returns how this subscriber decodes messages. With `None`, the default, only a consumer's mapping can read its
+    /// undecodable messages.
+    fn decoding(&self) -> Option<Decoding> {
+        None
+    }
 }
 
 #[async_trait]
@@ -112,5 +196,9 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     async fn close(&mut self) {
         S::close(self).await;
+    }
+
+    fn decoding(&self) -> Option<Decoding> {
+        S::decoding(self)
     }
 }
