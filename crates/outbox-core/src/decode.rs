@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
-use crate::Event;
 use crate::wire::Unreadable;
 
 /// An aggregate type and an event type, which together identify a kind of event.
@@ -30,9 +29,7 @@ pub type TypeNames = (&'static str, &'static str);
 ///     }
 /// }
 /// ```
-#[diagnostic::on_unimplemented(
-    note = "add `#[derive(serde::Serialize, serde::Deserialize, outbox_core::Event)]` to `{Self}`"
-)]
+#[diagnostic::on_unimplemented(note = "add `#[derive(serde::Deserialize, outbox_core::Event)]` to `{Self}`")]
 pub trait Decode: Sized {
     /// Returns the kinds of events that this type represents: one for a struct, and one per variant for an enum.
     fn type_names() -> Vec<TypeNames>;
@@ -62,15 +59,21 @@ decode_into!(Box, Arc);
 
 /// Decodes JSON, and checks that the result is of the expected kind. An untagged enum could yield another variant.
 #[doc(hidden)]
-pub fn decode_json<E: Event + DeserializeOwned>(names: TypeNames, payload: &[u8]) -> Result<E, Unreadable> {
+pub fn decode_json<E: DeserializeOwned>(
+    names: TypeNames,
+    payload: &[u8],
+    names_of: impl FnOnce(&E) -> Option<TypeNames>,
+) -> Result<E, Unreadable> {
     let event: E = serde_json::from_slice(payload).map_err(|error| {
         let problem = without_values(&error);
         Unreadable::new("the payload", format!("does not match `{}`: {problem}", std::any::type_name::<E>()))
     })?;
-    if (&*event.aggregate_type(), &*event.event_type()) == names {
-        return Ok(event);
-    }
-    Err(Unreadable::new("the payload", format!("decodes as `{}`, not as `{}`", event.event_type(), names.1)))
+    let found = match names_of(&event) {
+        Some(found) if found == names => return Ok(event),
+        Some((_, event_type)) => format!("`{event_type}`"),
+        None => "another variant".to_owned(),
+    };
+    Err(Unreadable::new("the payload", format!("decodes as {found}, not as `{}`", names.1)))
 }
 
 /// Describes an error without the parts of its message that can quote the payload.

@@ -177,6 +177,7 @@ impl PayloadError {
 ///     fn payload(&self) -> Result<Payload, PayloadError> { Payload::json(self) }
 /// }
 /// ```
+#[diagnostic::on_unimplemented(note = "an event that is sent needs `#[derive(serde::Serialize, outbox_core::Event)]`")]
 pub trait Event {
     /// The entity type, for example `order`. Must be non-empty and at most [`MAX_NAME_BYTES`].
     fn aggregate_type(&self) -> Cow<'_, str>;
@@ -207,6 +208,7 @@ pub trait Event {
 /// An [`Event`] that is owned, borrowed, or inside a `Box` or `Arc`. The compiler infers `Via`.
 // This is a separate trait because implementing `Event` itself for `&E` and `Box<E>` would conflict with applications'
 // own implementations.
+#[diagnostic::on_unimplemented(note = "an event that is sent needs `#[derive(serde::Serialize, outbox_core::Event)]`")]
 pub trait AsEvent<Via> {
     /// The type that implements `Event`, without any reference, `Box` or `Arc` around it.
     type Event: Event + ?Sized;

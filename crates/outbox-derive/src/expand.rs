@@ -4,8 +4,7 @@ use proc_macro2::TokenStream;
 use quote::quote;
 use syn::spanned::Spanned as _;
 use syn::{
-    DeriveInput, GenericArgument, Generics, Path, PathArguments, Result, Type, WherePredicate, parse_quote,
-    parse_quote_spanned,
+    DeriveInput, GenericArgument, Path, PathArguments, Result, Type, WherePredicate, parse_quote, parse_quote_spanned,
 };
 
 use crate::input::{self, Case, Field, Input};
@@ -58,7 +57,7 @@ pub(crate) fn event(item: &DeriveInput) -> Result<TokenStream> {
     let (name, mut generics) = (&item.ident, item.generics.clone());
     generics.make_where_clause().predicates.extend(cases.iter().flat_map(|(_, case)| bounds(item, case, &core)));
     let (impl_generics, type_generics, where_clause) = generics.split_for_impl();
-    let decode = decode(item, &cases, &core, generics.clone());
+    let decode = decode(item, &cases, &core);
     Ok(quote! {
         #[automatically_derived]
         impl #impl_generics #core::Event for #name #type_generics #where_clause { #(#methods)* }
@@ -68,7 +67,17 @@ pub(crate) fn event(item: &DeriveInput) -> Result<TokenStream> {
 
 /// Generates the `Decode` implementation. Its bounds are higher-ranked, so a type that cannot be deserialized simply
 /// does not implement the trait instead of failing to compile.
-fn decode(item: &DeriveInput, cases: &[(Path, Case)], core: &Path, mut generics: Generics) -> TokenStream {
+fn decode(item: &DeriveInput, cases: &[(Path, Case)], core: &Path) -> TokenStream {
+    let mut generics = item.generics.clone();
+    let declared: Vec<_> = cases
+        .iter()
+        .map(|(path, case)| match case {
+            Case::Declared { aggregate_type, event_type, .. } => {
+                quote!(#path { .. } => ::std::option::Option::Some((#aggregate_type, #event_type)))
+            }
+            Case::Transparent(_) => quote!(#path { .. } => ::std::option::Option::None),
+        })
+        .collect();
     let (mut names, mut attempts) = (Vec::new(), Vec::new());
     for (path, case) in cases {
         let predicates = &mut generics.make_where_clause().predicates;
@@ -87,7 +96,7 @@ fn decode(item: &DeriveInput, cases: &[(Path, Case)], core: &Path, mut generics:
                 names.push(quote!(::std::vec![(#aggregate_type, #event_type)]));
                 attempts.push(quote! {
                     if __names == (#aggregate_type, #event_type) {
-                        return #core::__decode_json(__names, __payload);
+                        return #core::__decode_json(__names, __payload, |__event: &Self| match __event { #(#declared,)* });
                     }
                 });
             }
@@ -109,17 +118,18 @@ fn decode(item: &DeriveInput, cases: &[(Path, Case)], core: &Path, mut generics:
     }
 }
 
-/// Returns the trait bounds that the generated code needs for one struct or enum variant.
+/// Returns the trait bounds that the generated code needs for one struct or enum variant. As in [`decode`], a type that
+/// cannot be serialized does not implement the trait.
 fn bounds(item: &DeriveInput, case: &Case, core: &Path) -> Vec<WherePredicate> {
     let bound = |Field { ty, .. }: &Field, traits| -> WherePredicate { parse_quote_spanned!(ty.span()=> #ty: #traits) };
     let into = |target| quote!(::std::clone::Clone + ::std::convert::Into<#core::#target>);
     match case {
         Case::Transparent(field) => {
             let event = pointee(field.ty);
-            vec![parse_quote_spanned!(event.span()=> #event: #core::Event)]
+            vec![parse_quote_spanned!(event.span()=> for<'__any> #event: #core::Event)]
         }
         Case::Declared { aggregate_id, event_id, headers, .. } => {
-            let serialize = parse_quote_spanned!(item.ident.span()=> Self: #core::__Serialize);
+            let serialize = parse_quote_spanned!(item.ident.span()=> for<'__any> Self: #core::__Serialize);
             let mut bounds = vec![serialize, bound(aggregate_id, quote!(::std::fmt::Display))];
             bounds.extend(event_id.iter().map(|field| bound(field, into(quote!(EventId)))));
             bounds.extend(headers.iter().map(|field| bound(field, into(quote!(Headers)))));

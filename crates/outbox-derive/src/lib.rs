@@ -36,7 +36,8 @@ mod input;
 #[cfg(test)]
 mod tests;
 
-/// The payload is the whole value serialized as JSON, so the type must implement `serde::Serialize`.
+/// The payload is the whole value serialized as JSON, so a type that is sent must implement `serde::Serialize`. One that
+/// is only received needs just `serde::Deserialize`, with which the macro implements `Decode`.
 ///
 /// | `#[event(…)]` | Position | Meaning |
 /// |---|---|---|

@@ -107,3 +107,18 @@ fn deserializable_events_and_enums_of_them_are_decoded_by_their_type_names() {
     assert_eq!(error("closed", b"7"), "the payload decodes as `opened`, not as `closed`");
     assert!(!error("opened", br#""s3cret""#).contains("s3cret"));
 }
+
+#[test]
+fn receive_only_event_needs_no_serialize() {
+    #[derive(Debug, PartialEq, serde::Deserialize, outbox_core::Event)]
+    #[event(aggregate_type = "order", event_type = "paid")]
+    struct Paid(#[event(aggregate_id)] u8);
+
+    #[derive(Debug, PartialEq, outbox_core::Event)]
+    #[event(transparent)]
+    enum Any {
+        Paid(Paid),
+    }
+
+    assert_eq!(<Any as outbox_core::Decode>::decode(("order", "paid"), b"7").unwrap(), Any::Paid(Paid(7)));
+}
