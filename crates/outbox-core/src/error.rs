@@ -104,6 +104,7 @@ impl PublishError {
 
     /// Limits the pause to one topic. Applies to [`ErrorKind::Misconfigured`], [`ErrorKind::Throttled`], and
     /// [`ErrorKind::Unconfirmed`] when the destination is otherwise responsive. No attempt is counted.
+    /// With [`ErrorKind::Rejected`], it resumes a paused topic, whose events then need not wait for one probe each.
     ///
     /// The topic must match what [`Publisher::topic`](crate::Publisher::topic) returns for the event.
     #[must_use]

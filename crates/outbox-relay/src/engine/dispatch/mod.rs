@@ -416,13 +416,17 @@ impl<'a> Dispatch<'a> {
         self.evidence.accepted(flight.event.id(), flight.event.call, topic.as_deref(), cx.now);
         let paused = topic.and_then(|topic| self.topics.paused(&topic));
         if let Some(topic) = paused.filter(|topic| !failed_topics.contains(&**topic)) {
-            self.topics.resume(&topic);
-            cx.queue.unpark(&topic, cx.now);
-            if cx.reporter.may_log(Lines::Topics, cx.now) {
-                tracing::info!(route = cx.config.name, topic = %topic, "topic resumed");
-            }
+            self.resume(cx, &topic);
         }
         self.records.push((flight, Record::Ack));
+    }
+
+    fn resume(&mut self, cx: &mut Context<'_>, topic: &Arc<str>) {
+        self.topics.resume(topic);
+        cx.queue.unpark(topic, cx.now);
+        if cx.reporter.may_log(Lines::Topics, cx.now) {
+            tracing::info!(route = cx.config.name, topic = %topic, "topic resumed");
+        }
     }
 
     /// Acts on a failed publish. An ambiguous failure is returned instead, to be judged after the rest of its batch.
@@ -437,6 +441,9 @@ impl<'a> Dispatch<'a> {
         match remedy {
             Remedy::Retry => self.records.push((flight, Record::FailedAttempt(error))),
             Remedy::GiveUp => {
+                if let Some(topic) = error.topic().and_then(|topic| self.topics.paused(topic)) {
+                    self.resume(cx, &topic);
+                }
                 (flight.event.crashes, flight.event.marked) = (0, false);
                 self.records.push((flight, Record::GiveUp(error.kind().as_str(), error.report())));
             }
