@@ -7,7 +7,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use outbox_core::wire::Format;
-use outbox_core::{Delivery, Envelope, Event, EventId, Headers, NewEvent, SubscribeError, Subscriber};
+use outbox_core::{
+    Decoding, Delivery, Envelope, Event, EventId, Headers, MAX_RECEIVE_BYTES, NewEvent, Origin, SubscribeError,
+    Subscriber,
+};
 use tokio::sync::Notify;
 
 use super::lock;
@@ -16,7 +19,7 @@ const IDLE_WAIT: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct State {
-    messages: VecDeque<Delivery>,
+    messages: VecDeque<(Headers, Bytes, Origin)>,
     /// A subscriber holds the first messages, so no other may receive any.
     is_held: bool,
     is_down: bool,
@@ -39,7 +42,7 @@ impl MemoryQueue {
     /// Returns a new subscriber.
     #[must_use]
     pub fn subscriber(&self) -> MemorySubscriber {
-        MemorySubscriber { queue: self.clone(), held: 0 }
+        MemorySubscriber { queue: self.clone(), held: 0, format: Format::Plain }
     }
 
     /// Adds an event, and returns its envelope, which [`send_envelope`](Self::send_envelope) can send as a duplicate.
@@ -64,9 +67,8 @@ impl MemoryQueue {
 
     /// Adds any message.
     pub fn send_raw(&self, headers: Headers, body: impl Into<Bytes>) {
-        let body = body.into();
-        let decoded = Format::Plain.read(headers.clone(), body.clone(), "");
-        lock(&self.state).messages.push_back(Delivery::new(decoded, || (headers, body)));
+        let origin = Origin::new("memory", uuid::Uuid::now_v7().to_string());
+        lock(&self.state).messages.push_back((headers, body.into(), origin));
         self.changed.notify_waiters();
     }
 
@@ -87,9 +89,22 @@ impl MemoryQueue {
 pub struct MemorySubscriber {
     queue: MemoryQueue,
     held: usize,
+    format: Format,
 }
 
 impl MemorySubscriber {
+    /// Sets the format of the messages. Default [`Format::Plain`], which [`MemoryQueue::send`] writes. CloudEvents
+    /// headers start with `ce-`.
+    #[must_use]
+    pub fn with_format(mut self, format: Format) -> Self {
+        self.format = format;
+        self
+    }
+
+    fn decode(&self, (headers, body, origin): (Headers, Bytes, Origin)) -> Delivery {
+        Delivery::new(self.format.read(headers.clone(), body.clone(), "ce-"), || (headers, body)).with_origin(|| origin)
+    }
+
     fn release(&mut self, acknowledges: bool) -> Result<(), SubscribeError> {
         let (mut state, held) = (lock(&self.queue.state), std::mem::take(&mut self.held));
         state.is_held &= held == 0;
@@ -114,10 +129,16 @@ impl Subscriber for MemorySubscriber {
             let _ = tokio::time::timeout(IDLE_WAIT, changed).await; // either way, look again
         }
         let mut state = lock(&self.queue.state);
-        let batch: Vec<_> = state.messages.iter().take(if state.is_held { 0 } else { max }).cloned().collect();
+        let mut bytes = 0;
+        let fitting = state.messages.iter().take_while(|(_, body, _)| {
+            let has_room = bytes < MAX_RECEIVE_BYTES;
+            bytes += body.len();
+            has_room
+        });
+        let batch: Vec<_> = fitting.take(if state.is_held { 0 } else { max }).cloned().collect();
         self.held = batch.len();
         state.is_held |= self.held > 0;
-        Ok(batch)
+        Ok(batch.into_iter().map(|message| self.decode(message)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
@@ -126,6 +147,10 @@ impl Subscriber for MemorySubscriber {
 
     async fn close(&mut self) {
         let _ = self.release(false); // closing works during an outage too
+    }
+
+    fn decoding(&self) -> Option<Decoding> {
+        Some(Decoding::new(self.format.clone()))
     }
 }
 
