@@ -115,7 +115,7 @@ async fn concurrent_inbox_creation_succeeds_in_any_schema() {
     let page = std::fs::read_to_string("../../docs/consuming.md").unwrap();
     assert!(page.contains(&Inbox::default().sql().replace("\"inbox\"", "inbox")));
     run(&mut conn, "CREATE SCHEMA by_hand").await.unwrap();
-    run(&mut conn, &Inbox::new(SchemaName::new("by_hand").unwrap()).sql()).await.unwrap();
+    run(&mut conn, &Inbox::new(SchemaName::new("by_hand").unwrap()).sql().repeat(2)).await.unwrap();
     let columns = "SELECT count(DISTINCT columns) FROM (SELECT string_agg(attname || format_type(atttypid, atttypmod) || \
                    attnotnull, ',' ORDER BY attnum) AS columns FROM pg_attribute JOIN pg_class AS c ON c.oid = attrelid \
                    WHERE relname = 'processed_events' AND attnum > 0 GROUP BY c.oid) AS tables";
