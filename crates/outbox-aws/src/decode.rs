@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use outbox_core::Headers;
 use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
 use crate::encode::CLOUDEVENTS_PREFIX;
@@ -13,7 +14,36 @@ use crate::encode::attributes::{BASE64, CONTENT_ENCODING, HEADERS};
 ///
 /// # Errors
 /// Returns [`Unreadable`], naming the invalid attribute or other part.
-pub fn decode(format: &Format, mut attributes: BTreeMap<&str, &str>, body: &str) -> Result<Received, Unreadable> {
+pub fn decode(format: &Format, attributes: BTreeMap<&str, &str>, body: &str) -> Result<Received, Unreadable> {
+    let (headers, body) = parts(attributes, body)?;
+    format.read(headers, body.into(), CLOUDEVENTS_PREFIX)
+}
+
+/// Returns the headers and body that [`decode`] reads. An attribute that the relay cannot have encoded is left as it is,
+/// because the message may come from another producer.
+///
+/// # Errors
+/// Returns [`Unreadable`] if the body is declared as base64 but is not.
+pub fn unpack(attributes: &BTreeMap<&str, &str>, body: &str) -> Result<(Headers, Vec<u8>), Unreadable> {
+    let is_encoded = |&(name, value): &(&str, &str)| {
+        if name == HEADERS {
+            parse_headers(value).is_ok()
+        } else {
+            String::from_utf8(decode_header(name, value.as_bytes())).is_ok()
+        }
+    };
+    let (encoded, foreign): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        attributes.iter().map(|(name, value)| (*name, *value)).partition(is_encoded);
+    let (headers, body) = parts(encoded, body)?;
+    let headers = headers.into_iter().filter_map(|(name, value)| Some((name, String::from_utf8(value).ok()?)));
+    let foreign = foreign.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
+    Ok((foreign.chain(headers).collect(), body))
+}
+
+/// Decoded headers, and the decoded body.
+type Parts = (Vec<(String, Vec<u8>)>, Vec<u8>);
+
+fn parts(mut attributes: BTreeMap<&str, &str>, body: &str) -> Result<Parts, Unreadable> {
     let mut body = body.as_bytes().to_vec();
     if attributes.get(CONTENT_ENCODING) == Some(&BASE64) {
         attributes.remove(CONTENT_ENCODING);
@@ -28,7 +58,7 @@ pub fn decode(format: &Format, mut attributes: BTreeMap<&str, &str>, body: &str)
     let attributes =
         attributes.into_iter().map(|(name, value)| (name.to_owned(), decode_header(name, value.as_bytes())));
     let rest = rest.into_iter().flatten().map(|(name, value)| (name, value.into_bytes()));
-    format.read(attributes.chain(rest), body.into(), CLOUDEVENTS_PREFIX)
+    Ok((attributes.chain(rest).collect(), body))
 }
 
 /// Parses the `headers` attribute, which the SNS publisher percent-encodes as a whole.

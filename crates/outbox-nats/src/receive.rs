@@ -23,12 +23,16 @@ use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_HEADER_MARKER};
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
     let headers = message.headers.iter().flat_map(HeaderMap::iter).filter_map(|(name, values)| {
         let name = name.to_string();
-        let is_own = !name.to_ascii_lowercase().contains(CONTROL_HEADER_MARKER);
-        let value = values.last().filter(|_| is_own)?;
-        let value = decode_header(&name, value.as_str().as_bytes());
+        let value = header_value(&name, values.last()?.as_str())?;
         Some((name, value))
     });
     format.read(headers, message.payload.clone(), ATTRIBUTE_PREFIX)
+}
+
+/// Percent-decodes a header's value. Returns `None` for a server header.
+pub(crate) fn header_value(name: &str, value: &str) -> Option<Vec<u8>> {
+    let is_own = !name.to_ascii_lowercase().contains(CONTROL_HEADER_MARKER);
+    is_own.then(|| decode_header(name, value.as_bytes()))
 }
 
 #[cfg(test)]

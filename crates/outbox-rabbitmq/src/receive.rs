@@ -1,11 +1,17 @@
 //! Decodes an AMQP delivery into an event, for consumers.
 
+use std::time::{Duration, SystemTime};
+
 use bytes::Bytes;
 use lapin::message::Delivery;
 use lapin::types::AMQPValue;
+use outbox_core::rfc3339_micros;
 use outbox_core::wire::{Format, Received, Unreadable};
 
 use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
+
+/// The last second of the year 9999, where RFC 3339 ends.
+const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
 /// Decodes a message that a relay published in the given format.
 ///
@@ -23,18 +29,30 @@ use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
 /// Returns [`Unreadable`], naming the invalid header or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, delivery: &Delivery) -> Result<Received, Unreadable> {
     let properties = &delivery.properties;
-    let text = |value: &AMQPValue| match value {
-        AMQPValue::LongString(text) => Some(text.as_bytes().to_vec()),
-        AMQPValue::ShortString(text) => Some(text.as_str().into()),
-        _ => None,
-    };
-    let table = properties.headers().iter().flat_map(|table| table.inner());
-    let headers = table.filter_map(|(name, value)| Some((name.as_str(), text(value)?)));
-    let content_type = properties.content_type().iter().map(|text| ("content-type", text.as_str().into()));
     let is_used =
         |prefix: &&str| properties.headers().iter().any(|table| table.contains_key(&format!("{prefix}specversion")));
     let prefix = ATTRIBUTE_PREFIXES.into_iter().find(is_used).unwrap_or(ATTRIBUTE_PREFIX);
-    format.read(headers.chain(content_type), Bytes::copy_from_slice(&delivery.data), prefix)
+    format.read(headers(delivery), Bytes::copy_from_slice(&delivery.data), prefix)
+}
+
+/// Returns the string headers, a CloudEvent's time and the content type.
+pub(crate) fn headers(delivery: &Delivery) -> impl Iterator<Item = (&str, Vec<u8>)> {
+    let table = delivery.properties.headers().iter().flat_map(|table| table.inner());
+    let headers = table.filter_map(|(name, value)| Some((name.as_str(), text(name.as_str(), value)?)));
+    let content_type = delivery.properties.content_type().iter();
+    headers.chain(content_type.map(|value| ("content-type", value.as_str().as_bytes().to_vec())))
+}
+
+fn text(name: &str, value: &AMQPValue) -> Option<Vec<u8>> {
+    let is_time = || name.strip_suffix("time").is_some_and(|prefix| ATTRIBUTE_PREFIXES.contains(&prefix));
+    match value {
+        AMQPValue::LongString(text) => Some(text.as_bytes().to_vec()),
+        AMQPValue::ShortString(text) => Some(text.as_str().into()),
+        AMQPValue::Timestamp(seconds @ 0..=MAX_TIMESTAMP) if is_time() => {
+            Some(rfc3339_micros(SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds)).into_bytes())
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -80,6 +98,18 @@ mod tests {
             }
             let _ = receive(format, &delivery(properties.with_headers(table), &body));
         });
+    }
+
+    #[test]
+    fn foreign_cloudevent_keeps_its_content_type_and_timestamp() {
+        let mut table = FieldTable::default();
+        table.insert("cloudEvents_time".into(), AMQPValue::Timestamp(60));
+        table.insert("ce-time".into(), AMQPValue::Timestamp(u64::MAX));
+        let message =
+            delivery(BasicProperties::default().with_headers(table).with_content_type("text/xml".into()), b"");
+        let expected =
+            [("cloudEvents_time", b"1970-01-01T00:01:00.000000Z".to_vec()), ("content-type", b"text/xml".to_vec())];
+        assert_eq!(headers(&message).collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Decodes an SQS message into an event, for consumers.
 
+use std::collections::BTreeMap;
+
 use aws_sdk_sqs::types::Message;
 use outbox_aws::decode::decode;
 use outbox_core::wire::{Format, Received, Unreadable};
@@ -23,16 +25,25 @@ use crate::notification::Notification;
 /// Returns [`Unreadable`], naming the invalid attribute or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
     let body = message.body().unwrap_or_default();
-    let mut given = message.message_attributes().into_iter().flatten().peekable();
+    let given = message.message_attributes().into_iter().flatten();
+    let attributes = given.filter_map(|(name, value)| Some((name.as_str(), value.string_value()?))).collect();
+    without_envelope(attributes, body, |attributes, body| decode(format, attributes, body))
+}
+
+/// Calls `read` with the attributes and body inside the SNS envelope, or with the given ones if there is no envelope.
+pub(crate) fn without_envelope<T>(
+    attributes: BTreeMap<&str, &str>,
+    body: &str,
+    read: impl FnOnce(BTreeMap<&str, &str>, &str) -> T,
+) -> T {
     // Every message from a relay has attributes, unless SNS has moved them into an envelope. A payload that is itself
     // an SNS notification is therefore left intact.
-    if given.peek().is_none()
+    if attributes.is_empty()
         && let Some(notification) = Notification::parse(body)
     {
-        return decode(format, notification.attributes(), &notification.message);
+        return read(notification.attributes(), &notification.message);
     }
-    let attributes = given.filter_map(|(name, value)| Some((name.as_str(), value.string_value()?))).collect();
-    decode(format, attributes, body)
+    read(attributes, body)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Delivery, Envelope, EventId, NewEvent, Payload, Subscriber};
+use outbox_core::{Delivery, Envelope, EventId, NewEvent, Payload, Subscriber, Undecodable};
 use tokio::time::{sleep, timeout};
 
 use crate::history::History;
@@ -181,4 +181,38 @@ pub async fn concurrent_subscribers_keep_each_aggregates_order(subscription: &dy
         tokio::join!(publish(subscription, ledger, 20), consuming);
     })
     .await;
+}
+
+/// Receives and acknowledges batches until there are at least `count` messages, none of which may be an event.
+///
+/// # Panics
+/// If the messages do not arrive in time, or one is decoded.
+pub async fn receive_raw(subscriber: &mut dyn Subscriber, count: usize) -> Vec<Undecodable> {
+    let mut messages = Vec::new();
+    while messages.len() < count {
+        let batch = timeout(TIMEOUT, next_batch(subscriber, 500)).await.expect("a message arrives in time");
+        messages.extend(batch.into_iter().map(|delivery| match delivery {
+            Delivery::Undecodable(message) => message,
+            Delivery::Event(event) => panic!("{event:?}"),
+        }));
+        subscriber.acknowledge().await.expect("the broker is healthy");
+    }
+    messages
+}
+
+/// Another producer's messages name their origin, which distinguishes equal ones, and unpacking keeps their bodies.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn equal_foreign_messages_have_different_origins(subscription: &dyn Subscription) {
+    subscription.publish_raw("{}").await;
+    subscription.publish_raw("{}").await;
+    let mut subscriber = subscription.subscriber();
+    let unpack = subscriber.decoding().expect("the subscriber describes its decoding").unpack;
+    let messages = receive_raw(&mut *subscriber, 2).await;
+    assert_ne!(messages[0].origin.position, messages[1].origin.position);
+    for message in messages {
+        assert!(message.origin.topic.is_some(), "{:?}", message.origin);
+        assert_eq!(unpack(message.headers, message.body).expect("the message is plain").1, "{}");
+    }
 }

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use krafka::ConsumerRecord;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use outbox_core::wire::Format;
-use outbox_core::{ConfigError, Delivery, SubscribeError, Subscriber};
+use outbox_core::{ConfigError, Decoding, Delivery, Origin, SubscribeError, Subscriber};
 
 pub use self::config::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriberConfig};
 use self::member::Member;
@@ -116,6 +116,10 @@ impl Subscriber for KafkaSubscriber {
         self.closed = true;
         self.leave().await;
     }
+
+    fn decoding(&self) -> Option<Decoding> {
+        Some(Decoding::new(self.config.format.clone()))
+    }
 }
 
 impl fmt::Debug for KafkaSubscriber {
@@ -131,5 +135,8 @@ fn delivery(format: &Format, record: &ConsumerRecord) -> Delivery {
             Some((name.clone(), text.to_owned()))
         });
         (headers.collect(), record.value.clone().unwrap_or_default())
+    })
+    .with_origin(|| {
+        Origin::new(&*record.topic, format!("{}:{}", record.partition, record.offset)).with_key(record.key.clone())
     })
 }

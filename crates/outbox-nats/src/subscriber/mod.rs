@@ -9,16 +9,16 @@ mod config;
 use std::fmt;
 use std::sync::Arc;
 
-use async_nats::{HeaderMap, Message, Subject};
+use async_nats::{HeaderMap, Subject};
 use async_trait::async_trait;
 use bytes::Bytes;
-use outbox_core::wire::Format;
-use outbox_core::{ConfigError, Delivery, SubscribeError, Subscriber};
+use outbox_core::wire::{Format, Unreadable};
+use outbox_core::{ConfigError, Decoding, Delivery, Headers, Origin, SubscribeError, Subscriber};
 
 use self::api::{Api, ConsumerInfo, Pulled};
 pub use self::config::NatsSubscriberConfig;
 use crate::connection::{ConnectionManager, Session};
-use crate::receive::receive;
+use crate::receive::{header_value, receive};
 
 /// Receives events from a JetStream durable pull consumer, which several processes may share. Needs nats-server 2.9.
 ///
@@ -87,7 +87,7 @@ impl Subscriber for NatsSubscriber {
         let (batch, claim) = Box::pin(next_batch(&api, claim, max)).await?;
         self.claim = claim;
         self.session = Some(session);
-        Ok(batch.iter().map(|pulled| decode(&self.config.format, &pulled.message)).collect())
+        Ok(batch.iter().map(|pulled| decode(&self.config.format, pulled)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
@@ -109,6 +109,10 @@ impl Subscriber for NatsSubscriber {
             let _ = api.request(claim.ack_subject, Bytes::from_static(b"-NAK")).await;
         }
         self.connection.close(&self.config.connection).await;
+    }
+
+    fn decoding(&self) -> Option<Decoding> {
+        Some(Decoding::new(self.config.format.clone()).with_unpack(unpack))
     }
 }
 
@@ -168,10 +172,34 @@ async fn catch_up(api: &Api<'_>, info: &ConsumerInfo, claim: Claim, max: usize) 
     Ok((batch, claim))
 }
 
-fn decode(format: &Format, message: &Message) -> Delivery {
+fn decode(format: &Format, pulled: &Pulled) -> Delivery {
+    let message = &pulled.message;
     Delivery::new(receive(format, message), || {
         let headers = message.headers.iter().flat_map(HeaderMap::iter);
         let headers = headers.filter_map(|(name, values)| Some((name.to_string(), values.last()?.as_str().to_owned())));
         (headers.collect(), message.payload.clone())
     })
+    .with_origin(|| Origin::new(message.subject.as_str(), pulled.stream_seq.to_string()))
+}
+
+/// Removes server headers and percent-encoding. A value that would not decode to UTF-8 is left as it is.
+fn unpack(headers: Headers, body: Bytes) -> Result<(Headers, Bytes), Unreadable> {
+    let headers = headers.into_iter().filter_map(|(name, value)| {
+        let decoded = header_value(&name, &value)?;
+        Some((name, String::from_utf8(decoded).unwrap_or(value)))
+    });
+    Ok((headers.collect(), body))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unpacking_decodes_values_and_drops_server_headers() {
+        let stored = [("Nats-Msg-Id", "1"), ("a", "zo%C3%AB"), ("b", "100%"), ("c", "%ff")];
+        let stored = stored.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let (headers, _) = unpack(stored.into(), Bytes::new()).unwrap();
+        assert_eq!(headers.into_values().collect::<Vec<_>>(), ["zoë", "100%", "%ff"]);
+    }
 }

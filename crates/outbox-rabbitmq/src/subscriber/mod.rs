@@ -8,14 +8,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use lapin::types::{AMQPValue, ShortString};
-use outbox_core::{ConfigError, Delivery, Headers, SubscribeError, Subscriber};
+use lapin::types::ShortString;
+use outbox_core::wire::Format;
+use outbox_core::{ConfigError, Decoding, Delivery, Origin, SubscribeError, Subscriber};
 use tokio::time::timeout;
+use uuid::Uuid;
 
 pub use self::config::RabbitMqSubscriberConfig;
 use self::session::{Failure, IDLE_WAIT, Session};
 use crate::connection::nodes::Nodes;
-use crate::receive::receive;
+use crate::receive::{headers, receive};
 
 /// A [`Subscriber`] for an existing classic or quorum queue. Streams are not supported.
 ///
@@ -80,7 +82,7 @@ impl Subscriber for RabbitMqSubscriber {
         let batch = within(limit + IDLE_WAIT, queue, Box::pin(session.receive(max))).await?;
         self.session = Some(session);
         let format = &self.config.format;
-        Ok(batch.into_iter().map(|message| Delivery::new(receive(format, &message), || original(message))).collect())
+        Ok(batch.into_iter().map(|message| decode(format, &message)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
@@ -95,6 +97,10 @@ impl Subscriber for RabbitMqSubscriber {
         if let Some(session) = self.session.take() {
             Box::pin(session.close(self.config.connection.connect_timeout)).await;
         }
+    }
+
+    fn decoding(&self) -> Option<Decoding> {
+        Some(Decoding::new(self.config.format.clone()))
     }
 }
 
@@ -116,17 +122,14 @@ async fn within<T>(
     Err(SubscribeError::new(format!("can't consume from the queue `{queue}`: {cause}")))
 }
 
-/// Returns the text headers and the body of a message.
-fn original(message: lapin::message::Delivery) -> (Headers, Bytes) {
-    let text = |value: &AMQPValue| match value {
-        AMQPValue::LongString(text) => String::from_utf8(text.as_bytes().to_vec()).ok(),
-        AMQPValue::ShortString(text) => Some(text.to_string()),
-        _ => None,
-    };
-    let table = message.properties.headers().iter().flat_map(|table| table.inner());
-    let mut headers: Headers = table.filter_map(|(name, value)| Some((name.to_string(), text(value)?))).collect();
-    if let Some(content_type) = message.properties.content_type() {
-        headers.insert("content-type".to_owned(), content_type.to_string());
-    }
-    (headers, message.data.into())
+fn decode(format: &Format, message: &lapin::message::Delivery) -> Delivery {
+    Delivery::new(receive(format, message), || {
+        let text = headers(message).filter_map(|(name, value)| Some((name.to_owned(), String::from_utf8(value).ok()?)));
+        (text.collect(), Bytes::copy_from_slice(&message.data))
+    })
+    .with_origin(|| {
+        // Without an ID, a redelivery looks like another message with the same content. Merging them could lose one.
+        let id = message.properties.message_id().as_ref().filter(|id| !id.as_str().is_empty());
+        Origin::new(message.routing_key.as_str(), id.map_or_else(|| Uuid::now_v7().to_string(), ToString::to_string))
+    })
 }

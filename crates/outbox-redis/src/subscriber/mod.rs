@@ -10,7 +10,7 @@ mod group;
 use std::fmt;
 
 use async_trait::async_trait;
-use outbox_core::{ConfigError, Delivery, SubscribeError, Subscriber};
+use outbox_core::{ConfigError, Decoding, Delivery, Origin, SubscribeError, Subscriber};
 
 pub use self::config::RedisSubscriberConfig;
 use self::entry::Entry;
@@ -75,7 +75,10 @@ impl Subscriber for RedisSubscriber {
         let group = Group { connection: &connection, config: &self.config };
         let batch = next_batch(&group, max).await?;
         self.connection = Some(connection);
-        let deliveries = batch.iter().map(|entry| entry.delivery(&self.config.format)).collect();
+        let decode = |entry: &Entry| {
+            entry.delivery(&self.config.format).with_origin(|| Origin::new(&self.config.stream, &entry.id))
+        };
+        let deliveries = batch.iter().map(decode).collect();
         self.unacknowledged = batch.into_iter().map(|entry| entry.id).collect();
         Ok(deliveries)
     }
@@ -95,6 +98,10 @@ impl Subscriber for RedisSubscriber {
     async fn close(&mut self) {
         self.unacknowledged.clear();
         self.connection = None;
+    }
+
+    fn decoding(&self) -> Option<Decoding> {
+        Some(Decoding::new(self.config.format.clone()))
     }
 }
 

@@ -13,14 +13,18 @@ use aws_sdk_sqs::config::{Builder, ProvideCredentials};
 use aws_sdk_sqs::error::{BuildError, ProvideErrorMetadata, SdkError};
 use aws_sdk_sqs::types::{
     BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry, Message,
+    MessageSystemAttributeName,
 };
+use bytes::Bytes;
 use outbox_aws::error::{Fault, chain, fault_of, server_message};
-use outbox_core::{ConfigError, Delivery, Errors, Headers, SubscribeError, Subscriber};
+use outbox_core::wire::Unreadable;
+use outbox_core::{ConfigError, Decoding, Delivery, Errors, Headers, Origin, SubscribeError, Subscriber};
 use tokio::time::timeout;
 
 pub use self::config::{DEFAULT_VISIBILITY_TIMEOUT, SqsSubscriberConfig};
 use crate::connection;
 use crate::error::SQS;
+use crate::receive::without_envelope;
 
 /// The SQS limit on messages received or deleted per request.
 const MAX_BATCH: i32 = 10;
@@ -128,7 +132,11 @@ impl SqsSubscriber {
 
     /// Returns the start of an error message, which names the queue.
     fn context(&self, action: &str) -> String {
-        format!("cannot {action} SQS queue `{}`", self.config.queue.queue_url.rsplit('/').next().unwrap_or_default())
+        format!("cannot {action} SQS queue `{}`", self.queue_name())
+    }
+
+    fn queue_name(&self) -> &str {
+        self.config.queue.queue_url.rsplit('/').next().unwrap_or_default()
     }
 
     fn decode(&self, message: &Message) -> Delivery {
@@ -137,6 +145,11 @@ impl SqsSubscriber {
             let headers: Headers =
                 attributes.filter_map(|(name, value)| Some((name.clone(), value.string_value()?.to_owned()))).collect();
             (headers, message.body().unwrap_or_default().as_bytes().to_vec().into())
+        })
+        .with_origin(|| {
+            let group = message.attributes().and_then(|all| all.get(&MessageSystemAttributeName::MessageGroupId));
+            Origin::new(self.queue_name(), message.message_id().unwrap_or_default())
+                .with_key(group.cloned().map(Bytes::from))
         })
     }
 }
@@ -156,6 +169,7 @@ impl Subscriber for SqsSubscriber {
             .max_number_of_messages(i32::try_from(max).unwrap_or(MAX_BATCH).min(MAX_BATCH))
             .wait_time_seconds(WAIT_SECONDS.into())
             .visibility_timeout(i32::try_from(self.config.visibility_timeout.as_secs()).unwrap_or(i32::MAX))
+            .message_system_attribute_names(MessageSystemAttributeName::MessageGroupId)
             .message_attribute_names("All");
         let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
         let messages = self.response(sent, &context).await?.messages.unwrap_or_default();
@@ -189,12 +203,25 @@ impl Subscriber for SqsSubscriber {
             tracing::warn!(%error, "messages not released; sqs redelivers them after the visibility timeout");
         }
     }
+
+    fn decoding(&self) -> Option<Decoding> {
+        Some(Decoding::new(self.config.queue.format.clone()).with_unpack(unpack))
+    }
 }
 
 impl fmt::Debug for SqsSubscriber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SqsSubscriber").field("config", &self.config).finish_non_exhaustive()
     }
+}
+
+/// Removes the SNS envelope and the publisher's encoding of the attributes and body.
+fn unpack(headers: Headers, body: Bytes) -> Result<(Headers, Bytes), Unreadable> {
+    let Ok(text) = str::from_utf8(&body) else { return Ok((headers, body)) };
+    let attributes = headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let (headers, body) =
+        without_envelope(attributes, text, |attributes, body| outbox_aws::decode::unpack(&attributes, body))?;
+    Ok((headers, body.into()))
 }
 
 /// Builds the entries of a batch request. `entry` receives an entry ID and a receipt handle.
@@ -225,4 +252,26 @@ where
         (Fault::NotConnected | Fault::NoCredentials, Some(cause)) => format!("{detail}: {cause}"),
         _ => detail,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unpacking_removes_the_envelope_packed_headers_and_base64() {
+        let body = r#"{"Type":"Notification","TopicArn":"arn:aws:sns:r:1:t","Message":"aGk=","MessageAttributes":{
+            "content-encoding":{"Type":"String","Value":"base64"},"a":{"Type":"String","Value":"zo%C3%AB"},
+            "headers":{"Type":"String","Value":"{\"b\":\"%20\"}"}}}"#;
+        let (headers, body) = unpack(Headers::new(), body.into()).unwrap();
+        assert_eq!(headers.into_values().collect::<Vec<_>>(), ["zoë", "%20"]);
+        assert_eq!(body, "hi");
+    }
+
+    #[test]
+    fn unpacking_leaves_a_foreign_message_unchanged() {
+        let headers = [("headers", "none"), ("a", "%ff")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let (headers, body) = (Headers::from(headers), Bytes::from_static(b"{}"));
+        assert_eq!(unpack(headers.clone(), body.clone()).unwrap(), (headers, body));
+    }
 }
