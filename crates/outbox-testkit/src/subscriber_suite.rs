@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Delivery, Envelope, EventId, NewEvent, Payload, Subscriber, Undecodable};
+use outbox_core::{Delivery, Envelope, EventId, MAX_RECEIVE_BYTES, NewEvent, Payload, Subscriber, Undecodable};
 use tokio::time::{sleep, timeout};
 
 use crate::history::History;
@@ -214,5 +214,24 @@ pub async fn equal_foreign_messages_have_different_origins(subscription: &dyn Su
     for message in messages {
         assert!(message.origin.topic.is_some(), "{:?}", message.origin);
         assert_eq!(unpack(message.headers, message.body).expect("the message is plain").1, "{}");
+    }
+}
+
+/// A backlog of large messages arrives completely, in batches that end at [`MAX_RECEIVE_BYTES`].
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn batches_are_bounded_by_bytes(subscription: &dyn Subscription) {
+    const SIZE: usize = 250 * 1024;
+    let (limit, padding) = (MAX_RECEIVE_BYTES.div_ceil(SIZE), "x".repeat(SIZE));
+    let total = limit + 3;
+    for number in 0..total {
+        subscription.publish_raw(&format!("{number:02}{padding}")).await;
+    }
+    let (mut subscriber, mut numbers) = (subscription.subscriber(), HashSet::new());
+    while numbers.len() < total {
+        let batch = receive_raw(&mut *subscriber, 1).await;
+        assert!(batch.len() <= limit, "{} messages in one batch", batch.len());
+        numbers.extend(batch.iter().map(|message| message.body[..2].to_vec()));
     }
 }

@@ -18,6 +18,7 @@ macro_rules! conformance {
             conformance!(@ $subscription, successor_of_a_crashed_subscriber_leaves_no_gap);
             conformance!(@ $subscription, concurrent_subscribers_keep_each_aggregates_order);
             conformance!(@ $subscription, equal_foreign_messages_have_different_origins);
+            conformance!(@ $subscription, batches_are_bounded_by_bytes);
         }
     };
     (@ $subscription:expr, $check:ident) => {

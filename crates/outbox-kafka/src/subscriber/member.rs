@@ -10,7 +10,7 @@ use krafka::auth::AuthConfig;
 use krafka::consumer::{
     AutoOffsetReset, Consumer, IsolationLevel, OffsetAndMetadata, PartitionAssignmentStrategy, TopicPartition,
 };
-use outbox_core::SubscribeError;
+use outbox_core::{MAX_RECEIVE_BYTES, SubscribeError};
 use tokio::time::{Instant, timeout};
 
 use super::config::{KafkaSubscriberConfig, MAX_POLL_INTERVAL};
@@ -21,6 +21,8 @@ const POLL: Duration = Duration::from_secs(1);
 /// How often the topics are checked while records arrive. They are also checked after each empty poll.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
+/// The compressed size of a fetch from one broker. The broker still returns a first record batch that is larger.
+const FETCH_BYTES: i32 = 1024 * 1024;
 
 pub(super) struct Member {
     consumer: Consumer,
@@ -57,6 +59,7 @@ impl Member {
             .session_timeout(config.session_timeout)
             .heartbeat_interval((config.session_timeout / 6).min(MAX_HEARTBEAT_INTERVAL))
             .max_poll_interval(MAX_POLL_INTERVAL)
+            .fetch_max_bytes(FETCH_BYTES)
             .metrics_push(false);
         let context = format!("cannot join consumer group `{}`", config.group);
         let consumer = bounded(Box::pin(builder.build()), limit, &context).await?;
@@ -92,7 +95,11 @@ impl Member {
                 self.checked_at = Instant::now();
             }
         }
-        let count = max.min(self.buffered.len());
+        let (mut count, mut bytes) = (0, 0);
+        while count < max.min(self.buffered.len()) && bytes < MAX_RECEIVE_BYTES {
+            bytes += self.buffered[count].value.as_deref().unwrap_or_default().len();
+            count += 1;
+        }
         let batch: Vec<ConsumerRecord> = self.buffered.drain(..count).collect();
         for record in &batch {
             let mut next = OffsetAndMetadata::new(record.offset + 1);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::{Message, Request, Subject};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use outbox_core::SubscribeError;
+use outbox_core::{MAX_RECEIVE_BYTES, SubscribeError};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -105,30 +105,51 @@ impl Api<'_> {
         }
     }
 
-    /// Pulls up to `max` messages. The server ends the request once it has sent some and has no more.
+    /// Pulls up to `max` messages and [`MAX_RECEIVE_BYTES`], or one larger message.
     pub(super) async fn pull(&self, consumer: &str, max: usize) -> Result<Vec<Pulled>, SubscribeError> {
+        if let Some(batch) = self.pull_within(consumer, max, Some(MAX_RECEIVE_BYTES)).await? {
+            return Ok(batch);
+        }
+        Ok(self.pull_within(consumer, 1, None).await?.unwrap_or_default())
+    }
+
+    /// Sends one pull request, which the server ends once it has sent some messages and has no more. Returns `None` if
+    /// the first message exceeds `max_bytes`, or the consumer does not allow a request of that size.
+    async fn pull_within(
+        &self,
+        consumer: &str,
+        max: usize,
+        max_bytes: Option<usize>,
+    ) -> Result<Option<Vec<Pulled>>, SubscribeError> {
         let client = self.session.client();
         let inbox = client.new_inbox();
         let mut replies = self.bounded(client.subscribe(inbox.clone())).await?;
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{consumer}", self.config.stream);
-        let body = json!({ "batch": max, "no_wait": true, "expires": nanos(PULL_EXPIRY) }).to_string();
+        let (size, expires) = (max_bytes.unwrap_or(0), nanos(PULL_EXPIRY));
+        let body = json!({ "batch": max, "max_bytes": size, "no_wait": true, "expires": expires }).to_string();
         self.bounded(client.publish_with_reply(subject, inbox, Bytes::from(body))).await?;
         let mut batch = Vec::new();
-        while batch.len() < max {
+        let mut bytes = 0;
+        // The server sends no status if the messages add up to exactly `max_bytes`.
+        while batch.len() < max && max_bytes.is_none_or(|limit| bytes < limit) {
             let Ok(Some(message)) = timeout(PULL_EXPIRY + self.limit(), replies.next()).await else {
                 return Err(self.unresponsive());
             };
             match message.status.map(|status| status.as_u16()) {
                 None | Some(200) => {}
                 Some(404 | 408) => break,
+                Some(409) if message.description.as_ref().is_some_and(|text| text.contains("MaxBytes")) => {
+                    return Ok((!batch.is_empty()).then_some(batch));
+                }
                 Some(status) => {
                     let text = message.description.unwrap_or_default();
                     return Err(self.error(format!("the pull request failed with status {status} {text}")));
                 }
             }
+            bytes += message.length;
             batch.push(Pulled::parse(message).ok_or_else(|| self.error("a message has no JetStream metadata"))?);
         }
-        Ok(batch)
+        Ok(Some(batch))
     }
 
     /// Reads up to `max` consecutive messages that follow sequence `after` and match the filter of `durable`.

@@ -11,5 +11,7 @@ mod limits;
 mod ordered;
 mod outages;
 mod permissions;
+#[cfg(feature = "subscriber")]
+mod subscriber;
 mod tls;
 mod topology;

@@ -20,6 +20,13 @@ pub struct RabbitMqSubscriberConfig {
     pub queue: String,
     /// The format that the relay publishes, except [`Format::Debezium`]. Default [`Format::Plain`].
     pub format: Format,
+    /// The maximum number of unacknowledged messages, at least 1. They are held in memory, and RabbitMQ cannot limit
+    /// them by size. Default 128, which is 32 MiB of 256 KiB messages.
+    ///
+    /// Use one value for all subscribers of a quorum queue, and lower it only while the queue has no backlog. The queue
+    /// redelivers in the order of requeueing, so a subscriber that takes only some requeued messages and fails reorders
+    /// them.
+    pub prefetch: u16,
 }
 
 impl RabbitMqSubscriberConfig {
@@ -30,7 +37,14 @@ impl RabbitMqSubscriberConfig {
 
     /// Creates a configuration with a publisher's URL, TLS files, heartbeat and connect timeout.
     pub fn from_connection(connection: RabbitMqConfig, queue: impl Into<String>) -> Self {
-        Self { connection, queue: queue.into(), format: Format::default() }
+        Self { connection, queue: queue.into(), format: Format::default(), prefetch: 128 }
+    }
+
+    /// Sets [`prefetch`](Self::prefetch).
+    #[must_use]
+    pub const fn with_prefetch(mut self, prefetch: u16) -> Self {
+        self.prefetch = prefetch;
+        self
     }
 
     /// Sets the message format.
@@ -61,6 +75,9 @@ impl RabbitMqSubscriberConfig {
         let uris = self.connection.check_connecting().map_err(|mut errors| errors.remove(0))?;
         if !(Duration::from_millis(100)..=Duration::from_secs(3600)).contains(&self.connection.connect_timeout) {
             return Err(ConfigError::new("connect_timeout", "must be 100ms to 1h"));
+        }
+        if self.prefetch == 0 {
+            return Err(ConfigError::new("prefetch", "must be at least 1"));
         }
         if matches!(self.format, Format::Debezium) {
             return Err(ConfigError::new("format", "debezium cannot be decoded; use plain or cloudevents"));

@@ -22,7 +22,7 @@ use crate::receive::{headers, receive};
 /// A [`Subscriber`] for an existing classic or quorum queue. Streams are not supported.
 ///
 /// # Order
-/// One subscriber consumes, with a prefetch of 1,000 messages. The others are standbys: they return empty batches and
+/// One subscriber consumes, with a bounded prefetch. The others are standbys: they return empty batches and
 /// check once a second whether the queue still has a consumer. When the consumer's connection ends, RabbitMQ requeues
 /// its unacknowledged messages ahead of the rest.
 ///
@@ -76,7 +76,8 @@ impl Subscriber for RabbitMqSubscriber {
         } else {
             let connected = Box::pin(self.nodes.connect(&self.config.connection)).await;
             let (connection, socket) = connected.map_err(|error| SubscribeError::new(error.to_string()))?;
-            within(limit, queue, Box::pin(Session::open(connection, socket, self.queue.clone()))).await?
+            within(limit, queue, Box::pin(Session::open(connection, socket, self.queue.clone(), self.config.prefetch)))
+                .await?
         };
         within(limit, queue, Box::pin(session.claim())).await?;
         let batch = within(limit + IDLE_WAIT, queue, Box::pin(session.receive(max))).await?;

@@ -7,6 +7,7 @@ use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection, Consumer};
+use outbox_core::MAX_RECEIVE_BYTES;
 use tokio::time::{sleep, timeout};
 
 use crate::connection::socket::SocketGuard;
@@ -14,10 +15,6 @@ use crate::error::{ACCESS_REFUSED, Fault};
 
 /// How long a receive waits for a message, and a standby waits between attempts.
 pub(super) const IDLE_WAIT: Duration = Duration::from_secs(1);
-
-/// The maximum number of unacknowledged messages. It must be equal for all subscribers: a quorum queue redelivers in
-/// the order of requeueing, so a subscriber that took only some requeued messages and failed would reorder them.
-const PREFETCH: u16 = 1000;
 
 /// The reason that a session cannot continue.
 pub(super) enum Failure {
@@ -41,6 +38,7 @@ pub(super) struct Session {
     connection: Connection,
     channel: Channel,
     queue: ShortString,
+    prefetch: u16,
     /// `None` on a standby.
     consumer: Option<Consumer>,
     /// Whether a first delivery has arrived. Requeued messages precede all of those.
@@ -50,13 +48,19 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) async fn open(connection: Connection, socket: SocketGuard, queue: ShortString) -> Result<Self, Failure> {
-        let channel = open_channel(&connection).await?;
+    pub(super) async fn open(
+        connection: Connection,
+        socket: SocketGuard,
+        queue: ShortString,
+        prefetch: u16,
+    ) -> Result<Self, Failure> {
+        let channel = open_channel(&connection, prefetch).await?;
         Ok(Self {
             _socket: socket,
             connection,
             channel,
             queue,
+            prefetch,
             consumer: None,
             has_first_delivery: false,
             unacknowledged: None,
@@ -88,7 +92,9 @@ impl Session {
                     break;
                 }
                 // The refusal closes the channel.
-                Err(error) if is_in_exclusive_use(&error) => self.channel = open_channel(&self.connection).await?,
+                Err(error) if is_in_exclusive_use(&error) => {
+                    self.channel = open_channel(&self.connection, self.prefetch).await?
+                }
                 Err(error) => return Err(error.into()),
             }
         }
@@ -103,7 +109,8 @@ impl Session {
             sleep(IDLE_WAIT).await;
             return Ok(batch);
         };
-        while batch.len() < max {
+        let mut bytes = 0;
+        while batch.len() < max && bytes < MAX_RECEIVE_BYTES {
             let next = if batch.is_empty() {
                 timeout(IDLE_WAIT, consumer.next()).await.ok()
             } else {
@@ -115,6 +122,7 @@ impl Session {
                 return Err(Failure::Shared);
             }
             self.has_first_delivery |= !message.redelivered;
+            bytes += message.data.len();
             batch.push(message);
         }
         // The round trip also rejects messages that were prefetched on a connection that has since been lost.
@@ -142,9 +150,9 @@ impl Session {
     }
 }
 
-async fn open_channel(connection: &Connection) -> lapin::Result<Channel> {
+async fn open_channel(connection: &Connection, prefetch: u16) -> lapin::Result<Channel> {
     let channel = connection.create_channel().await?;
-    channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
+    channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
     Ok(channel)
 }
 

@@ -31,6 +31,11 @@ impl Entry {
         Some(Self { id: String::from_redis_value(id).ok()?, fields: FromRedisValue::from_redis_value(fields).ok()? })
     }
 
+    /// Returns the size of the ID and fields in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.id.len() + self.fields.iter().flatten().map(Vec::len).sum::<usize>()
+    }
+
     /// Decodes the entry. A deleted entry is undecodable, so that the loss is recorded.
     pub(super) fn delivery(&self, format: &Format) -> Delivery {
         let Some(fields) = &self.fields else {

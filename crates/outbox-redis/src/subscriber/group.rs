@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use outbox_core::{ErrorKind, SubscribeError, units};
+use outbox_core::{ErrorKind, MAX_RECEIVE_BYTES, SubscribeError, units};
 use redis::{Cmd, FromRedisValue, RedisError, RedisResult, Value};
 
 use super::config::RedisSubscriberConfig;
@@ -15,9 +15,11 @@ use crate::error::command_error;
 const CONSUMER: &str = "outbox";
 /// How long the server waits for a new entry.
 const BLOCK: Duration = Duration::from_secs(1);
+/// The most entries in one response, which the server cannot limit by size. This is 25 MiB of 256 KiB entries.
+const PAGE: usize = 100;
 
 /// The summary from `XPENDING`: the number of entries, the lowest and highest IDs, and each consumer's name and count.
-type Summary = (Value, Option<String>, Value, Option<Vec<Vec<String>>>);
+type Summary = (usize, Option<String>, Value, Option<Vec<Vec<String>>>);
 
 /// Sends commands for one consumer group on one connection.
 pub(super) struct Group<'a> {
@@ -26,11 +28,11 @@ pub(super) struct Group<'a> {
 }
 
 impl Group<'_> {
-    /// Returns the ID of the oldest pending entry, after creating the group if necessary. Fails if another kind of
-    /// client has pending entries, because [`Self::read_pending`] would skip them.
-    pub(super) async fn oldest_pending(&self) -> Result<Option<String>, SubscribeError> {
+    /// Returns the ID of the oldest pending entry and their number, after creating the group if necessary. Fails if
+    /// another kind of client has pending entries, because [`Self::read_pending`] would skip them.
+    pub(super) async fn oldest_pending(&self) -> Result<Option<(String, usize)>, SubscribeError> {
         let command = redis::cmd("XPENDING").arg(&self.config.stream).arg(&self.config.group).take();
-        let (_, oldest, _, consumers) = match self.send::<Summary>(&command, Duration::ZERO).await? {
+        let (count, oldest, _, consumers) = match self.send::<Summary>(&command, Duration::ZERO).await? {
             Err(error) if error.code() == Some("NOGROUP") => {
                 self.create().await?;
                 self.send::<Summary>(&command, Duration::ZERO).await?
@@ -44,7 +46,7 @@ impl Group<'_> {
                 "consumer `{other}` has pending entries; stop it and XCLAIM them for `{CONSUMER}`, or use another group"
             )));
         }
-        Ok(oldest)
+        Ok(oldest.map(|id| (id, count)))
     }
 
     /// Reads the oldest pending entries, whichever subscriber received them first.
@@ -63,12 +65,32 @@ impl Group<'_> {
         self.send::<()>(&command, Duration::ZERO).await?.map_err(|error| self.failed(&error))
     }
 
+    /// Reads pages until there are `max` entries, at least [`MAX_RECEIVE_BYTES`], or no more entries.
+    async fn read(&self, start: &str, max: usize) -> Result<Vec<Entry>, SubscribeError> {
+        let (mut batch, mut bytes) = (Vec::<Entry>::new(), 0);
+        while batch.len() < max && bytes < MAX_RECEIVE_BYTES {
+            let position = batch.last().filter(|_| start != ">").map_or(start, |last| last.id.as_str());
+            let count = PAGE.min(max - batch.len());
+            let page = self.read_page(position, count, batch.is_empty()).await?;
+            let is_last = page.len() < count;
+            bytes += page.iter().map(Entry::size).sum::<usize>();
+            batch.extend(page);
+            if is_last {
+                break;
+            }
+        }
+        Ok(batch)
+    }
+
     /// The server ignores `BLOCK` unless `position` is `>`.
-    async fn read(&self, position: &str, max: usize) -> Result<Vec<Entry>, SubscribeError> {
+    async fn read_page(&self, position: &str, max: usize, blocks: bool) -> Result<Vec<Entry>, SubscribeError> {
         let mut command = redis::cmd("XREADGROUP");
         command.arg("GROUP").arg(&self.config.group).arg(CONSUMER);
         command.arg("COUNT").arg(i64::try_from(max).unwrap_or(i64::MAX));
-        command.arg("BLOCK").arg(BLOCK.as_secs() * 1000).arg("STREAMS").arg(&self.config.stream).arg(position);
+        if blocks {
+            command.arg("BLOCK").arg(BLOCK.as_secs() * 1000);
+        }
+        command.arg("STREAMS").arg(&self.config.stream).arg(position);
         let response = self.send::<Value>(&command, BLOCK).await?.map_err(|error| self.failed(&error))?;
         Entry::parse_all(response).ok_or_else(|| self.error("the response to XREADGROUP is invalid"))
     }

@@ -10,7 +10,7 @@ mod group;
 use std::fmt;
 
 use async_trait::async_trait;
-use outbox_core::{ConfigError, Decoding, Delivery, Origin, SubscribeError, Subscriber};
+use outbox_core::{ConfigError, Decoding, Delivery, MAX_RECEIVE_BYTES, Origin, SubscribeError, Subscriber};
 
 pub use self::config::RedisSubscriberConfig;
 use self::entry::Entry;
@@ -42,6 +42,8 @@ pub struct RedisSubscriber {
     connection: Option<Connection>,
     /// The entry IDs of the last batch.
     unacknowledged: Vec<String>,
+    /// The number of entries that fill a batch, judging by the last one. Any surplus would have to be read again.
+    capacity: usize,
 }
 
 impl RedisSubscriber {
@@ -51,7 +53,7 @@ impl RedisSubscriber {
     /// Returns the first invalid setting.
     pub fn connect(config: RedisSubscriberConfig) -> Result<Self, ConfigError> {
         let endpoint = config.check()?;
-        Ok(Self { config, endpoint, connection: None, unacknowledged: Vec::new() })
+        Ok(Self { config, endpoint, connection: None, unacknowledged: Vec::new(), capacity: usize::MAX })
     }
 
     /// Takes the open connection, or else connects. The caller puts it back if its commands succeed.
@@ -73,7 +75,17 @@ impl Subscriber for RedisSubscriber {
         }
         let connection = self.take_connection().await?;
         let group = Group { connection: &connection, config: &self.config };
-        let batch = next_batch(&group, max).await?;
+        let mut batch = next_batch(&group, max.min(self.capacity)).await?;
+        let (mut count, mut bytes) = (0, 0);
+        while count < batch.len() && bytes < MAX_RECEIVE_BYTES {
+            bytes += batch[count].size();
+            count += 1;
+        }
+        // The rest stays pending, so the next batch starts with it.
+        batch.truncate(count);
+        if let Some(average) = bytes.checked_div(count) {
+            self.capacity = MAX_RECEIVE_BYTES.div_ceil(average.max(1));
+        }
         self.connection = Some(connection);
         let decode = |entry: &Entry| {
             entry.delivery(&self.config.format).with_origin(|| Origin::new(&self.config.stream, &entry.id))
@@ -116,8 +128,8 @@ async fn next_batch(group: &Group<'_>, max: usize) -> Result<Vec<Entry>, Subscri
     if group.oldest_pending().await?.is_none() {
         let batch = group.read_new(max).await?;
         let Some(first) = batch.first() else { return Ok(batch) };
-        // Check again after the read; otherwise a delivery to another subscriber in between is missed.
-        if group.oldest_pending().await?.is_some_and(|oldest| oldest == first.id) {
+        // Check again after the read; otherwise a delivery to another subscriber before or between its pages is missed.
+        if group.oldest_pending().await?.is_some_and(|(oldest, count)| oldest == first.id && count == batch.len()) {
             return Ok(batch);
         }
     }

@@ -8,3 +8,5 @@ mod durability;
 mod fixture;
 mod outages;
 mod streams;
+#[cfg(feature = "subscriber")]
+mod subscriber;

@@ -1,0 +1,45 @@
+//! The subscriber's limits and starting position.
+
+use async_nats::jetstream::{self, Context};
+use outbox_core::{MAX_RECEIVE_BYTES, Subscriber};
+use outbox_fixtures::nats::{private_server_with, set_stream};
+use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
+use outbox_testkit::services::nats::Version;
+use outbox_testkit::subscriber_suite::receive_raw;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+/// A stream whose only subject is its name.
+struct Stream {
+    context: Context,
+    config: NatsSubscriberConfig,
+}
+
+impl Stream {
+    async fn create(url: &str, mut settings: Value) -> Self {
+        let name = format!("s{}", Uuid::now_v7().simple());
+        let context = jetstream::new(Box::pin(async_nats::connect(url)).await.unwrap());
+        settings["name"] = json!(name);
+        set_stream(&context, "CREATE", &settings).await;
+        Self { context, config: NatsSubscriberConfig::new(url, name, "test") }
+    }
+
+    async fn send(&self, body: &str) {
+        self.context.publish(self.config.stream.clone(), body.to_owned().into()).await.unwrap().await.unwrap();
+    }
+
+    fn subscriber(&self) -> NatsSubscriber {
+        NatsSubscriber::connect(self.config.clone()).unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_larger_than_a_batch_is_received_and_replayed() {
+    let server = private_server_with(Version::New, "max_payload: 8MB");
+    let stream = Stream::create(&server.url(), json!({})).await;
+    stream.send(&"x".repeat(MAX_RECEIVE_BYTES + 1)).await;
+    assert_eq!(stream.subscriber().receive(9).await.unwrap().len(), 1);
+    stream.send("next").await;
+    let messages = receive_raw(&mut stream.subscriber(), 2).await;
+    assert_eq!((messages[0].body.len(), messages[1].body.len()), (MAX_RECEIVE_BYTES + 1, 4));
+}

@@ -1,0 +1,17 @@
+//! The subscriber's paging and starting position.
+
+use outbox_core::Subscriber;
+use outbox_fixtures::redis::{command, shared_url, unique_name};
+use outbox_redis::{RedisSubscriber, RedisSubscriberConfig};
+use outbox_testkit::subscriber_suite::receive_raw;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batch_spans_pages_of_new_and_pending_entries() {
+    let (url, stream) = (shared_url(), unique_name());
+    let fill = "for i = 1, 250 do redis.call('XADD', KEYS[1], '*', 'payload', i) end";
+    command::<()>(&url, &["EVAL", fill, "1", &stream]).await;
+    let mut subscriber = RedisSubscriber::connect(RedisSubscriberConfig::new(url, stream, "test")).unwrap();
+    assert_eq!(subscriber.receive(500).await.unwrap().len(), 250);
+    let bodies: Vec<_> = receive_raw(&mut subscriber, 1).await.into_iter().map(|message| message.body).collect();
+    assert_eq!(bodies, (1..=250).map(|number: i32| number.to_string()).collect::<Vec<_>>());
+}
