@@ -23,6 +23,8 @@ const TEMPORARY_LIFETIME: Duration = Duration::from_secs(10);
 const MAX_ACK_PENDING: u32 = 10_000;
 /// The JetStream error code for a missing consumer.
 const CONSUMER_NOT_FOUND: u64 = 10014;
+/// The JetStream error code for a `max_ack_pending` above the limit of the stream, account or server.
+const MAX_ACK_PENDING_EXCEEDED: u64 = 10121;
 
 /// A consumer's settings and state, or the error that the server returned instead.
 #[derive(Default, Deserialize)]
@@ -35,6 +37,14 @@ pub(super) struct ConsumerInfo {
     pub(super) delivered: Position,
     pub(super) ack_floor: Position,
     pub(super) num_ack_pending: usize,
+}
+
+impl ConsumerInfo {
+    /// Returns the most messages that one pull can get. A request for more would wait until it expires.
+    pub(super) fn max_batch(&self) -> usize {
+        let limit = self.config["max_ack_pending"].as_u64().filter(|limit| *limit > 0);
+        limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -76,7 +86,7 @@ impl Api<'_> {
         let NatsSubscriberConfig { stream, consumer, filter_subject, ack_wait, .. } = self.config;
         let mut info = self.call(format!("$JS.API.CONSUMER.INFO.{stream}.{consumer}"), Bytes::new()).await?;
         if info.error.as_ref().is_some_and(|error| error.err_code == CONSUMER_NOT_FOUND) {
-            let settings = json!({
+            let mut settings = json!({
                 "durable_name": consumer,
                 "deliver_policy": "all",
                 "ack_policy": "all",
@@ -85,7 +95,13 @@ impl Api<'_> {
                 "max_ack_pending": MAX_ACK_PENDING,
                 "filter_subject": filter_subject.as_deref().unwrap_or_default(),
             });
-            info = self.create(format!("$JS.API.CONSUMER.DURABLE.CREATE.{stream}.{consumer}"), settings).await?;
+            let subject = format!("$JS.API.CONSUMER.DURABLE.CREATE.{stream}.{consumer}");
+            info = self.create(subject.clone(), settings.clone()).await?;
+            if info.error.as_ref().is_some_and(|error| error.err_code == MAX_ACK_PENDING_EXCEEDED) {
+                // Zero lets the server choose a value within its limits.
+                settings["max_ack_pending"] = json!(0);
+                info = self.create(subject, settings).await?;
+            }
         }
         self.check_response(&info)?;
         let found = &info.config;
@@ -166,7 +182,6 @@ impl Api<'_> {
             "ack_policy": "none",
             "inactive_threshold": nanos(TEMPORARY_LIFETIME),
             "mem_storage": true,
-            "num_replicas": 1,
         });
         for key in ["filter_subject", "filter_subjects"] {
             if let Some(filter) = durable.config.get(key) {

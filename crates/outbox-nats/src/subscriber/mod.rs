@@ -45,6 +45,8 @@ pub struct NatsSubscriber {
     /// The session on which the consumer's settings were accepted. `None` after a failed `receive`.
     session: Option<Arc<Session>>,
     claim: Option<Claim>,
+    /// The consumer's limit on a pull, read once per session.
+    max_batch: usize,
 }
 
 /// The last message of a pull from the durable consumer, and the progress towards acknowledging it.
@@ -66,7 +68,7 @@ impl NatsSubscriber {
     /// Returns the first invalid setting.
     pub fn connect(config: NatsSubscriberConfig) -> Result<Self, ConfigError> {
         let connection = ConnectionManager::new(config.check()?);
-        Ok(Self { config, connection, session: None, claim: None })
+        Ok(Self { config, connection, session: None, claim: None, max_batch: usize::MAX })
     }
 }
 
@@ -82,9 +84,9 @@ impl Subscriber for NatsSubscriber {
             .map_err(|error| SubscribeError::new(error.report()))?;
         let api = Api { session: &session, config: &self.config };
         if !previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session)) {
-            api.consumer().await?;
+            self.max_batch = api.consumer().await?.max_batch();
         }
-        let (batch, claim) = Box::pin(next_batch(&api, claim, max)).await?;
+        let (batch, claim) = Box::pin(next_batch(&api, claim, max.min(self.max_batch))).await?;
         self.claim = claim;
         self.session = Some(session);
         Ok(batch.iter().map(|pulled| decode(&self.config.format, pulled)).collect())

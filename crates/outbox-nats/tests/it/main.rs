@@ -13,5 +13,7 @@ mod outages;
 mod permissions;
 #[cfg(feature = "subscriber")]
 mod subscriber;
+#[cfg(feature = "subscriber")]
+mod subscriber_faults;
 mod tls;
 mod topology;

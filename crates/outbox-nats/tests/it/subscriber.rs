@@ -2,7 +2,7 @@
 
 use async_nats::jetstream::{self, Context};
 use outbox_core::{MAX_RECEIVE_BYTES, Subscriber};
-use outbox_fixtures::nats::{private_server_with, set_stream};
+use outbox_fixtures::nats::{private_server_with, set_stream, shared_url};
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
 use outbox_testkit::services::nats::Version;
 use outbox_testkit::subscriber_suite::receive_raw;
@@ -42,4 +42,14 @@ async fn message_larger_than_a_batch_is_received_and_replayed() {
     stream.send("next").await;
     let messages = receive_raw(&mut stream.subscriber(), 2).await;
     assert_eq!((messages[0].body.len(), messages[1].body.len()), (MAX_RECEIVE_BYTES + 1, 4));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_inherits_a_lower_max_ack_pending() {
+    let settings = json!({ "consumer_limits": { "max_ack_pending": 2 } });
+    let stream = Stream::create(&shared_url(Version::New), settings).await;
+    for body in ["1", "2", "3"] {
+        stream.send(body).await;
+    }
+    assert_eq!(receive_raw(&mut stream.subscriber(), 3).await[2].body, "3");
 }
