@@ -30,6 +30,8 @@ pub struct KafkaSubscriberConfig {
     pub session_timeout: Duration,
     /// The message format. [`Format::Debezium`] cannot be decoded. Default [`Format::Plain`].
     pub format: Format,
+    /// Whether a group without committed offsets skips the records that its topics already hold. Default `false`.
+    pub start_from_now: bool,
 }
 
 impl KafkaSubscriberConfig {
@@ -41,6 +43,7 @@ impl KafkaSubscriberConfig {
             group: group.into(),
             session_timeout: DEFAULT_SESSION_TIMEOUT,
             format: Format::default(),
+            start_from_now: false,
         }
     }
 
@@ -63,6 +66,13 @@ impl KafkaSubscriberConfig {
     #[must_use]
     pub const fn with_session_timeout(mut self, timeout: Duration) -> Self {
         self.session_timeout = timeout;
+        self
+    }
+
+    /// Starts a new group after the messages that exist at the first receive. An existing group keeps its position.
+    #[must_use]
+    pub const fn with_start_from_now(mut self) -> Self {
+        self.start_from_now = true;
         self
     }
 

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use krafka::ConsumerRecord;
-use krafka::admin::{AdminClient, DescribeTopicsOptions};
+use krafka::admin::{AdminClient, DescribeTopicsOptions, ListOffsetsOptions, OffsetSpec};
 use krafka::auth::AuthConfig;
 use krafka::consumer::{
     AutoOffsetReset, Consumer, IsolationLevel, OffsetAndMetadata, PartitionAssignmentStrategy, TopicPartition,
 };
+use krafka::error::{ErrorCode, KrafkaError};
 use outbox_core::{MAX_RECEIVE_BYTES, SubscribeError};
 use tokio::time::{Instant, timeout};
 
@@ -46,6 +47,11 @@ impl Member {
         let connect = || bounded(Box::pin(connect_client(connection, msk_iam)), limit, "no connection to kafka");
         let admin = connect().await?.admin();
         let partition_counts = partition_counts(&admin, config).await?;
+        if config.start_from_now {
+            let context = format!("cannot set the starting offsets of consumer group `{}`", config.group);
+            let start = Box::pin(start_new_group_at_end(&admin, &config.group, &partition_counts));
+            bounded(start, connection.confirm_timeout, &context).await?;
+        }
         let client = connect().await?;
         let builder = client
             .consumer(config.group.clone())
@@ -121,6 +127,43 @@ impl Member {
             tracing::debug!(%error, "failed to close the kafka consumer");
         }
     }
+}
+
+/// Commits the end offsets for a group that has neither offsets nor members. Resetting to the latest offset instead
+/// would skip records after a restart, after a rebalance and in an added partition.
+async fn start_new_group_at_end(
+    admin: &AdminClient,
+    group: &str,
+    partition_counts: &BTreeMap<String, usize>,
+) -> krafka::Result<()> {
+    if has_offsets(admin, group).await? {
+        return Ok(());
+    }
+    let mut partitions = Vec::new();
+    for (topic, count) in partition_counts {
+        partitions
+            .extend((0..).take(*count).map(|index| (TopicPartition::new(topic.as_str(), index), OffsetSpec::Latest)));
+    }
+    let mut ends = Vec::new();
+    for (partition, end) in
+        Box::pin(admin.list_offsets(partitions, ListOffsetsOptions::default().read_committed(true))).await?
+    {
+        ends.push((partition, end?.offset));
+    }
+    // Check again after reading the ends; otherwise records that follow another subscriber's start could be skipped.
+    if has_offsets(admin, group).await? {
+        return Ok(());
+    }
+    let results = Box::pin(admin.alter_consumer_group_offsets(group, ends, Default::default())).await?;
+    results.into_values().try_for_each(|result| match result {
+        // The group has members, so it is not new.
+        Err(KrafkaError::Broker { code: ErrorCode::UnknownMemberId, .. }) => Ok(()),
+        other => other,
+    })
+}
+
+async fn has_offsets(admin: &AdminClient, group: &str) -> krafka::Result<bool> {
+    Ok(!Box::pin(admin.list_consumer_group_offsets(group, Default::default())).await?.is_empty())
 }
 
 /// Fetches each topic's partition count from the cluster. Fails if a topic is missing.

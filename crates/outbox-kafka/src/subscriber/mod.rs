@@ -21,7 +21,7 @@ use crate::receive::receive;
 /// # Order
 /// An aggregate's events share a partition, and the group assigns each partition to one subscriber. Only
 /// [`Subscriber::acknowledge`] commits offsets, and only those of the returned batch. After a rebalance or an error,
-/// reading resumes at the committed offsets. A new group starts at the earliest retained record.
+/// reading resumes at the committed offsets. A new group starts at the earliest retained record by default.
 ///
 /// # Broker setup
 /// The topics must exist, and the client needs the `Read` permission on them and on the group. Keep an aggregate's

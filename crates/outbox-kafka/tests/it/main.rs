@@ -18,5 +18,7 @@ mod relay_config;
 mod remedies;
 mod responses;
 mod security;
+#[cfg(feature = "subscriber")]
+mod subscriber;
 mod tls;
 mod topology;

@@ -33,6 +33,8 @@ pub(super) struct ConsumerInfo {
     error: Option<ApiError>,
     name: String,
     config: Value,
+    /// Present only in the response about a stream.
+    state: Value,
     pub(super) created: String,
     pub(super) delivered: Position,
     pub(super) ack_floor: Position,
@@ -95,6 +97,11 @@ impl Api<'_> {
                 "max_ack_pending": MAX_ACK_PENDING,
                 "filter_subject": filter_subject.as_deref().unwrap_or_default(),
             });
+            if self.config.start_from_now {
+                // Unlike the policy `new`, this records the start, which a replay needs until the first acknowledgement.
+                settings["opt_start_seq"] = Value::from(self.last_sequence().await? + 1);
+                settings["deliver_policy"] = json!("by_start_sequence");
+            }
             let subject = format!("$JS.API.CONSUMER.DURABLE.CREATE.{stream}.{consumer}");
             info = self.create(subject.clone(), settings.clone()).await?;
             if info.error.as_ref().is_some_and(|error| error.err_code == MAX_ACK_PENDING_EXCEEDED) {
@@ -104,13 +111,19 @@ impl Api<'_> {
             }
         }
         self.check_response(&info)?;
+        // Until the first acknowledgement, nats-server 2.9 reports a floor of zero wherever the consumer starts.
+        let skipped = info.config["opt_start_seq"].as_u64().unwrap_or(0).saturating_sub(1);
+        info.ack_floor.stream_seq = info.ack_floor.stream_seq.max(skipped);
         let found = &info.config;
         let has_filter =
             |filter: &str| found["filter_subject"] == filter || found["filter_subjects"] == json!([filter]);
         let requirements = [
             (found["deliver_subject"].as_str().is_none_or(str::is_empty), "be a pull consumer"),
             (found["ack_policy"] == "all", "have ack_policy `all`"),
-            (found["deliver_policy"] == "all", "have deliver_policy `all`"),
+            (
+                matches!(found["deliver_policy"].as_str(), Some("all" | "by_start_sequence")),
+                "have deliver_policy `all` or `by_start_sequence`",
+            ),
             (found["max_deliver"].as_i64().is_none_or(|limit| limit <= 0), "have an unlimited max_deliver"),
             (found["headers_only"] != true, "not have headers_only"),
             (filter_subject.as_deref().is_none_or(has_filter), "have the configured filter_subject"),
@@ -203,6 +216,12 @@ impl Api<'_> {
     pub(super) async fn request(&self, subject: Subject, body: Bytes) -> Result<Message, SubscribeError> {
         let request = Request::new().payload(body).timeout(None);
         self.bounded(self.session.client().send_request(subject, request)).await
+    }
+
+    async fn last_sequence(&self) -> Result<u64, SubscribeError> {
+        let info = self.call(format!("$JS.API.STREAM.INFO.{}", self.config.stream), Bytes::new()).await?;
+        self.check_response(&info)?;
+        info.state["last_seq"].as_u64().ok_or_else(|| self.error("the JetStream API response is invalid"))
     }
 
     async fn create(&self, subject: String, settings: Value) -> Result<ConsumerInfo, SubscribeError> {

@@ -27,6 +27,8 @@ pub struct NatsSubscriberConfig {
     pub ack_wait: Duration,
     /// The message format, except [`Format::Debezium`]. Default [`Format::Plain`].
     pub format: Format,
+    /// Whether a new consumer skips the messages that the stream already holds. Default `false`.
+    pub start_from_now: bool,
 }
 
 impl NatsSubscriberConfig {
@@ -39,6 +41,7 @@ impl NatsSubscriberConfig {
             filter_subject: None,
             ack_wait: Duration::from_secs(30),
             format: Format::default(),
+            start_from_now: false,
         }
     }
 
@@ -60,6 +63,13 @@ impl NatsSubscriberConfig {
     #[must_use]
     pub const fn with_ack_wait(mut self, ack_wait: Duration) -> Self {
         self.ack_wait = ack_wait;
+        self
+    }
+
+    /// Starts a new consumer after the messages that exist at the first receive. An existing consumer keeps its position.
+    #[must_use]
+    pub const fn with_start_from_now(mut self) -> Self {
+        self.start_from_now = true;
         self
     }
 
@@ -106,6 +116,7 @@ impl fmt::Debug for NatsSubscriberConfig {
             .field("filter_subject", &self.filter_subject)
             .field("ack_wait", &self.ack_wait)
             .field("format", &self.format)
+            .field("start_from_now", &self.start_from_now)
             .finish_non_exhaustive()
     }
 }

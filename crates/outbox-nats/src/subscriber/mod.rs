@@ -33,9 +33,10 @@ use crate::receive::{header_value, receive};
 /// acknowledgements nor a second consumer. The stream's `max_consumers` and the user's permissions must allow one
 /// temporary consumer for each subscriber.
 ///
-/// A missing consumer is created. An existing one must be a pull consumer with `ack_policy` and `deliver_policy` set to
-/// `all`, an unlimited `max_deliver` and no `headers_only`. Other kinds of client must not use it, because their
-/// acknowledgements would skip messages. Stop the subscribers before recreating the stream or the consumer.
+/// A missing consumer is created. An existing one must be a pull consumer with `ack_policy` `all`, `deliver_policy`
+/// `all` or `by_start_sequence`, an unlimited `max_deliver` and no `headers_only`. Other kinds of client must not use
+/// it, because their acknowledgements would skip messages. Stop the subscribers before recreating the stream or the
+/// consumer.
 ///
 /// # Takeover
 /// After a crash, another subscriber takes over with the next new message, or after `ack_wait` at the latest.

@@ -53,3 +53,17 @@ async fn consumer_inherits_a_lower_max_ack_pending() {
     }
     assert_eq!(receive_raw(&mut stream.subscriber(), 3).await[2].body, "3");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn start_from_now_skips_only_messages_before_the_first_start() {
+    for version in [Version::Old, Version::New] {
+        let mut stream = Stream::create(&shared_url(version), json!({})).await;
+        stream.config = stream.config.with_start_from_now();
+        stream.send("old").await;
+        assert!(stream.subscriber().receive(9).await.unwrap().is_empty());
+        stream.send("first").await;
+        assert_eq!(stream.subscriber().receive(9).await.unwrap().len(), 1);
+        stream.send("second").await;
+        assert_eq!(receive_raw(&mut stream.subscriber(), 2).await[0].body, "first");
+    }
+}

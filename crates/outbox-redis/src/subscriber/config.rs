@@ -18,10 +18,12 @@ pub struct RedisSubscriberConfig {
     pub connection: RedisConfig,
     /// The key of the stream.
     pub stream: String,
-    /// The name of the consumer group. A missing group is created, and starts at the beginning of the stream.
+    /// The name of the consumer group. A missing group is created.
     pub group: String,
     /// The message format, except [`Format::Debezium`]. Default [`Format::Plain`].
     pub format: Format,
+    /// Whether a new group skips the messages that the stream already holds. Default `false`.
+    pub start_from_now: bool,
 }
 
 impl RedisSubscriberConfig {
@@ -32,6 +34,7 @@ impl RedisSubscriberConfig {
             stream: stream.into(),
             group: group.into(),
             format: Format::default(),
+            start_from_now: false,
         }
     }
 
@@ -39,6 +42,13 @@ impl RedisSubscriberConfig {
     #[must_use]
     pub fn with_connection(mut self, connection: RedisConfig) -> Self {
         self.connection = connection;
+        self
+    }
+
+    /// Starts a new group after the messages that exist at the first receive. An existing group keeps its position.
+    #[must_use]
+    pub const fn with_start_from_now(mut self) -> Self {
+        self.start_from_now = true;
         self
     }
 
@@ -71,6 +81,7 @@ impl fmt::Debug for RedisSubscriberConfig {
             .field("stream", &self.stream)
             .field("group", &self.group)
             .field("format", &self.format)
+            .field("start_from_now", &self.start_from_now)
             .finish_non_exhaustive()
     }
 }

@@ -95,9 +95,16 @@ impl Group<'_> {
         Entry::parse_all(response).ok_or_else(|| self.error("the response to XREADGROUP is invalid"))
     }
 
-    /// Creates the group but not the stream, so that a misspelled key is reported.
+    /// Creates the group. By default it does not create the stream, so that a misspelled key is reported.
     async fn create(&self) -> Result<(), SubscribeError> {
-        let command = redis::cmd("XGROUP").arg("CREATE").arg(&self.config.stream).arg(&self.config.group).arg(0).take();
+        let mut command = redis::cmd("XGROUP");
+        command.arg("CREATE").arg(&self.config.stream).arg(&self.config.group);
+        if self.config.start_from_now {
+            // Waiting for the stream would skip the event that creates it.
+            command.arg("$").arg("MKSTREAM");
+        } else {
+            command.arg(0);
+        }
         match self.send::<()>(&command, Duration::ZERO).await? {
             Err(error) if error.detail().is_some_and(|detail| detail.contains("requires the key to exist")) => {
                 Err(self.error("the stream does not exist; check its name, or wait for the first event to create it"))

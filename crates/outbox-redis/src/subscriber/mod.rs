@@ -25,9 +25,9 @@ use crate::connection::{Connection, Endpoint};
 /// Other kinds of client must not use the group; `receive` fails while one has pending entries.
 ///
 /// # Setup
-/// `receive` fails until the stream exists; the publisher creates it with the first event. A missing group is created
-/// at the beginning of the stream, so deleting the group delivers all entries again. The user needs the commands
-/// `PING`, `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`, and `SELECT` for a database other than 0.
+/// `receive` fails until the stream exists, unless it starts from now, which creates it. A missing group is created
+/// at the beginning of the stream, or at its end with [`RedisSubscriberConfig::with_start_from_now`]. The user needs the
+/// commands `PING`, `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`, and `SELECT` for a database other than 0.
 ///
 /// # Trimming
 /// Acknowledging an entry does not delete it. An entry that is trimmed before it is read is lost without an error. One

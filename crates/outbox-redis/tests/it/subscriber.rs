@@ -15,3 +15,18 @@ async fn batch_spans_pages_of_new_and_pending_entries() {
     let bodies: Vec<_> = receive_raw(&mut subscriber, 1).await.into_iter().map(|message| message.body).collect();
     assert_eq!(bodies, (1..=250).map(|number: i32| number.to_string()).collect::<Vec<_>>());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn start_from_now_skips_only_entries_before_the_first_start() {
+    for stream_exists in [true, false] {
+        let (url, stream) = (shared_url(), unique_name());
+        if stream_exists {
+            command::<()>(&url, &["XADD", &stream, "*", "payload", "old"]).await;
+        }
+        let config = RedisSubscriberConfig::new(&url, &stream, "test").with_start_from_now();
+        let subscriber = || RedisSubscriber::connect(config.clone()).unwrap();
+        assert!(subscriber().receive(9).await.unwrap().is_empty());
+        command::<()>(&url, &["XADD", &stream, "*", "payload", "new"]).await;
+        assert_eq!(receive_raw(&mut subscriber(), 1).await[0].body, "new");
+    }
+}
