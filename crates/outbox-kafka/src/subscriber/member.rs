@@ -24,6 +24,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// The compressed size of a fetch from one broker. The broker still returns a first record batch that is larger.
 const FETCH_BYTES: i32 = 1024 * 1024;
+/// The bits of the ACL operations `Read` and `Describe` in a topic's authorized operations.
+const READ: i32 = 1 << 3;
+const DESCRIBE: i32 = 1 << 8;
 
 pub(super) struct Member {
     consumer: Consumer,
@@ -166,7 +169,7 @@ async fn has_offsets(admin: &AdminClient, group: &str) -> krafka::Result<bool> {
     Ok(!Box::pin(admin.list_consumer_group_offsets(group, Default::default())).await?.is_empty())
 }
 
-/// Fetches each topic's partition count from the cluster. Fails if a topic is missing.
+/// Fetches each topic's partition count from the cluster. Fails if a topic is missing or may not be read.
 async fn partition_counts(
     admin: &AdminClient,
     config: &KafkaSubscriberConfig,
@@ -179,6 +182,10 @@ async fn partition_counts(
         let found = found.map_err(|error| {
             SubscribeError::new(format!("topic `{topic}` must exist and be readable by this client: {error}"))
         })?;
+        // The client retries a refused fetch without reporting it.
+        if found.authorized_operations.is_some_and(|allowed| allowed & (READ | DESCRIBE) == DESCRIBE) {
+            return Err(SubscribeError::new(format!("this client may not read topic `{topic}`; grant READ on it")));
+        }
         counts.insert(topic, found.partitions.len());
     }
     Ok(counts)

@@ -20,5 +20,7 @@ mod responses;
 mod security;
 #[cfg(feature = "subscriber")]
 mod subscriber;
+#[cfg(feature = "subscriber")]
+mod subscriber_faults;
 mod tls;
 mod topology;

@@ -16,7 +16,7 @@ use crate::fixture::java_client::VerifiedTopic;
 use crate::fixture::{connect, error, events, publish, until};
 
 const USER: &str = "relay";
-const PASSWORD: &str = "hunter2";
+pub(crate) const PASSWORD: &str = "hunter2";
 /// The user's principal under SASL and under mutual TLS.
 const PRINCIPALS: [&str; 2] = ["User:relay", "User:CN=relay"];
 
@@ -106,15 +106,15 @@ fn acls_of(topic: &str) -> AclFilter {
     AclFilter::for_resource(AclResourceType::Topic, topic)
 }
 
-struct SecuredBroker {
+pub(crate) struct SecuredBroker {
     superuser: krafka::Kafka,
-    server: Kafka,
+    pub(crate) server: Kafka,
     authority: Authority,
     files: TempDir,
 }
 
 impl SecuredBroker {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let authority = Authority::new();
         let Identity { cert_pem, key_pem } = authority.issue("127.0.0.1", Validity::Valid);
         let (username, password) = (USER.to_owned(), PASSWORD.to_owned());
@@ -135,11 +135,11 @@ impl SecuredBroker {
         self.file("ca.pem", &self.authority.pem())
     }
 
-    fn login(&self, mechanism: SaslMechanism, password: &str) -> KafkaConfig {
+    pub(crate) fn login(&self, mechanism: SaslMechanism, password: &str) -> KafkaConfig {
         KafkaConfig::new(self.server.sasl_address()).with_ca_file(self.ca_file()).with_sasl(mechanism, USER, password)
     }
 
-    async fn grant_write(&self, topic: &str) {
+    pub(crate) async fn grant_write(&self, topic: &str) {
         let mut acls = Vec::from(PRINCIPALS.map(|principal| AclBinding::allow_write_topic(topic, principal)));
         // krafka 0.28 numbers the pattern types one too low: its `Prefixed` is Kafka's LITERAL.
         acls.iter_mut().for_each(|acl| acl.pattern_type = krafka::admin::AclPatternType::Prefixed);
