@@ -35,7 +35,7 @@ use crate::receive::{headers, receive};
 ///   application consumes.
 /// - Priorities, message TTLs, `drop-head` overflow and a quorum queue's delivery limit reorder or discard messages,
 ///   and are not checked. The delivery limit is 20 by default since RabbitMQ 4.0, and each lost connection counts
-///   against every prefetched message: raise or disable it.
+///   against every prefetched message: set `x-delivery-limit` to -1. The subscriber warns from the fifth redelivery.
 ///
 /// # Takeover
 /// A standby takes over about a second after the consumer closes, is dropped or its process exits. After a host or

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
-use lapin::types::{FieldTable, ShortString};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, Consumer};
 use outbox_core::MAX_RECEIVE_BYTES;
 use tokio::time::{sleep, timeout};
@@ -15,6 +15,9 @@ use crate::error::{ACCESS_REFUSED, Fault};
 
 /// How long a receive waits for a message, and a standby waits between attempts.
 pub(super) const IDLE_WAIT: Duration = Duration::from_secs(1);
+
+/// The delivery count from which the subscriber warns. RabbitMQ 4 has a default delivery limit of 20.
+const HIGH_DELIVERY_COUNT: i64 = 5;
 
 /// The reason that a session cannot continue.
 pub(super) enum Failure {
@@ -43,6 +46,8 @@ pub(super) struct Session {
     consumer: Option<Consumer>,
     /// Whether a first delivery has arrived. Requeued messages precede all of those.
     has_first_delivery: bool,
+    /// The highest delivery count that this session has warned about.
+    warned_count: i64,
     /// The delivery tag of the last message of the unacknowledged batch.
     unacknowledged: Option<u64>,
 }
@@ -63,6 +68,7 @@ impl Session {
             prefetch,
             consumer: None,
             has_first_delivery: false,
+            warned_count: 0,
             unacknowledged: None,
         })
     }
@@ -125,6 +131,15 @@ impl Session {
             bytes += message.data.len();
             batch.push(message);
         }
+        let count = batch.iter().filter_map(delivery_count).max().unwrap_or(0);
+        if count >= HIGH_DELIVERY_COUNT && count > self.warned_count {
+            self.warned_count = count;
+            tracing::warn!(
+                queue = %self.queue,
+                delivery_count = count,
+                "messages redelivered repeatedly; rabbitmq drops them at the queue's delivery limit unless it is -1"
+            );
+        }
         // The round trip also rejects messages that were prefetched on a connection that has since been lost.
         if consumer_count(&self.channel, &self.queue).await? > 1 {
             return Err(Failure::Shared);
@@ -154,6 +169,15 @@ async fn open_channel(connection: &Connection, prefetch: u16) -> lapin::Result<C
     let channel = connection.create_channel().await?;
     channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
     Ok(channel)
+}
+
+/// Returns how often a quorum queue has requeued the message.
+fn delivery_count(message: &Delivery) -> Option<i64> {
+    match message.properties.headers().as_ref()?.inner().get("x-delivery-count")? {
+        AMQPValue::LongLongInt(count) => Some(*count),
+        AMQPValue::LongInt(count) => Some(i64::from(*count)),
+        _ => None,
+    }
 }
 
 /// Fails if the queue is missing.

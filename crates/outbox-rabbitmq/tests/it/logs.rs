@@ -11,7 +11,7 @@ use tracing_subscriber::filter::LevelFilter;
 use crate::fixture::{Broker, Kind, error, events, publish, shared_url};
 
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+pub(crate) struct Log(pub(crate) Arc<Mutex<Vec<u8>>>);
 
 impl Write for Log {
     fn write(&mut self, text: &[u8]) -> std::io::Result<usize> {

@@ -16,6 +16,8 @@ mod outages;
 mod probe;
 mod properties;
 mod routing;
+#[cfg(feature = "subscriber")]
+mod subscriber;
 #[cfg(feature = "tls")]
 mod tls;
 mod topology;
