@@ -37,6 +37,10 @@ use crate::receive::{headers, receive};
 ///   and are not checked. The delivery limit is 20 by default since RabbitMQ 4.0, and each lost connection counts
 ///   against every prefetched message: set `x-delivery-limit` to -1. The subscriber warns from the fifth redelivery.
 ///
+/// # Permissions
+/// The subscriber needs only `read` permission on the queue. On RabbitMQ 4.2.6 and 4.3.0 it then cannot count
+/// consumers, so a classic queue also needs `x-single-active-consumer`.
+///
 /// # Takeover
 /// A standby takes over about a second after the consumer closes, is dropped or its process exits. After a host or
 /// network failure, the broker first waits two to three heartbeats: 20 to 30 s by default.

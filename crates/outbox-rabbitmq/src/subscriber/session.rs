@@ -42,6 +42,8 @@ pub(super) struct Session {
     channel: Channel,
     queue: ShortString,
     prefetch: u16,
+    /// Whether passive declarations are allowed. RabbitMQ 4.2.6 and 4.3.0 require the `configure` permission for them.
+    can_declare: bool,
     /// `None` on a standby.
     consumer: Option<Consumer>,
     /// Whether a first delivery has arrived. Requeued messages precede all of those.
@@ -59,13 +61,24 @@ impl Session {
         queue: ShortString,
         prefetch: u16,
     ) -> Result<Self, Failure> {
-        let channel = open_channel(&connection, prefetch).await?;
+        let mut channel = open_channel(&connection, prefetch).await?;
+        let can_declare = match consumer_count(&channel, &queue).await {
+            Ok(_) => true,
+            Err(error) if matches!(Fault::of(&error), Fault::Closed(ACCESS_REFUSED, _)) => false,
+            Err(error) => return Err(error.into()),
+        };
+        if !can_declare {
+            tracing::warn!(%queue, "not permitted to count consumers; order requires x-single-active-consumer");
+            // The refusal closes the channel.
+            channel = open_channel(&connection, prefetch).await?;
+        }
         Ok(Self {
             _socket: socket,
             connection,
             channel,
             queue,
             prefetch,
+            can_declare,
             consumer: None,
             has_first_delivery: false,
             warned_count: 0,
@@ -85,7 +98,7 @@ impl Session {
         // A classic queue with single active consumer refuses every exclusive consumer, even when it has no other.
         for exclusive in [true, false] {
             // Quorum queues ignore the exclusive flag, so a standby must not register.
-            if consumer_count(&self.channel, &self.queue).await? > 0 {
+            if self.consumer_count().await? > 0 {
                 break;
             }
             let options = BasicConsumeOptions { exclusive, ..BasicConsumeOptions::default() };
@@ -141,7 +154,7 @@ impl Session {
             );
         }
         // The round trip also rejects messages that were prefetched on a connection that has since been lost.
-        if consumer_count(&self.channel, &self.queue).await? > 1 {
+        if self.consumer_count().await? > 1 {
             return Err(Failure::Shared);
         }
         self.unacknowledged = batch.last().map(|message| message.delivery_tag);
@@ -153,9 +166,17 @@ impl Session {
         if let Some(tag) = self.unacknowledged.take() {
             self.channel.basic_ack(tag, BasicAckOptions { multiple: true }).await?;
             // `basic.ack` has no reply, but the broker handles the methods of a channel in order.
-            consumer_count(&self.channel, &self.queue).await?;
+            self.consumer_count().await?;
         }
         Ok(())
+    }
+
+    /// Makes a round trip on the channel. Returns the number of consumers, or zero if the broker does not reveal it.
+    async fn consumer_count(&self) -> lapin::Result<u32> {
+        if self.can_declare {
+            return consumer_count(&self.channel, &self.queue).await;
+        }
+        self.channel.basic_qos(self.prefetch, BasicQosOptions::default()).await.map(|()| 0)
     }
 
     /// Closes the connection, which removes the consumer and requeues its messages in one step.

@@ -18,6 +18,8 @@ mod properties;
 mod routing;
 #[cfg(feature = "subscriber")]
 mod subscriber;
+#[cfg(feature = "subscriber")]
+mod subscriber_faults;
 #[cfg(feature = "tls")]
 mod tls;
 mod topology;

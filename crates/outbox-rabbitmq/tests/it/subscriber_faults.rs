@@ -1,0 +1,61 @@
+//! The permissions that the subscriber needs.
+
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::thread;
+
+use outbox_core::Subscriber;
+use outbox_rabbitmq::{RabbitMqSubscriber, RabbitMqSubscriberConfig};
+use outbox_testkit::publisher_suite::PATIENCE;
+use outbox_testkit::services::rabbitmq::RabbitMq;
+use outbox_testkit::services::require;
+
+use crate::fixture::{Broker, Kind, events, publish};
+
+/// Forwards one connection and clears the passive flag of `queue.declare`. Any version of the broker then requires the
+/// `configure` permission, as 4.2.6 and 4.3.0 do.
+fn forward_without_passive_flag(listener: &TcpListener, port: u16) -> io::Result<()> {
+    let (mut client, mut server) = (listener.accept()?.0, TcpStream::connect(("127.0.0.1", port))?);
+    let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
+    thread::spawn(move || io::copy(&mut from, &mut to));
+    let mut protocol = [0; 8];
+    client.read_exact(&mut protocol)?;
+    server.write_all(&protocol)?;
+    loop {
+        let mut frame = vec![0_u8; 7];
+        client.read_exact(&mut frame)?;
+        let size = u32::from_be_bytes(frame[3..].try_into().unwrap());
+        frame.resize(8 + usize::try_from(size).unwrap(), 0);
+        client.read_exact(&mut frame[7..])?;
+        if frame[7..].starts_with(&[0, 50, 0, 10]) {
+            let flags = 14 + usize::from(frame[13]);
+            frame[flags] &= !1;
+        }
+        server.write_all(&frame)?;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscriber_needs_only_read_permission_on_private_broker() {
+    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
+    tokio::task::block_in_place(|| {
+        node.ctl(&["add_user", "reader", "hunter2"]).unwrap();
+        node.ctl(&["set_permissions", "-p", "/", "reader", "^$", "^$", ".*"]).unwrap();
+    });
+    for kind in Kind::ALL {
+        let broker = Broker::bound(&node.url(), kind).await;
+        assert!(publish(&broker.publisher(), &events(2)).await.iter().all(Result::is_ok));
+        let (listener, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), node.port());
+        let url = format!("amqp://reader:hunter2@{}", listener.local_addr().unwrap());
+        thread::spawn(move || forward_without_passive_flag(&listener, port));
+        // The second message arrives only if the first was acknowledged.
+        let config = RabbitMqSubscriberConfig::new(url, &broker.queue).with_prefetch(1);
+        let mut subscriber = RabbitMqSubscriber::connect(config).unwrap();
+        for _ in 0..2 {
+            let receiving = async { while subscriber.receive(9).await.unwrap().is_empty() {} };
+            tokio::time::timeout(PATIENCE, receiving).await.unwrap();
+            subscriber.acknowledge().await.unwrap();
+        }
+        subscriber.close().await;
+    }
+}
