@@ -19,7 +19,7 @@ pub fn decode(format: &Format, attributes: BTreeMap<&str, &str>, body: &str) -> 
     format.read(headers, body.into(), CLOUDEVENTS_PREFIX)
 }
 
-/// Returns the headers and body that [`decode`] reads. An attribute that the relay cannot have encoded is left as it is,
+/// Returns the headers and body that [`decode`] reads. An attribute that the relay cannot have encoded is unchanged,
 /// because the message may come from another producer.
 ///
 /// # Errors

@@ -98,7 +98,7 @@ impl Api<'_> {
                 "filter_subject": filter_subject.as_deref().unwrap_or_default(),
             });
             if self.config.start_from_now {
-                // Unlike the policy `new`, this records the start, which a replay needs until the first acknowledgement.
+                // Unlike the policy `new`, this records the start, which a replay needs as its lower bound.
                 settings["opt_start_seq"] = Value::from(self.last_sequence().await? + 1);
                 settings["deliver_policy"] = json!("by_start_sequence");
             }

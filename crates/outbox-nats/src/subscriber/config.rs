@@ -66,7 +66,7 @@ impl NatsSubscriberConfig {
         self
     }
 
-    /// Starts a new consumer after the messages that exist at the first receive. An existing consumer keeps its position.
+    /// Starts a new consumer after the messages that exist at the first receive. An existing one keeps its position.
     #[must_use]
     pub const fn with_start_from_now(mut self) -> Self {
         self.start_from_now = true;

@@ -26,8 +26,8 @@ use crate::connection::{Connection, Endpoint};
 ///
 /// # Setup
 /// `receive` fails until the stream exists, unless it starts from now, which creates it. A missing group is created
-/// at the beginning of the stream, or at its end with [`RedisSubscriberConfig::with_start_from_now`]. The user needs the
-/// commands `PING`, `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`, and `SELECT` for a database other than 0.
+/// at the beginning of the stream, or at its end with [`RedisSubscriberConfig::with_start_from_now`]. The user needs
+/// the commands `PING`, `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`, and `SELECT` for a database other than 0.
 ///
 /// # Trimming
 /// Acknowledging an entry does not delete it. An entry that is trimmed before it is read is lost without an error. One
