@@ -4,7 +4,8 @@ use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
 
-use outbox_core::Subscriber;
+use lapin::types::AMQPValue;
+use outbox_core::{Delivery, Subscriber};
 use outbox_rabbitmq::{RabbitMqSubscriber, RabbitMqSubscriberConfig};
 use outbox_testkit::publisher_suite::PATIENCE;
 use outbox_testkit::services::rabbitmq::RabbitMq;
@@ -43,19 +44,35 @@ async fn subscriber_needs_only_read_permission_on_private_broker() {
         node.ctl(&["set_permissions", "-p", "/", "reader", "^$", "^$", ".*"]).unwrap();
     });
     for kind in Kind::ALL {
-        let broker = Broker::bound(&node.url(), kind).await;
+        let broker = Broker::bare(&node.url()).await;
+        broker.declare_exchange(&[]).await;
+        broker.declare_queue(kind, &[("x-single-active-consumer", AMQPValue::Boolean(true))]).await;
+        broker.bind("#").await;
         assert!(publish(&broker.publisher(), &events(2)).await.iter().all(Result::is_ok));
-        let (listener, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), node.port());
-        let url = format!("amqp://reader:hunter2@{}", listener.local_addr().unwrap());
-        thread::spawn(move || forward_without_passive_flag(&listener, port));
-        // The second message arrives only if the first was acknowledged.
-        let config = RabbitMqSubscriberConfig::new(url, &broker.queue).with_prefetch(1);
-        let mut subscriber = RabbitMqSubscriber::connect(config).unwrap();
-        for _ in 0..2 {
-            let receiving = async { while subscriber.receive(9).await.unwrap().is_empty() {} };
-            tokio::time::timeout(PATIENCE, receiving).await.unwrap();
-            subscriber.acknowledge().await.unwrap();
-        }
-        subscriber.close().await;
+        let subscriber = || {
+            let (listener, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), node.port());
+            let url = format!("amqp://reader:hunter2@{}", listener.local_addr().unwrap());
+            thread::spawn(move || forward_without_passive_flag(&listener, port));
+            RabbitMqSubscriber::connect(RabbitMqSubscriberConfig::new(url, &broker.queue).with_prefetch(1)).unwrap()
+        };
+        let (mut active, mut standby) = (subscriber(), subscriber());
+        let first = next_batch(&mut active).await;
+        assert!(standby.receive(9).await.unwrap().is_empty());
+        active.close().await;
+        assert_eq!(next_batch(&mut standby).await, first, "the takeover leaves no gap");
+        standby.acknowledge().await.unwrap();
+        assert_ne!(next_batch(&mut standby).await, first);
+        standby.close().await;
     }
+}
+
+async fn next_batch(subscriber: &mut RabbitMqSubscriber) -> Vec<Delivery> {
+    let mut batch = Vec::new();
+    let receiving = async {
+        while batch.is_empty() {
+            batch = subscriber.receive(9).await.unwrap();
+        }
+    };
+    tokio::time::timeout(PATIENCE, receiving).await.unwrap();
+    batch
 }
