@@ -17,6 +17,7 @@ const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
 /// |---|---|
 /// | returns `Ok` | the transaction commits and the event leaves the queue |
 /// | returns an error, panics or times out | rolled back; retried after a backoff, then dead-lettered |
+/// | returns the `sqlx` error of a serialization failure or deadlock | rolled back; repeated up to 5 times before it uses an attempt |
 /// | returns the `sqlx` error of a database outage | rolled back; retried without using an attempt |
 /// | returns a [`PublishError`](outbox_core::PublishError) | rolled back; `Rejected` dead-letters at once, and `Unavailable` pauses all events without using an attempt |
 ///

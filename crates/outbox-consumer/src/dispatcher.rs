@@ -1,7 +1,6 @@
 //! The [`Publisher`] through which the relay calls the handlers, each in a transaction.
 
 use std::borrow::Cow;
-use std::error::Error;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -9,93 +8,135 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
-use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt};
+use outbox_core::{
+    Backoff, Capabilities, Delivery, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
+};
 use outbox_pg::Outbox;
-use outbox_pg::inbox::LocalQueue;
+use outbox_pg::inbox::{HandlerPool, LocalQueue};
 use outbox_relay::HandlerError;
-use sqlx::{AssertSqlSafe, Connection as _, PgPool};
-use tokio::time::timeout;
+use sqlx::PgTransaction;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 
+use crate::admission::Admission;
 use crate::context::Context;
-use crate::handler::Handlers;
+use crate::failure::{classify, is_conflict, outage, unavailable};
+use crate::handler::{Erased, Handlers};
 
-/// SQLSTATE prefixes that mean an outage: a failed connection, a full disk, too many connections, a shutdown, and a
-/// read-only server after a failover. Other codes of these classes can be caused by one statement.
-const OUTAGE_STATES: [&str; 5] = ["0800", "53100", "53300", "57P", "25006"];
+/// How often a transaction is repeated after a conflict before that uses an attempt.
+const CONFLICT_RETRIES: u32 = 5;
+const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
+
+/// No repetition starts later than this, so that the last one still ends within the route's timeout.
+const CONFLICT_WINDOW: Duration = Duration::from_secs(5);
+
+/// The statements that the consumer runs in a handler's transaction.
+pub(crate) struct Statements {
+    pub(crate) queue: LocalQueue,
+    pub(crate) outbox: Arc<Outbox>,
+}
 
 pub(crate) struct Dispatcher<S> {
     pub(crate) handlers: Handlers<S>,
     pub(crate) state: Arc<S>,
-    pub(crate) pool: PgPool,
-    pub(crate) queue: LocalQueue,
-    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) pool: Arc<HandlerPool>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) named: Statements,
+    /// For connections through a transaction pooler.
+    pub(crate) unnamed: Statements,
     pub(crate) concurrency: usize,
     pub(crate) timeout: Duration,
 }
 
 impl<S: Send + Sync + 'static> Dispatcher<S> {
     async fn handle(&self, event: &Envelope) -> Outcome {
-        let failed = |detail: String| PublishError::new(ErrorKind::Failed, detail);
-        // Only another version of the consumer queues such an event. It may get the event after a rolling update.
-        let handler = self.handlers.get(&event.aggregate_type, &event.event_type);
-        let handler =
-            handler.ok_or_else(|| failed("this version of the consumer has no handler for the event".to_owned()))?;
-        let begin =
-            include_str!("handler_begin.sql").replace("{limit_ms}", &(2 * self.timeout).as_millis().to_string());
-        let tx = self.pool.begin_with(AssertSqlSafe(begin)).await.map_err(|error| unavailable(&error))?;
-        let mut cx =
-            Context { tx, event: event.clone(), outbox: Arc::clone(&self.outbox), state: Arc::clone(&self.state) };
+        let Some(handler) = self.handlers.get(&event.aggregate_type, &event.event_type) else {
+            return if LocalQueue::is_redriven_message(event) {
+                Box::pin(self.decode_again(event)).await
+            } else {
+                Box::pin(self.wait_for_handler(event)).await
+            };
+        };
+        let (started, mut conflicts) = (Instant::now(), 0);
+        loop {
+            let (tx, host) = self.pool.begin().await.map_err(unavailable)?;
+            let statements = if host.is_pooled() { &self.unnamed } else { &self.named };
+            let error = match self.call(handler, event, tx, statements).await {
+                Ok(receipt) => return Ok(receipt),
+                Err(error) => error,
+            };
+            if outage(&error).is_some() {
+                host.report_outage();
+            }
+            conflicts += 1;
+            if !is_conflict(&error) || conflicts > CONFLICT_RETRIES || started.elapsed() > CONFLICT_WINDOW {
+                return Err(classify(error));
+            }
+            sleep(CONFLICT_BACKOFF.jittered(conflicts, fastrand::f64())).await;
+        }
+    }
+
+    async fn call(
+        &self,
+        handler: &Erased<S>,
+        event: &Envelope,
+        tx: PgTransaction<'static>,
+        Statements { queue, outbox }: &Statements,
+    ) -> Result<Receipt, HandlerError> {
+        let failed = |detail: String| Err(PublishError::new(ErrorKind::Failed, detail).into());
+        let mut cx = Context { tx, event: event.clone(), outbox: Arc::clone(outbox), state: Arc::clone(&self.state) };
         let call = async {
-            let undecodable =
-                |error: outbox_core::wire::Unreadable| PublishError::new(ErrorKind::Rejected, error.to_string());
-            handler(&mut cx).map_err(undecodable)?.await.map_err(classify)
+            handler(&mut cx).map_err(|error| PublishError::new(ErrorKind::Rejected, error.to_string()))?.await
         };
         match timeout(self.timeout, AssertUnwindSafe(call).catch_unwind()).await {
             Ok(Ok(handled)) => handled?,
             Ok(Err(panic)) => {
                 let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
-                return Err(failed(format!("the handler panicked: {}", text.unwrap_or("no message"))));
+                return failed(format!("the handler panicked: {}", text.unwrap_or("no message")));
             }
-            Err(_) => return Err(failed(format!("the handler did not return within {:?}", self.timeout))),
+            Err(_) => return failed(format!("the handler did not return within {:?}", self.timeout)),
         }
         // This statement also fails if the handler ignored an SQL error, after which COMMIT would silently roll back.
-        if !self.queue.complete(&mut cx.tx, event).await.map_err(|error| classify(error.into()))? {
+        if !queue.complete(&mut cx.tx, event).await? {
             return Ok(Receipt::duplicate());
         }
         // If the response is lost, the retry finds that the event is gone.
-        cx.tx.commit().await.map_err(|error| classify(error.into()))?;
+        cx.tx.commit().await?;
         Ok(Receipt::confirmed())
     }
-}
 
-/// An outage of the database uses no attempt. Any other error uses one, unless the handler classified it.
-fn classify(error: HandlerError) -> PublishError {
-    let error = match error.downcast::<PublishError>() {
-        Ok(classified) => return *classified,
-        Err(error) => error,
-    };
-    let causes = || std::iter::successors(Some(&*error as &(dyn Error + 'static)), |&error| error.source());
-    let is_outage = |error: &&sqlx::Error| match error {
-        sqlx::Error::Database(error) => {
-            error.code().is_some_and(|code| OUTAGE_STATES.iter().any(|state| code.starts_with(state)))
-        }
-        other => matches!(
-            other,
-            sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::PoolTimedOut | sqlx::Error::PoolClosed
-        ),
-    };
-    if let Some(outage) = causes().filter_map(|cause| cause.downcast_ref::<sqlx::Error>()).find(is_outage) {
-        return unavailable(outage);
+    /// Holds an event that only another version handles, for as long as that version may still take it over.
+    async fn wait_for_handler(&self, event: &Envelope) -> Outcome {
+        let mut conn = self.pool.acquire().await.map_err(unavailable)?;
+        let recorded = self.admission.recorded(&mut conn).await.map_err(unavailable)?;
+        let names = (&*event.aggregate_type, &*event.event_type);
+        let (kind, detail) = match recorded.iter().find(|known| (&*known.aggregate_type, &*known.event_type) == names) {
+            _ if self.admission.is_retired(names) => (ErrorKind::Rejected, "the event's handler is retired"),
+            Some(known) if known.is_live => (
+                ErrorKind::Misconfigured,
+                "waiting for a version of the consumer that has the handler; finish the deploy",
+            ),
+            Some(_) => (
+                ErrorKind::Rejected,
+                "no running version of the consumer has the handler; restore it and redrive, or `retire` the type",
+            ),
+            None => (ErrorKind::Failed, "this version of the consumer has no handler for the event"),
+        };
+        Err(PublishError::new(kind, detail).with_topic(self.topic(event)))
     }
-    let detail = causes().map(ToString::to_string).fold("the handler failed".to_owned(), |text, cause| {
-        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-    });
-    PublishError::new(ErrorKind::Failed, detail)
-}
 
-fn unavailable(error: &sqlx::Error) -> PublishError {
-    PublishError::new(ErrorKind::Unavailable, format!("the handlers' database is unavailable: {error}"))
+    /// Decodes a redriven message. Its aggregate is unknown until then, so all earlier ones are decoded first.
+    async fn decode_again(&self, event: &Envelope) -> Outcome {
+        loop {
+            let mut conn = self.pool.acquire().await.map_err(unavailable)?;
+            let recorded = self.admission.recorded(&mut conn).await.map_err(unavailable)?;
+            let decode = |message| self.admission.admit(Delivery::Undecodable(message), &recorded);
+            let has_more = self.unnamed.queue.decode_redriven(&mut conn, event, decode).await.map_err(unavailable)?;
+            if !has_more {
+                return Ok(Receipt::confirmed());
+            }
+        }
+    }
 }
 
 #[async_trait]
@@ -110,7 +151,11 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        Cow::Borrowed(&event.event_type)
+        match self.handlers.get(&event.aggregate_type, &event.event_type) {
+            Some(_) => Cow::Borrowed(&event.event_type),
+            // Waiting for a handler must not hold back the same event type of other aggregate types.
+            None => Cow::Owned(format!("{}/{}", event.aggregate_type, event.event_type)),
+        }
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
@@ -124,8 +169,7 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        let ping = async { self.pool.acquire().await?.ping().await };
-        Box::pin(ping).await.map_err(|error| unavailable(&error))
+        self.pool.begin().await.map_err(unavailable)?.0.rollback().await.map_err(unavailable)
     }
 
     async fn close(&self) {}

@@ -31,7 +31,8 @@ where
 }
 
 /// Decodes the context's event and starts its handler.
-type Erased<S> = dyn for<'a> Fn(&'a mut Context<S>) -> Result<BoxFuture<'a, HandlerResult>, Unreadable> + Send + Sync;
+pub(crate) type Erased<S> =
+    dyn for<'a> Fn(&'a mut Context<S>) -> Result<BoxFuture<'a, HandlerResult>, Unreadable> + Send + Sync;
 
 /// The handlers by aggregate type, then by event type.
 pub(crate) struct Handlers<S>(HashMap<&'static str, HashMap<&'static str, Box<Erased<S>>>>);

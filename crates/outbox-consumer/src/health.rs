@@ -6,6 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use outbox_relay::PgRelayHealth;
 
+use crate::skipped::{SkippedType, SkippedTypes};
+
 const STARTING: &str = "not receiving yet";
 
 /// Counts of messages since the consumer started.
@@ -26,16 +28,18 @@ pub struct ConsumerHealth {
     name: Arc<str>,
     relay: PgRelayHealth,
     counters: Arc<ConsumerCounters>,
+    skipped: SkippedTypes,
     /// Why no events are being received.
     intake: Arc<Mutex<Option<String>>>,
 }
 
 impl ConsumerHealth {
-    pub(crate) fn new(name: &str, relay: PgRelayHealth) -> Self {
+    pub(crate) fn new(name: &str, relay: PgRelayHealth, skipped: SkippedTypes) -> Self {
         Self {
             name: name.into(),
             relay,
             counters: Arc::default(),
+            skipped,
             intake: Arc::new(Mutex::new(Some(STARTING.to_owned()))),
         }
     }
@@ -63,6 +67,12 @@ impl ConsumerHealth {
     #[must_use]
     pub fn counters(&self) -> &ConsumerCounters {
         &self.counters
+    }
+
+    /// Returns the first 1,000 types of which this replica has skipped events.
+    #[must_use]
+    pub fn skipped_types(&self) -> Vec<SkippedType> {
+        self.skipped.list()
     }
 
     /// Returns the health of the relay that calls the handlers. It counts a handled event as published.

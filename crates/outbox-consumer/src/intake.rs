@@ -1,15 +1,16 @@
 //! Moves messages from the broker to the local queue: receive, store, acknowledge.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use outbox_core::{Backoff, Delivery, StoreError, Subscriber, TypeNames};
-use outbox_pg::PgConfig;
-use outbox_pg::inbox::LocalQueue;
+use outbox_core::{Backoff, Delivery, StoreError, Subscriber};
+use outbox_pg::inbox::{HandledType, HandlerPool, LocalQueue};
 use sqlx::PgConnection;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::admission::Admission;
 use crate::health::ConsumerHealth;
 
 const BATCH: u64 = 500;
@@ -30,7 +31,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Intake {
     subscriber: Box<dyn Subscriber>,
-    handled: Vec<TypeNames>,
+    admission: Arc<Admission>,
     max_backlog: u64,
     /// How many more events fit, as of the last count. Handling only ever adds to it.
     room: u64,
@@ -41,7 +42,7 @@ pub(crate) struct Intake {
 /// The local queue and a connection to it.
 #[derive(Debug)]
 pub(crate) struct Store {
-    pub(crate) database: PgConfig,
+    pub(crate) pool: Arc<HandlerPool>,
     pub(crate) queue: LocalQueue,
     pub(crate) connection: Option<PgConnection>,
 }
@@ -49,12 +50,12 @@ pub(crate) struct Store {
 impl Intake {
     pub(crate) fn new(
         subscriber: Box<dyn Subscriber>,
-        handled: Vec<TypeNames>,
+        admission: Arc<Admission>,
         max_backlog: u64,
         store: Store,
         health: ConsumerHealth,
     ) -> Self {
-        Self { subscriber, handled, max_backlog, room: 0, store, health }
+        Self { subscriber, admission, max_backlog, room: 0, store, health }
     }
 
     /// Runs until `stop`. Whatever was not acknowledged by then is delivered again.
@@ -84,7 +85,7 @@ impl Intake {
         let started = Instant::now();
         while self.room == 0 {
             let limit = self.max_backlog;
-            self.room = limit - self.store.call(Call::Count(limit)).await?;
+            self.room = limit - self.store.count(limit).await?;
             // Count less often by waiting for more than a few free places, unless they are all there is.
             if self.room < BATCH.min(limit.div_ceil(2)) {
                 sleep(FULL_INTERVAL).await;
@@ -99,25 +100,20 @@ impl Intake {
 
     /// Stores a batch, however long that takes, and then acknowledges it. Receiving anything else first could store an
     /// aggregate's later events before these.
-    async fn accept(&mut self, mut batch: Vec<Delivery>) -> Result<(), String> {
+    async fn accept(&mut self, batch: Vec<Delivery>) -> Result<(), String> {
         let (counters, received) = (self.health.counters(), batch.len() as u64);
-        batch.retain(|delivery| match delivery {
-            Delivery::Event(event) => self.handled.contains(&(&event.aggregate_type, &event.event_type)),
-            Delivery::Undecodable(_) => true,
-        });
-        let (mut stored, mut failures) = (0, 0);
-        while !batch.is_empty() {
-            match self.store.call(Call::Store(&batch)).await {
-                Ok(count) => {
-                    stored = count;
-                    break;
-                }
-                // The first failure is usually a connection that was closed while idle.
-                Err(problem) if failures > 0 => self.health.report(Some(problem)),
-                Err(_) => {}
-            }
-            failures += 1;
-            sleep(RETRY_BACKOFF.jittered(failures, fastrand::f64())).await;
+        let (mut recorded, mut stored, mut failures) = (Vec::new(), 0, 0);
+        while !batch.iter().all(|delivery| self.admission.handles(delivery))
+            && let Err(problem) = self.store.recorded(&self.admission).await.map(|types| recorded = types)
+        {
+            back_off(&self.health, &mut failures, problem).await;
+        }
+        let batch: Vec<_> =
+            batch.into_iter().filter_map(|delivery| self.admission.admit(delivery, &recorded)).collect();
+        while !batch.is_empty()
+            && let Err(problem) = self.store.insert(&batch).await.map(|count| stored = count)
+        {
+            back_off(&self.health, &mut failures, problem).await;
         }
         self.room = self.room.saturating_sub(batch.len() as u64);
         counters.duplicates.fetch_add(batch.len() as u64 - stored, Relaxed);
@@ -127,29 +123,42 @@ impl Intake {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Call<'a> {
-    Count(u64),
-    Store(&'a [Delivery]),
+async fn back_off(health: &ConsumerHealth, failures: &mut u32, problem: String) {
+    // The first failure is usually a connection that was closed while idle.
+    if *failures > 0 {
+        health.report(Some(problem));
+    }
+    *failures += 1;
+    sleep(RETRY_BACKOFF.jittered(*failures, fastrand::f64())).await;
 }
 
+/// Each call keeps the connection only if it succeeds.
 impl Store {
-    /// Runs a call, and keeps the connection only if it succeeds.
-    async fn call(&mut self, call: Call<'_>) -> Result<u64, String> {
-        let run = async {
-            let mut connection = match self.connection.take() {
-                Some(connection) => connection,
-                None => self.database.connect().await?,
-            };
-            let count = match call {
-                Call::Count(limit) => self.queue.count(&mut connection, limit).await?,
-                Call::Store(batch) => self.queue.store(&mut connection, batch).await?,
-            };
-            self.connection = Some(connection);
-            Ok::<_, StoreError>(count)
-        };
-        let result = timeout(DATABASE_TIMEOUT, Box::pin(run)).await;
-        let result = result.map_err(|_| format!("database: no response within {DATABASE_TIMEOUT:?}"))?;
-        result.map_err(|error| format!("database: {error}"))
+    async fn count(&mut self, limit: u64) -> Result<u64, String> {
+        let mut connection = self.take_connection().await?;
+        bounded(self.queue.count(&mut connection, limit)).await.inspect(|_| self.connection = Some(connection))
     }
+
+    async fn recorded(&mut self, admission: &Admission) -> Result<Vec<HandledType>, String> {
+        let mut connection = self.take_connection().await?;
+        bounded(admission.recorded(&mut connection)).await.inspect(|_| self.connection = Some(connection))
+    }
+
+    async fn insert(&mut self, batch: &[Delivery]) -> Result<u64, String> {
+        let mut connection = self.take_connection().await?;
+        bounded(self.queue.store(&mut connection, batch)).await.inspect(|_| self.connection = Some(connection))
+    }
+
+    async fn take_connection(&mut self) -> Result<PgConnection, String> {
+        match self.connection.take() {
+            Some(connection) => Ok(connection),
+            None => bounded(self.pool.connect()).await,
+        }
+    }
+}
+
+async fn bounded<T>(call: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
+    let result = timeout(DATABASE_TIMEOUT, Box::pin(call)).await;
+    let result = result.map_err(|_| format!("database: no response within {DATABASE_TIMEOUT:?}"))?;
+    result.map_err(|error| format!("database: {error}"))
 }

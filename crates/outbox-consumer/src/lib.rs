@@ -1,6 +1,6 @@
 //! Typed event handlers that are the same on every broker.
 //!
-//! A [`Consumer`] receives events from a [`Subscriber`](outbox_core::Subscriber), stores them once in a *local queue* in
+//! A [`Consumer`] receives events from a [`Subscriber`], stores them once in a *local queue* in
 //! your PostgreSQL database, and acknowledges them. An embedded relay then calls your handlers, each in a transaction.
 //!
 //! - A handler's database effects commit exactly once.
@@ -14,7 +14,7 @@
 //! ```no_run
 //! use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig};
 //!
-//! #[derive(serde::Serialize, serde::Deserialize, outbox_core::Event)]
+//! #[derive(serde::Deserialize, outbox_core::Event)]
 //! #[event(aggregate_type = "order", event_type = "order.placed")]
 //! struct OrderPlaced {
 //!     #[event(aggregate_id)]
@@ -43,18 +43,33 @@
 //! [`Context`] describes what a handler can do and how it fails, and [`ConsumerBuilder`] lists the settings. The manual's
 //! page is `docs/consuming.md`.
 
+mod admission;
 mod consumer;
 mod context;
+mod decoder;
 mod dispatcher;
+mod failure;
 mod handler;
 mod health;
 mod intake;
+mod skipped;
 mod upkeep;
 
+pub use bytes::Bytes;
 pub use consumer::Consumer;
 pub use consumer::builder::ConsumerBuilder;
 pub use context::Context;
+pub use decoder::MappingResult;
+pub use decoder::message::{Message, derived_id};
 pub use handler::{Handler, HandlerResult};
 pub use health::{ConsumerCounters, ConsumerHealth};
-pub use outbox_pg::{PgConfig, SchemaName};
-pub use outbox_relay::{HandlerError, OnDead, RouteConfig, RunError};
+pub use outbox_core::wire::{Format, Unreadable};
+pub use outbox_core::{
+    self, ConfigError, Decode, Envelope, ErrorKind, Errors, Event, EventId, Headers, NewEvent, Payload, PublishError,
+    Subscriber, TypeNames,
+};
+pub use outbox_pg::inbox::Inbox;
+pub use outbox_pg::{Outbox, PasswordSource, PgConfig, SchemaName};
+pub use outbox_relay::{HandlerError, OnDead, PgRelay, PgRelayHealth, RouteConfig, RunError};
+pub use skipped::SkippedType;
+pub use sqlx;

@@ -1,16 +1,20 @@
-//! Creates the consumer's tables, and deletes old entries from its inbox.
+//! Creates the consumer's tables, keeps its handled types recorded, and deletes old entries from its inbox.
 
 use std::convert::Infallible;
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_pg::inbox::Inbox;
-use outbox_pg::{PgConfig, migrate};
+use outbox_pg::inbox::{HandlerPool, Inbox};
+use outbox_pg::{SchemaName, migrate};
+use sqlx::Connection as _;
 use tokio::time::{sleep, timeout};
 
+use crate::admission::Admission;
 use crate::health::ConsumerHealth;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
 const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The timeout for preparing or purging. It covers the wait for another replica's migration.
@@ -21,29 +25,47 @@ type Failure = Box<dyn Error + Send + Sync>;
 #[derive(Debug)]
 pub(crate) struct Upkeep {
     pub(crate) name: String,
-    /// Its schema is the local queue's.
-    pub(crate) database: PgConfig,
+    pub(crate) pool: Arc<HandlerPool>,
+    pub(crate) schema: SchemaName,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) handler_wait: Duration,
     pub(crate) inbox: Inbox,
     pub(crate) migrates: bool,
     pub(crate) retention: Option<Duration>,
 }
 
 impl Upkeep {
-    /// Returns once the tables exist, retrying through outages.
+    /// Returns once the tables exist and the handled types are recorded, retrying through outages.
     pub(crate) async fn prepare(&self, health: &ConsumerHealth) {
         let prepare = || async {
-            let mut connection = self.database.connect().await?;
-            // A newer replica may have migrated already, which `up` would refuse.
-            if !migrate::status(&mut connection, &self.database.schema).await?.is_current() {
-                migrate::up(&mut connection, &self.database.schema).await?;
+            let mut connection = self.pool.connect().await?;
+            if self.migrates {
+                // A newer replica may have migrated already, which `up` would refuse.
+                if !migrate::status(&mut connection, &self.schema).await?.is_current() {
+                    migrate::up(&mut connection, &self.schema).await?;
+                }
+                self.inbox.create(&mut connection).await?;
             }
-            Ok(self.inbox.create(&mut connection).await?)
+            Ok(self.admission.announce(&mut connection, self.migrates).await?)
         };
-        while self.migrates
-            && let Err(error) = attempt(prepare()).await
-        {
+        while let Err(error) = attempt(prepare()).await {
             health.report(Some(format!("creating the consumer's tables: {error}")));
             sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Tells the other replicas that these handlers are still running.
+    pub(crate) async fn announce(&self) -> Infallible {
+        loop {
+            sleep((self.handler_wait / 4).min(ANNOUNCE_INTERVAL)).await;
+            let announce = async {
+                let mut connection = self.pool.connect().await?;
+                self.admission.announce(&mut connection, false).await?;
+                Ok(connection.close().await?)
+            };
+            if let Err(error) = attempt(announce).await {
+                tracing::warn!(error, "failed to record the handled types; retrying");
+            }
         }
     }
 
@@ -52,7 +74,7 @@ impl Upkeep {
         loop {
             if let Some(retention) = self.retention {
                 let purge = async {
-                    Ok(self.inbox.purge_consumer(&mut self.database.connect().await?, &self.name, retention).await?)
+                    Ok(self.inbox.purge_consumer(&mut self.pool.connect().await?, &self.name, retention).await?)
                 };
                 match attempt(purge).await {
                     Ok(entries) => tracing::debug!(entries, "purged the inbox"),

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use outbox_fixtures::subscription::Subscription;
 use outbox_testkit::proxy::FaultProxy;
+use outbox_testkit::services::postgres::{Mode, Pooler};
+use outbox_testkit::services::require;
 use tokio::process::Command;
 use tokio::time::Instant;
 
@@ -24,10 +26,30 @@ pub(super) const MISPLACED: &str =
     "SELECT count(*) FROM (SELECT version, row_number() OVER (PARTITION BY account ORDER BY place) AS n
                                                 FROM ledger) AS placed WHERE version <> n";
 
-async fn ledger_is_exact(broker: &str) {
+/// How the consumers reach their database.
+#[derive(PartialEq)]
+enum Access {
+    Direct,
+    Pooler,
+    /// A primary that crashes, and its synchronous standby.
+    Failover,
+}
+
+async fn ledger_is_exact(broker: &str, access: Access) {
     let direct = Subscription::provision(broker).await;
     let source = Database::shared("chaos_source").await;
-    let sink = Database::shared("chaos_sink").await;
+    let mut sink = if access == Access::Direct { Database::shared("chaos_sink").await } else { Database::own().await };
+    let (primary, mut sink_url) = (sink.authority(), sink.url());
+    let pooler = (access == Access::Pooler).then(|| require("pgbouncer", Pooler::start(&primary, &|_| {})));
+    let mut standby = (access == Access::Failover).then(|| sink.server().start_standby(&primary).unwrap());
+    if let Some(pooler) = &pooler {
+        sink_url = pooler.url_of("postgres");
+    }
+    if let Some(standby) = &standby {
+        sink.psql("ALTER SYSTEM SET synchronous_standby_names = '*'");
+        sink.psql("SELECT pg_reload_conf()");
+        sink_url = sink_url.replace(&primary, &format!("{primary},127.0.0.1:{}", standby.port()));
+    }
     let config = RelayConfig::new(&source.url());
     source.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
     sink.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
@@ -44,7 +66,7 @@ async fn ledger_is_exact(broker: &str) {
     .with_short_lease();
     let consumer = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
-        command.args([&sink.url(), broker, &url, &name]).kill_on_drop(true).spawn().unwrap()
+        command.args([&sink_url, broker, &url, &name]).kill_on_drop(true).spawn().unwrap()
     };
     let (mut consumers, mut relays) =
         (vec![consumer(), consumer()], vec![config.start_with(&[]).await, config.start_with(&[]).await]);
@@ -62,6 +84,15 @@ async fn ledger_is_exact(broker: &str) {
             (Instant::now() + seconds(if is_full() { 90 } else { 10 }), fastrand::Rng::with_seed(SEED));
         for step in (0..).take_while(|step| *step < 6 || Instant::now() < end) {
             pass(Duration::from_millis(rng.u64(500..2_000))).await;
+            if let Some(standby) = standby.take_if(|_| step == 5) {
+                let handled = "SELECT count(*) FROM ledger";
+                until(seconds(60), "the primary has a ledger", async || sink.number(handled).await > 0).await;
+                sink.server().stop(Mode::Immediate).unwrap();
+                standby.promote().unwrap();
+                drop(sink.replace_server(standby));
+                let before = sink.number(handled).await;
+                until(seconds(60), "the same consumers resume", async || sink.number(handled).await > before).await;
+            }
             match step % 3 {
                 0 => proxy.cut(),
                 1 => {
@@ -88,21 +119,31 @@ async fn ledger_is_exact(broker: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_rabbitmq() {
-    Box::pin(ledger_is_exact("rabbitmq")).await;
+    Box::pin(ledger_is_exact("rabbitmq", Access::Direct)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_nats() {
-    Box::pin(ledger_is_exact("nats")).await;
+    Box::pin(ledger_is_exact("nats", Access::Direct)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_redis() {
-    Box::pin(ledger_is_exact("redis")).await;
+    Box::pin(ledger_is_exact("redis", Access::Direct)).await;
 }
 
 /// Kafka clients use the proxy only to bootstrap, so here only the processes fail.
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_kafka() {
-    Box::pin(ledger_is_exact("kafka")).await;
+    Box::pin(ledger_is_exact("kafka", Access::Direct)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_nats_behind_a_pooler() {
+    Box::pin(ledger_is_exact("nats", Access::Pooler)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_nats_through_a_database_failover() {
+    Box::pin(ledger_is_exact("nats", Access::Failover)).await;
 }

@@ -2,6 +2,7 @@
 
 mod chaos;
 mod conformance;
+mod deploys;
 mod handlers;
 mod moving;
 mod python;

@@ -15,7 +15,7 @@ use super::fixture::{Fixture, Published, TIMEOUT};
 use crate::fixtures::deadline::{pass, until, within};
 use crate::fixtures::destination::header;
 
-const SCHEMA: &str = "CREATE TABLE outboxevent (
+pub(super) const SCHEMA: &str = "CREATE TABLE outboxevent (
     id uuid PRIMARY KEY, aggregatetype text NOT NULL, aggregateid text NOT NULL, type text NOT NULL, payload jsonb)";
 
 const INSERT: &str = "INSERT INTO outboxevent

@@ -181,7 +181,11 @@ pub(super) static NEEDS: &[Need] = &[
         key: "pgbouncer",
         source: Source::Tool(&[], || install::pgbouncer(&progress).map(drop)),
         prerequisite: "PgBouncer or apt-get",
-        tests: Scope(&[(LAUNCHERS, "*pooler*"), (END_TO_END, "*pooler* ownership::crash_detection::*")]),
+        tests: Scope(&[
+            (LAUNCHERS, "*pooler*"),
+            (CONSUMER, "*pooler*"),
+            (END_TO_END, "*pooler* ownership::crash_detection::*"),
+        ]),
     },
     Need {
         key: "faketime",
@@ -212,6 +216,7 @@ pub(super) static NEEDS: &[Need] = &[
         source: Source::Tool(&["python3"], || install::cloudevents_sdk(&progress).map(drop)),
         prerequisite: PYTHON,
         tests: Scope(&[
+            (CONSUMER, "*python_sdk*"),
             ("outbox-core::it", "independent_reader::*"),
             ("outbox-rabbitmq::it", "cloudevents::*"),
             (END_TO_END, "brokers::formats::*"),

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ConfigError, Decode, Errors, Subscriber, TypeNames};
-use outbox_pg::inbox::{DEFAULT_RETENTION, Inbox, LocalQueue, MIN_RETENTION};
+use outbox_pg::inbox::{DEFAULT_RETENTION, HandledTypes, HandlerPool, Inbox, LocalQueue, MIN_RETENTION};
 use outbox_pg::{Outbox, PgConfig, SchemaName};
 use outbox_relay::{PgRelay, RouteConfig};
 use sqlx::PgPool;
-use sqlx::postgres::PgPoolOptions;
 
 use super::Consumer;
-use crate::dispatcher::Dispatcher;
+use crate::admission::Admission;
+use crate::decoder::message::Message;
+use crate::decoder::{Decoder, Mapping, MappingResult};
+use crate::dispatcher::{Dispatcher, Statements};
 use crate::handler::{Handler, Handlers};
 use crate::health::ConsumerHealth;
 use crate::intake::{Intake, Store};
@@ -21,8 +23,8 @@ use crate::upkeep::Upkeep;
 /// Leaves room for `consumer_` in a schema name.
 const MAX_NAME_BYTES: usize = 50;
 
-/// How long a handler waits for a connection before the database counts as unavailable.
-const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit on the events that are read ahead and on those in flight. Handlers need far fewer than a broker does.
+const BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
 /// Added to the handler's timeout to get the route's. It covers getting a connection from any pool, and the commit.
 const TRANSACTION_MARGIN: Duration = Duration::from_secs(40);
@@ -35,6 +37,9 @@ pub struct ConsumerBuilder<S = ()> {
     state: S,
     handlers: Handlers<S>,
     repeated: Vec<TypeNames>,
+    retired: Vec<TypeNames>,
+    handler_wait: Duration,
+    mapping: Option<Mapping>,
     route: RouteConfig,
     pool: Option<PgPool>,
     inbox: Inbox,
@@ -48,13 +53,19 @@ pub struct ConsumerBuilder<S = ()> {
 impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     pub(crate) fn new(name: String, database: PgConfig, subscriber: Box<dyn Subscriber>, state: S) -> Self {
         Self {
-            route: RouteConfig::new(&name),
+            route: RouteConfig::new(&name)
+                .with_queue_bytes(BUFFER_BYTES)
+                .with_window_bytes(BUFFER_BYTES)
+                .with_max_batch_bytes(BUFFER_BYTES / 4),
             name,
             database,
             subscriber,
             state,
             handlers: Handlers::new(),
             repeated: Vec::new(),
+            retired: Vec::new(),
+            handler_wait: Duration::from_secs(300),
+            mapping: None,
             pool: None,
             inbox: Inbox::default(),
             concurrency: 8,
@@ -66,10 +77,34 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     }
 
     /// Registers `async fn(event: E, cx: &mut Context) -> HandlerResult` for the aggregate and event types of `E`. Events
-    /// that no handler has are acknowledged, skipped and counted.
+    /// that no version of the consumer has a handler for are acknowledged and [skipped](ConsumerHealth::skipped_types).
     #[must_use]
     pub fn on<E: Decode>(mut self, handler: impl for<'a> Handler<'a, E, S>) -> Self {
         self.repeated.extend(self.handlers.add(handler));
+        self
+    }
+
+    /// Declares that an earlier version's handler is gone for good. Its events are dead-lettered until no replica has
+    /// had the handler for the [handler wait](Self::with_handler_wait), and skipped from then on.
+    #[must_use]
+    pub fn retire(mut self, aggregate_type: &'static str, event_type: &'static str) -> Self {
+        self.retired.push((aggregate_type, event_type));
+        self
+    }
+
+    /// Sets how long events wait after the last replica with their handler has stopped, before they are dead-lettered.
+    /// From 1 s to 30 days; default 5 minutes. Below 2 minutes, give every version the same value.
+    #[must_use]
+    pub const fn with_handler_wait(mut self, wait: Duration) -> Self {
+        self.handler_wait = wait;
+        self
+    }
+
+    /// Turns messages that are not in the subscriber's format into events, on receipt and after a redrive. An event
+    /// without an ID gets one from the message's position in the broker; see also [`derived_id`](crate::derived_id).
+    #[must_use]
+    pub fn with_mapping(mut self, mapping: impl Fn(&Message) -> MappingResult + Send + Sync + 'static) -> Self {
+        self.mapping = Some(Box::new(mapping));
         self
     }
 
@@ -103,8 +138,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Runs the handlers on your own pool, which must lead to the same database. By default the consumer opens one, to
-    /// the first host of the connection string and without its password source.
+    /// Runs the handlers on your own pool, which must lead to the same database. By default the consumer opens one, which
+    /// follows a failover between the hosts of the connection string and uses its password source.
     #[must_use]
     pub fn with_pool(mut self, pool: PgPool) -> Self {
         self.pool = Some(pool);
@@ -143,21 +178,24 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         }
         let schema = SchemaName::new(format!("consumer_{}", self.name));
         let schema = schema.map_err(|error| vec![ConfigError::new("name", error.to_string())])?;
-        let outbox = Arc::new(Outbox::new(self.database.schema.clone()));
+        let outbox = Outbox::new(self.database.schema.clone());
         let database = self.database.with_schema(schema.clone());
-        let options = database.connect_options().map_err(|error| vec![error])?;
-        let pool = self.pool.unwrap_or_else(|| {
-            // A closed connection fails at BEGIN, before the handler runs, so a ping for each event is not needed.
-            let pool = PgPoolOptions::new().max_connections(self.concurrency).test_before_acquire(false);
-            pool.acquire_timeout(ACQUIRE_TIMEOUT).connect_lazy_with(options)
-        });
-        let (queue, handled) = (LocalQueue::new(&self.inbox, &self.name, schema), self.handlers.names());
+        let pool = HandlerPool::new(&database, self.pool, self.concurrency, 2 * self.timeout);
+        let pool = Arc::new(pool.map_err(|error| vec![error])?);
+        let queue = LocalQueue::new(&self.inbox, &self.name, schema.clone());
+        let decoder = Decoder { decoding: self.subscriber.decoding(), mapping: self.mapping };
+        let record = HandledTypes::new(schema.clone(), self.handler_wait);
+        let admission = Arc::new(Admission::new(self.handlers.names(), self.retired, record, decoder));
         let dispatcher = Dispatcher {
             handlers: self.handlers,
             state: Arc::new(self.state),
-            pool,
-            queue: queue.clone(),
-            outbox,
+            pool: Arc::clone(&pool),
+            admission: Arc::clone(&admission),
+            named: Statements { queue: queue.clone(), outbox: Arc::new(outbox.clone()) },
+            unnamed: Statements {
+                queue: queue.clone().without_named_statements(),
+                outbox: Arc::new(outbox.without_named_statements()),
+            },
             concurrency: self.concurrency as usize,
             timeout: self.timeout,
         };
@@ -165,20 +203,27 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             .route
             .with_filter(outbox_core::Filter::default())
             .with_publish_timeout(self.timeout + TRANSACTION_MARGIN);
-        let relay =
-            PgRelay::builder(database.clone()).with_name(&self.name).route(route, Arc::new(dispatcher)).build()?;
-        let health = ConsumerHealth::new(&self.name, relay.health());
-        let store = Store { database: database.clone(), queue, connection: None };
-        let intake = Intake::new(self.subscriber, handled, self.max_backlog, store, health.clone());
-        let upkeep =
-            Upkeep { name: self.name, database, inbox: self.inbox, migrates: self.migrates, retention: self.retention };
+        let relay = PgRelay::builder(database).with_name(&self.name).route(route, Arc::new(dispatcher)).build()?;
+        let health = ConsumerHealth::new(&self.name, relay.health(), admission.skipped.clone());
+        let store = Store { pool: Arc::clone(&pool), queue, connection: None };
+        let intake = Intake::new(self.subscriber, Arc::clone(&admission), self.max_backlog, store, health.clone());
+        let upkeep = Upkeep {
+            name: self.name,
+            pool,
+            schema,
+            admission,
+            handler_wait: self.handler_wait,
+            inbox: self.inbox,
+            migrates: self.migrates,
+            retention: self.retention,
+        };
         Ok(Consumer { relay, intake, upkeep, health })
     }
 
     fn problems(&self) -> Vec<ConfigError> {
         let is_name = (1..=MAX_NAME_BYTES).contains(&self.name.len())
             && self.name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
-        let needs_pool = self.pool.is_none() && self.database.password_source.is_some();
+        let retires_handled = self.retired.iter().any(|names| self.handlers.get(names.0, names.1).is_some());
         let rules = [
             (is_name, "name", "must have 1 to 50 lowercase letters, digits, `_` or `-`"),
             (!self.handlers.names().is_empty(), "on", "register at least one handler"),
@@ -190,7 +235,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             ),
             (self.max_backlog > 0, "max_backlog", "must be at least 1"),
             (self.retention.is_none_or(|keep| keep >= MIN_RETENTION), "inbox_retention", "must be at least 14 days"),
-            (!needs_pool, "pool", "the default pool cannot use a password source; pass one to `with_pool`"),
+            (!retires_handled, "retire", "a retired type must have no handler"),
+            ((1..=30 * 86_400).contains(&self.handler_wait.as_secs()), "handler_wait", "must be 1s to 30 days"),
         ];
         let broken =
             rules.into_iter().filter(|(holds, ..)| !holds).map(|(_, field, problem)| ConfigError::new(field, problem));

@@ -84,6 +84,12 @@ impl Consumer {
                 })
                 .await
         };
-        tokio::join!(handling, intake.run(&stop), stop.run_until_cancelled(upkeep.purge())).0
+        tokio::join!(
+            handling,
+            intake.run(&stop),
+            stop.run_until_cancelled(upkeep.purge()),
+            stop.run_until_cancelled(upkeep.announce())
+        )
+        .0
     }
 }

@@ -1,3 +1,8 @@
 //! Tests of the consumer that need PostgreSQL but no broker.
+#![allow(clippy::unwrap_used, reason = "shared test code may panic, as tests do")]
 
+mod connections;
+mod deploys;
+mod fixture;
+mod messages;
 mod released;

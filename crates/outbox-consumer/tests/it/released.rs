@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, SchemaName};
+use outbox_consumer::{Consumer, Context, HandlerResult, MappingResult, Message, PgConfig, SchemaName};
 use outbox_core::NewEvent;
 use outbox_pg::dead_letters::{self, Redriven};
 use outbox_pg::operator::{Operator, Selector};
@@ -32,6 +32,15 @@ async fn record(event: Changed, cx: &mut Context) -> HandlerResult {
     Ok(())
 }
 
+/// Reads the message that the release stored as undecodable.
+fn map(message: &Message) -> MappingResult {
+    let changed = Changed {
+        order: serde_json::from_slice(message.body())?,
+        step: message.header("step").ok_or("no step")?.to_owned(),
+    };
+    Ok(Some(NewEvent::copy_of(&changed)?.with_event_id(event_id(6).parse()?).with_header("tenant", "acme")))
+}
+
 fn event_id(number: u32) -> String {
     format!("00000000-0000-4000-8000-{number:012}")
 }
@@ -46,7 +55,7 @@ async fn released_local_queue_keeps_its_pending_events_dead_letters_and_deduplic
     };
     let program = std::env::var_os("OUTBOX_RELEASED_CONSUMER").unwrap();
     let mut old = Command::new(program).arg(&db.url).stdin(Stdio::piped()).spawn().unwrap();
-    wait_for("2 pending, 1 dead, 4 received");
+    wait_for("2 pending, 2 dead, 5 received");
     // `wait` closes the program's standard input, which stops it.
     assert!(old.wait().unwrap().success());
 
@@ -58,16 +67,20 @@ async fn released_local_queue_keeps_its_pending_events_dead_letters_and_deduplic
     }
     db.psql("CREATE TABLE ledger (place serial, entry text)").unwrap();
     let database = PgConfig::new(db.url.as_str());
-    let consumer = Consumer::builder("billing", database.clone(), queue.subscriber()).on(record).build().unwrap();
+    let consumer = Consumer::builder("billing", database.clone(), queue.subscriber())
+        .on(record)
+        .with_mapping(map)
+        .build()
+        .unwrap();
     let _running = AbortOnDropHandle::new(tokio::spawn(consumer.run(std::future::pending::<()>())));
-    wait_for("0 pending, 1 dead, 5 received");
+    wait_for("0 pending, 2 dead, 6 received");
     assert!(db.psql("SELECT reason FROM consumer_billing.dead_letters").unwrap().contains("out of stock"));
 
     let (mut conn, schema) = (database.connect().await.unwrap(), SchemaName::new("consumer_billing").unwrap());
     let (all, operator) = (Selector::default(), Operator::default());
     dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 10).await.unwrap();
-    wait_for("0 pending, 0 dead, 5 received");
-    let expected = [(3, "first"), (4, "second"), (5, "new"), (2, "dead")];
+    wait_for("0 pending, 0 dead, 7 received");
+    let expected = [(3, "first"), (4, "second"), (5, "new"), (2, "dead"), (6, "mapped")];
     let expected = expected.map(|(number, step)| format!("{} {step} acme", event_id(number)));
     assert_eq!(db.psql("SELECT entry FROM ledger ORDER BY place").unwrap(), expected.join("\n"));
 }

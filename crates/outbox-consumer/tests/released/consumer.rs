@@ -26,6 +26,7 @@ async fn handle(event: Changed, _: &mut Context) -> HandlerResult {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let database = PgConfig::new(std::env::args().nth(1).ok_or("the database URL is missing")?);
     let queue = MemoryQueue::new();
+    queue.send_raw([("step".to_owned(), "mapped".to_owned())].into(), "7");
     for (number, step) in (1..).zip(["handled", "dead", "first", "second"]) {
         let id = format!("00000000-0000-4000-8000-{number:012}").parse()?;
         let event = NewEvent::copy_of(&Changed { order: 7, step: step.to_owned() }).expect("the payload is valid");

@@ -17,14 +17,14 @@ use super::cloudevents::is_structured;
 use super::{Format, PLAIN};
 use crate::event::find_header;
 use crate::timestamp::parse_rfc3339;
-use crate::{EventId, Headers};
+use crate::{Envelope, EventId, Headers, NewEvent};
 
 /// The content type prefix of a CloudEvents batch. The relay never publishes batches in this form.
 const BATCH_CONTENT_TYPE: &str = "application/cloudevents-batch";
 
 /// An event decoded by a consumer.
 ///
-/// Has the data of an [`Envelope`](crate::Envelope) except the row ID, which is not sent.
+/// Has the data of an [`Envelope`] except the row ID, which is not sent.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Received {
@@ -48,6 +48,15 @@ pub struct Received {
 }
 
 impl Received {
+    /// Creates an event without a creation time, for a message in another producer's format.
+    #[must_use]
+    pub fn new(event_id: EventId, event: NewEvent) -> Self {
+        let Envelope { event_type, aggregate_type, aggregate_id, headers, payload, .. } =
+            Envelope::new(0, event_id, event);
+        let (content_type, payload) = (payload.content_type().to_owned(), payload.data().clone());
+        Self { event_id, event_type, aggregate_type, aggregate_id, created_at: None, headers, content_type, payload }
+    }
+
     /// Looks up a header case-insensitively, because HTTP lowercases names. Prefers an exact match.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {

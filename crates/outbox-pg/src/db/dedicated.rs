@@ -1,7 +1,7 @@
 //! Long-lived connections that keep session state, such as advisory locks. Callers apply timeouts.
 
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPool, PgPoolOptions};
-use sqlx::{Connection as _, Executor, Postgres, Row as _};
+use sqlx::{Connection as _, Executor as _, Row as _};
 
 /// How many times [`is_pooled`] samples the backends of its two connections.
 const SAMPLES: usize = 10;
@@ -27,17 +27,22 @@ pub(crate) async fn configure(listener: &mut PgListener) -> Result<(), sqlx::Err
 }
 
 /// Detects a transaction pooler: two connections reach the same backend, or one reaches several.
-pub(crate) async fn is_pooled(listener: &mut PgListener, mut other: PgConnection) -> Result<bool, sqlx::Error> {
+pub(crate) async fn is_pooled(listener: &mut PgListener, other: PgConnection) -> Result<bool, sqlx::Error> {
+    share_backends(sqlx::Acquire::acquire(listener).await?, other).await
+}
+
+/// Like [`is_pooled`], for any connection.
+pub(crate) async fn share_backends(one: &mut PgConnection, mut other: PgConnection) -> Result<bool, sqlx::Error> {
     let mut previous = None::<(i32, i32)>;
     for sample in 0..SAMPLES {
         // Alternate which connection queries first, or a round-robin pooler could give each the same backend every
         // time.
         let backends = if sample.is_multiple_of(2) {
-            let first = backend_pid(&mut *listener).await?;
+            let first = backend_pid(one).await?;
             (first, backend_pid(&mut other).await?)
         } else {
             let first = backend_pid(&mut other).await?;
-            (backend_pid(&mut *listener).await?, first)
+            (backend_pid(one).await?, first)
         };
         if backends.0 == backends.1 || previous.is_some_and(|previous| previous != backends) {
             return Ok(true);
@@ -48,6 +53,6 @@ pub(crate) async fn is_pooled(listener: &mut PgListener, mut other: PgConnection
     Ok(false)
 }
 
-async fn backend_pid(connection: impl Executor<'_, Database = Postgres>) -> Result<i32, sqlx::Error> {
+async fn backend_pid(connection: &mut PgConnection) -> Result<i32, sqlx::Error> {
     connection.fetch_one(sqlx::raw_sql(include_str!("sql/backend_pid.sql"))).await?.try_get(0)
 }

@@ -19,7 +19,10 @@
 //! # }
 //! ```
 
+mod handled;
+mod pool;
 mod queue;
+mod undecodable;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +31,8 @@ use outbox_core::{EventId, MAX_NAME_BYTES};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
 use thiserror::Error;
 
+pub use self::handled::{HandledType, HandledTypes};
+pub use self::pool::{HandlerHost, HandlerPool};
 pub use self::queue::LocalQueue;
 use crate::SchemaName;
 use crate::db::sqlstate;

@@ -1,16 +1,15 @@
 //! A consumer's local queue: an outbox schema that holds received events until they are handled.
 
 use std::collections::HashSet;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use outbox_core::wire::Received;
-use outbox_core::{Delivery, Envelope, EventId, Headers, StoreError, Undecodable};
+use outbox_core::{Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, StoreError, Undecodable};
 use serde_json::{Value, json};
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction};
 use uuid::Uuid;
 
-use super::Inbox;
+use super::{Inbox, undecodable};
 use crate::SchemaName;
 use crate::admin::operator::micros;
 use crate::db::error::store_error;
@@ -30,6 +29,7 @@ pub struct LocalQueue {
     store: Arc<str>,
     count: Arc<str>,
     complete: Arc<str>,
+    named: bool,
 }
 
 /// An event as the columns of `events`.
@@ -48,7 +48,15 @@ impl LocalQueue {
         let store = filled(&schema.sql(include_str!("sql/queue_store.sql")), &[("{inbox}", inbox.schema.quoted())]);
         let (count, complete) = (include_str!("sql/queue_count.sql"), include_str!("sql/queue_complete.sql"));
         let (count, complete) = (schema.sql(count), schema.sql(complete));
-        Self { consumer: consumer.to_owned(), store: store.into(), count, complete, schema }
+        Self { consumer: consumer.to_owned(), store: store.into(), count, complete, schema, named: true }
+    }
+
+    /// Disables named prepared statements. See
+    /// [`Outbox::without_named_statements`](crate::Outbox::without_named_statements).
+    #[must_use]
+    pub const fn without_named_statements(mut self) -> Self {
+        self.named = false;
+        self
     }
 
     /// Stores the messages that have not been received before, and returns their number. A message that is undecodable,
@@ -57,18 +65,62 @@ impl LocalQueue {
     /// # Errors
     /// Returns the database error. A prefix of the messages may have been stored, so call again with the same ones.
     pub async fn store(&self, conn: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
+        self.store_all(conn, deliveries, false).await
+    }
+
+    /// Whether a queued event stands for an undecodable message, which only reaches a handler after a redrive.
+    #[must_use]
+    pub fn is_redriven_message(event: &Envelope) -> bool {
+        event.aggregate_type == UNKNOWN && event.event_type == UNKNOWN
+    }
+
+    /// Replaces the oldest redriven messages with what `decode` makes of them, in order and in one transaction. Their
+    /// `reason` is empty. Returns `false` once `event`, which must be such a message, has been replaced.
+    ///
+    /// # Errors
+    /// Returns the database error, and changes nothing.
+    pub async fn decode_redriven(
+        &self,
+        conn: &mut PgConnection,
+        event: &Envelope,
+        decode: impl Fn(Undecodable) -> Option<Delivery>,
+    ) -> Result<bool, StoreError> {
+        let failed = |error| store_error("decoding redriven messages", error);
+        let mut tx = lock(conn, &self.schema).await.map_err(failed)?;
+        let take = sqlx::query_as(AssertSqlSafe(self.schema.sql(include_str!("sql/queue_take_redriven.sql"))));
+        let take = take.persistent(false).bind(event.id).bind(MAX_RECEIVE_BYTES as i64);
+        let rows: Vec<(String, Vec<u8>)> = take.fetch_all(&mut *tx).await.map_err(failed)?;
+        let (has_rows, mut deliveries) = (!rows.is_empty(), Vec::new());
+        for (headers, body) in rows {
+            let headers = outbox_core::parse_headers(headers.as_bytes()).map(Headers::from_iter).unwrap_or_default();
+            deliveries.extend(decode(undecodable::restore(headers, body.into())));
+        }
+        self.store_all(&mut tx, &deliveries, true).await?;
+        tx.commit().await.map_err(failed)?;
+        Ok(has_rows)
+    }
+
+    async fn store_all(
+        &self,
+        conn: &mut PgConnection,
+        deliveries: &[Delivery],
+        is_redriven: bool,
+    ) -> Result<u64, StoreError> {
+        if deliveries.is_empty() {
+            return Ok(0);
+        }
         let failed = |error| store_error("storing received events", error);
         let mut seen = HashSet::new();
         let rows: Vec<Row<'_>> = deliveries.iter().map(Row::of).filter(|row| seen.insert(row.event_id)).collect();
-        match self.insert(conn, &rows).await {
+        match self.insert(conn, &rows, is_redriven).await {
             Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => {}
             stored => return stored.map_err(failed),
         }
         let mut stored = 0;
         for row in rows {
-            stored += match self.insert(conn, std::slice::from_ref(&row)).await {
+            stored += match self.insert(conn, std::slice::from_ref(&row), is_redriven).await {
                 Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => {
-                    self.insert(conn, &[row.rejected(&error)]).await
+                    self.insert(conn, &[row.rejected(&error)], is_redriven).await
                 }
                 stored => stored,
             }
@@ -96,43 +148,44 @@ impl LocalQueue {
     pub async fn complete(&self, tx: &mut PgConnection, event: &Envelope) -> Result<bool, sqlx::Error> {
         let query =
             sqlx::query(AssertSqlSafe(Arc::clone(&self.complete))).bind(event.id).bind(event.event_id.as_uuid());
-        Ok(tx.execute(query).await?.rows_affected() > 0)
+        Ok(tx.execute(query.persistent(self.named)).await?.rows_affected() > 0)
     }
 
-    async fn insert(&self, conn: &mut PgConnection, rows: &[Row<'_>]) -> Result<u64, sqlx::Error> {
+    async fn insert(&self, conn: &mut PgConnection, rows: &[Row<'_>], is_redriven: bool) -> Result<u64, sqlx::Error> {
         let text = |name: &str| -> Vec<Option<&str>> { rows.iter().map(|row| row.fields[name].as_str()).collect() };
-        let mut tx = session::begin_query(conn).await?;
-        let stored = async {
-            tx.execute(sqlx::query(include_str!("sql/queue_lock.sql")).persistent(false).bind(self.schema.as_str()))
-                .await?;
-            let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.store)))
-                .persistent(false)
-                .bind(&self.consumer)
-                .bind(rows.iter().map(|row| row.event_id).collect::<Vec<_>>())
-                .bind(text("aggregate_type"))
-                .bind(text("aggregate_id"))
-                .bind(text("event_type"))
-                .bind(text("content_type"))
-                .bind(text("headers"))
-                .bind(rows.iter().map(|row| row.fields["created_at"].as_i64()).collect::<Vec<_>>())
-                .bind(rows.iter().map(|row| row.is_json).collect::<Vec<_>>())
-                .bind(rows.iter().map(|row| row.payload).collect::<Vec<_>>());
-            tx.execute(query).await
-        };
-        let stored = stored.await?.rows_affected();
+        let mut tx = lock(conn, &self.schema).await?;
+        let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.store)))
+            .persistent(false)
+            .bind(&self.consumer)
+            .bind(rows.iter().map(|row| row.event_id).collect::<Vec<_>>())
+            .bind(text("aggregate_type"))
+            .bind(text("aggregate_id"))
+            .bind(text("event_type"))
+            .bind(text("content_type"))
+            .bind(text("headers"))
+            .bind(rows.iter().map(|row| row.fields["created_at"].as_i64()).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.is_json).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.payload).collect::<Vec<_>>())
+            .bind(is_redriven);
+        let stored = tx.execute(query).await?.rows_affected();
         tx.commit().await?;
         Ok(stored)
     }
+}
+
+/// Begins a durable transaction that excludes the other replicas' changes to the queue in `schema`.
+pub(super) async fn lock<'a>(conn: &'a mut PgConnection, schema: &SchemaName) -> sqlx::Result<PgTransaction<'a>> {
+    let mut tx = session::begin_query(conn).await?;
+    tx.execute(sqlx::query(include_str!("sql/queue_lock.sql")).persistent(false).bind(schema.as_str())).await?;
+    Ok(tx)
 }
 
 impl<'a> Row<'a> {
     fn of(delivery: &'a Delivery) -> Self {
         match delivery {
             Delivery::Event(event) => Self::of_event(event),
-            Delivery::Undecodable(Undecodable { reason, headers, body, .. }) => {
-                // The ID is derived from the content, so that a redelivery does not add another dead letter.
-                let half = |salt: u8| BuildHasherDefault::<DefaultHasher>::default().hash_one((salt, headers, body));
-                Self::defect(Uuid::from_u64_pair(half(0), half(1)), reason, headers, body)
+            Delivery::Undecodable(message) => {
+                Self::defect(undecodable::id(message), &message.reason, &undecodable::headers(message), &message.body)
             }
         }
     }

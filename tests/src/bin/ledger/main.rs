@@ -8,7 +8,7 @@ use std::time::Duration;
 use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig};
 use outbox_fixtures::subscription::Subscription;
 
-#[derive(serde::Serialize, serde::Deserialize, outbox_core::Event)]
+#[derive(serde::Deserialize, outbox_core::Event)]
 #[event(aggregate_type = "account", event_type = "changed")]
 struct Changed {
     #[event(aggregate_id)]
@@ -17,7 +17,7 @@ struct Changed {
 }
 
 async fn record(event: Changed, cx: &mut Context) -> HandlerResult {
-    let insert = sqlx::query("INSERT INTO ledger (account, version) VALUES ($1, $2)");
+    let insert = sqlx::query("INSERT INTO ledger (account, version) VALUES ($1, $2)").persistent(false);
     insert.bind(event.account).bind(event.version).execute(cx.db()).await?;
     if fastrand::u8(..50) == 0 { Err("an injected failure".into()) } else { Ok(()) }
 }

@@ -1,5 +1,6 @@
 -- Called by: LocalQueue::store. Records the event IDs in the inbox, and queues the events that were not there yet.
 -- $1 consumer; $2 to $10 one array per column, without repeated event IDs. ORDER BY assigns row IDs in input order.
+-- $11 whether the messages were redriven. One that is still undecodable is then queued although its ID is recorded.
 -- Index: the inbox's primary key. Locks: the new rows.
 WITH first AS (
   INSERT INTO {inbox}.processed_events (consumer, event_id) SELECT $1, unnest($2::uuid[])
@@ -14,5 +15,5 @@ SELECT n.event_id, n.aggregate_type, n.aggregate_id, n.event_type, CASE WHEN NOT
   FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::boolean[], $10::bytea[])
        WITH ORDINALITY
        AS n (event_id, aggregate_type, aggregate_id, event_type, content_type, headers, created_at, is_json, payload, place)
- WHERE n.event_id IN (SELECT event_id FROM first)
+ WHERE n.event_id IN (SELECT event_id FROM first) OR ($11 AND n.aggregate_type = 'undecodable')
  ORDER BY n.place

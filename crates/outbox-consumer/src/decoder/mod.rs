@@ -1,0 +1,120 @@
+//! Decodes the messages that a subscriber could not: other producers' messages, and redriven ones.
+
+mod cloudevent;
+pub(crate) mod message;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use outbox_core::wire::{Format, Received};
+use outbox_core::{Decoding, Delivery, Event as _, InvalidEvent, NewEvent, Payload, Undecodable};
+use outbox_relay::HandlerError;
+
+use self::cloudevent::CloudEvent;
+use self::message::Message;
+
+/// Stands for the aggregate type of a CloudEvent that has none and that no handler matches.
+const ANY_AGGREGATE: &str = "*";
+
+/// The result of a [mapping](crate::ConsumerBuilder::with_mapping): an event, `None` to skip the message, or an error
+/// to dead-letter it.
+pub type MappingResult = Result<Option<NewEvent>, HandlerError>;
+
+pub(crate) type Mapping = Box<dyn Fn(&Message) -> MappingResult + Send + Sync>;
+
+pub(crate) struct Decoder {
+    pub(crate) decoding: Option<Decoding>,
+    pub(crate) mapping: Option<Mapping>,
+}
+
+impl Decoder {
+    /// Returns the event, the message with the reason that it is undecodable, or `None` if the mapping skips it.
+    /// `aggregate_types` returns those for which an event type has a handler.
+    pub(crate) fn decode<'a>(
+        &self,
+        mut raw: Undecodable,
+        aggregate_types: impl Fn(&str) -> Vec<&'a str>,
+    ) -> Option<Delivery> {
+        match self.read(&raw, aggregate_types).transpose()?.and_then(storable) {
+            Ok(event) => Some(Delivery::Event(event)),
+            Err(reason) => {
+                raw.reason = reason;
+                Some(Delivery::Undecodable(raw))
+            }
+        }
+    }
+
+    fn read<'a>(
+        &self,
+        raw: &Undecodable,
+        aggregate_types: impl Fn(&str) -> Vec<&'a str>,
+    ) -> Result<Option<Received>, String> {
+        let mut message = Message { headers: raw.headers.clone(), body: raw.body.clone(), origin: raw.origin.clone() };
+        // A redriven message has no reason from the subscriber.
+        let or_known = |reason: String| if raw.reason.is_empty() { reason } else { raw.reason.clone() };
+        let reason = match &self.decoding {
+            None => or_known("the subscriber cannot decode a stored message; add a mapping".to_owned()),
+            Some(Decoding { format, unpack, .. }) => {
+                (message.headers, message.body) =
+                    unpack(message.headers, message.body).map_err(|error| error.to_string())?;
+                let prefix = cloudevent::prefix(&message).unwrap_or("ce-");
+                let own = format.read(message.headers.clone(), message.body.clone(), prefix);
+                match own.or_else(|error| foreign(format, &message, &or_known(error.to_string()), aggregate_types)) {
+                    Ok(event) => return Ok(Some(event)),
+                    Err(reason) => reason,
+                }
+            }
+        };
+        let Some(mapping) = &self.mapping else { return Err(reason) };
+        let mapped = catch_unwind(AssertUnwindSafe(|| mapping(&message))).unwrap_or_else(|_| Err("it panicked".into()));
+        let mapped = mapped.map_err(|error| format!("the mapping failed: {error} (without it, {reason})"))?;
+        Ok(mapped.map(|event| Received::new(event.event_id().unwrap_or_else(|| message.id()), event)))
+    }
+}
+
+/// Reads another producer's CloudEvent. For any other message, adds its likely format to `reason`.
+fn foreign<'a>(
+    format: &Format,
+    message: &Message,
+    reason: &str,
+    aggregate_types: impl Fn(&str) -> Vec<&'a str>,
+) -> Result<Received, String> {
+    let likely =
+        |name| format!("{reason}; the message looks like the format `{name}`: set the subscriber's `with_format`");
+    match (CloudEvent::detect(message), format) {
+        (Some(event), Format::CloudEvents(_)) => {
+            let declared = event.attribute("aggregatetype").map(|name| vec![name]);
+            let candidates = declared.unwrap_or_else(|| aggregate_types(event.attribute("type").unwrap_or_default()));
+            if candidates.len() > 1 {
+                let names = candidates.join("`, `");
+                return Err(format!(
+                    "the attribute `aggregatetype` is missing, and `type` has handlers for `{names}`; add a mapping"
+                ));
+            }
+            event.read(format, candidates.first().unwrap_or(&ANY_AGGREGATE)).map_err(|error| error.to_string())
+        }
+        (Some(_), _) => Err(likely("cloudevents")),
+        (None, _) if message.header("event-id").is_none() => {
+            Err(format!("{reason}; other producers' messages need `with_mapping`"))
+        }
+        (None, Format::Plain) => Err(reason.to_owned()),
+        (None, _) => Err(likely("plain")),
+    }
+}
+
+/// Refuses an event that the table would reject, so that the dead letter keeps the original message.
+fn storable(event: Received) -> Result<Received, String> {
+    let payload = Payload::bytes("", &event.content_type);
+    match InvalidEvent::check(&event.aggregate_type, &event.aggregate_id, &event.event_type, &payload, &event.headers) {
+        Ok(()) => Ok(event),
+        Err(error) => Err(format!("the decoded event is invalid: {error}")),
+    }
+}
+
+impl fmt::Debug for Decoder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Decoder").field("decoding", &self.decoding).finish_non_exhaustive()
+    }
+}

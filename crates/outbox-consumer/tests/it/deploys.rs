@@ -1,0 +1,110 @@
+//! Versions of a consumer that have different handlers.
+
+use std::time::Duration;
+
+use outbox_consumer::{Context, HandlerResult, NewEvent, Payload};
+
+use crate::fixture::{Case, DEAD, ENTRIES, Replica, event, placed, until, write};
+
+const TYPES: &str = "SELECT count(*) FROM consumer_test.handled_types";
+const AGE_RECORD: &str = "UPDATE consumer_test.handled_types SET seen_at = now() - interval '1 hour'";
+
+#[derive(serde::Deserialize, outbox_consumer::Event)]
+#[event(aggregate_type = "order", event_type = "paid")]
+struct Paid(#[event(aggregate_id)] u32);
+
+async fn paid(event: Paid, cx: &mut Context) -> HandlerResult {
+    write(cx, &event.0.to_string()).await
+}
+
+fn newer(case: &Case) -> Replica {
+    Replica::start(case.builder().on(placed).on(paid))
+}
+
+fn is_waiting(replica: &Replica) -> bool {
+    replica.health.problem().is_some_and(|problem| problem.contains("`order/paid`") && problem.contains("waiting"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them() {
+    let case = Case::new();
+    let old = Replica::start(case.builder().on(placed)).ready();
+    newer(&case).ready().stop().await;
+    case.queue.send(&event("paid", 1));
+    case.queue.send(&event("placed", 2));
+    until(|| is_waiting(&old));
+    case.queue.send(&NewEvent::new("order", "b", "placed", Payload::raw_json("0")));
+    case.wait_for(ENTRIES, "0");
+    old.stop().await;
+    let _new = newer(&case);
+    case.wait_for(ENTRIES, "0 1 2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
+    let case = Case::new();
+    newer(&case).ready().stop().await;
+    let old = Replica::start(case.builder().on(placed));
+    (1..=300).for_each(|number| drop(case.queue.send(&event("paid", number))));
+    case.queue.send(&event("placed", 0));
+    until(|| is_waiting(&old));
+    case.db.psql(AGE_RECORD).unwrap();
+    case.wait_for(ENTRIES, "0");
+    case.wait_for(DEAD, "300");
+    old.ready().stop().await;
+    let _new = newer(&case);
+    case.redrive().await;
+    case.wait_for(ENTRIES, &crate::fixture::sequence(301));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retired_type_is_skipped_only_after_its_handler_has_been_gone_for_the_wait() {
+    let case = Case::new();
+    newer(&case).ready().stop().await;
+    let retiring = || case.builder().on(placed).retire("order", "paid");
+    let first = Replica::start(retiring());
+    case.queue.send(&event("paid", 1));
+    case.wait_for(DEAD, "1");
+    let _second = Replica::start(retiring().with_handler_wait(Duration::from_secs(2)));
+    case.wait_for(TYPES, "1");
+    first.stop().await;
+    case.queue.send(&event("paid", 2));
+    case.queue.send(&event("placed", 3));
+    case.wait_for(ENTRIES, "3");
+    case.wait_for(DEAD, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_replica_keeps_its_types_live() {
+    let case = Case::new();
+    let _replica = Replica::start(case.builder().on(placed).with_handler_wait(Duration::from_secs(1))).ready();
+    case.db.psql(AGE_RECORD).unwrap();
+    case.wait_for(&format!("{TYPES} WHERE seen_at > now() - interval '10 minutes'"), "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumer_without_migrations_runs_without_the_table_and_uses_the_manuals() {
+    let case = Case::new();
+    newer(&case).ready().stop().await;
+    case.db.psql("DROP TABLE consumer_test.handled_types").unwrap();
+    let _replica =
+        Replica::start(case.builder().on(placed).without_migrations().with_handler_wait(Duration::from_secs(1)));
+    case.queue.send(&event("other", 0));
+    case.queue.send(&event("placed", 1));
+    case.wait_for(ENTRIES, "1");
+    let sql = include_str!("../../../../docs/consuming.md")
+        .split("```")
+        .find(|block| block.contains("billing.handled_types ("));
+    case.db.psql(&sql.unwrap().trim_start_matches("sql").replace("billing", "test")).unwrap();
+    case.wait_for(TYPES, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn skipped_type_is_listed_with_the_nearest_handler() {
+    let case = Case::new();
+    (0..2).for_each(|_| drop(case.queue.send(&NewEvent::new("Order", "a", "paid", Payload::raw_json("1")))));
+    let replica = newer(&case);
+    until(|| case.queue.unacknowledged() == 0);
+    let [skipped] = replica.health.skipped_types().try_into().unwrap();
+    assert_eq!((&*skipped.aggregate_type, skipped.events, skipped.nearest_handler), ("Order", 2, ("order", "paid")));
+}

@@ -1,0 +1,81 @@
+//! Other producers' messages, and the recovery of undecodable ones.
+
+use std::process::Command;
+
+use outbox_consumer::{Consumer, Headers, NewEvent, Payload};
+use outbox_testkit::services::{install, require};
+
+use crate::fixture::{Case, DEAD, ENTRIES, Replica, placed, sequence};
+
+fn cloudevents(case: &Case) -> Replica {
+    let subscriber = case.queue.subscriber().with_format("cloudevents".parse().unwrap());
+    Replica::start(Consumer::builder("test", case.database(), subscriber).on(placed))
+}
+
+fn send_cloudevent(case: &Case, number: u32) {
+    let attributes = [("specversion", "1.0"), ("id", &format!("ü-{number}")), ("source", "/shop"), ("type", "placed")];
+    let headers = attributes.map(|(name, value)| (format!("ce-{name}"), value.to_owned()));
+    case.queue.send_raw(headers.into(), number.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_decodes_messages_again_in_order_after_the_format_is_fixed() {
+    let case = Case::new();
+    (0..200).chain([7]).for_each(|number| send_cloudevent(&case, number));
+    let wrong = Replica::start(case.builder().on(placed));
+    let explained = format!("{DEAD} WHERE reason_kind = 'undecodable' AND reason LIKE '%the format `cloudevents`%'");
+    case.wait_for(&explained, "201");
+    case.redrive().await;
+    case.wait_for(&explained, "201");
+    wrong.stop().await;
+
+    let _replicas = [cloudevents(&case), cloudevents(&case)];
+    case.redrive().await;
+    case.wait_for(ENTRIES, &sequence(200));
+    [8, 200].into_iter().for_each(|number| send_cloudevent(&case, number));
+    case.wait_for(ENTRIES, &sequence(201));
+    case.wait_for("SELECT count(*) FROM consumer_test.all_events", "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_bodies_stay_separate_and_are_mapped_after_a_redrive() {
+    let case = Case::new();
+    (0..3).for_each(|_| case.queue.send_raw(Headers::new(), "5"));
+    let unmapped = Replica::start(case.builder().on(placed));
+    case.wait_for(DEAD, "3");
+    unmapped.stop().await;
+    let _mapped = Replica::start(case.builder().on(placed).with_mapping(|message| {
+        let payload = Payload::raw_json(message.body().clone());
+        Ok(Some(NewEvent::new("order", message.topic().ok_or("no topic")?, "placed", payload)))
+    }));
+    case.redrive().await;
+    case.queue.send_raw(Headers::new(), "5");
+    case.wait_for(ENTRIES, "5 5 5 5");
+}
+
+/// Prints the headers and body of one event per binding and mode. The last repeats the first one's ID.
+const SDK_WRITER: &str = r#"
+import json
+from cloudevents.core.bindings import http, kafka
+from cloudevents.core.formats.json import JSONFormat
+from cloudevents.core.v1.event import CloudEvent
+for number, write in enumerate([http.to_binary, http.to_structured, kafka.to_binary, kafka.to_structured, kafka.to_binary]):
+    attributes = {"id": f"inv-{number % 4}", "source": "shop", "type": "placed", "datacontenttype": "text/plain"}
+    message = write(CloudEvent(attributes, str(number)), JSONFormat())
+    headers = {name: value if isinstance(value, str) else value.decode() for name, value in message.headers.items()}
+    print(json.dumps([headers, (message.body if hasattr(message, "body") else message.value).decode()]))
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cloudevents_of_the_python_sdk_are_handled_once() {
+    let (case, sdk) = (Case::new(), require("cloudevents-sdk", install::cloudevents_sdk(&|_| {})));
+    let output = Command::new("python3").args(["-c", SDK_WRITER]).env("PYTHONPATH", sdk).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    for line in str::from_utf8(&output.stdout).unwrap().lines() {
+        let (headers, body): (Headers, String) = serde_json::from_str(line).unwrap();
+        case.queue.send_raw(headers, body);
+    }
+    let _replica = cloudevents(&case);
+    case.wait_for(ENTRIES, "0 1 2 3");
+    case.wait_for("SELECT count(*) FROM inbox.processed_events", "4");
+}

@@ -1,0 +1,98 @@
+//! The record of which event types any version of a consumer handles.
+
+use std::time::Duration;
+
+use outbox_core::{StoreError, TypeNames};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+
+use super::queue::lock;
+use crate::SchemaName;
+use crate::db::error::store_error;
+use crate::db::{session, sqlstate};
+
+/// The table `handled_types` beside a [`LocalQueue`](super::LocalQueue). It is part of the storage of the
+/// `outbox-consumer` crate.
+#[derive(Debug, Clone)]
+pub struct HandledTypes {
+    schema: SchemaName,
+    wait: Duration,
+}
+
+/// An event type for which some version of the consumer has a handler.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HandledType {
+    /// The aggregate type.
+    pub aggregate_type: String,
+    /// The event type.
+    pub event_type: String,
+    /// Whether a replica with the handler has run recently.
+    pub is_live: bool,
+}
+
+impl HandledTypes {
+    /// Creates a handle to the table in `schema`. A type is live for `wait` after it was last recorded.
+    #[must_use]
+    pub const fn new(schema: SchemaName, wait: Duration) -> Self {
+        Self { schema, wait }
+    }
+
+    /// Creates the table if it is missing and the role may.
+    ///
+    /// # Errors
+    /// Returns any other database error.
+    pub async fn create(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
+        let create = async {
+            let mut tx = lock(conn, &self.schema).await?;
+            tx.execute(sqlx::raw_sql(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_create.sql"))))).await?;
+            tx.commit().await
+        };
+        if_accessible(create.await).map(drop)
+    }
+
+    /// Durably marks the `handled` types as live, and forgets the `retired` ones that are not. Returns `false` if the
+    /// table is missing or the role may not use it.
+    ///
+    /// # Errors
+    /// Returns any other database error.
+    pub async fn record(
+        &self,
+        conn: &mut PgConnection,
+        handled: &[TypeNames],
+        retired: &[TypeNames],
+    ) -> Result<bool, StoreError> {
+        let mut query = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_record.sql"))));
+        for names in [handled, retired] {
+            let (aggregate_types, event_types): (Vec<&str>, Vec<&str>) = names.iter().copied().unzip();
+            query = query.bind(aggregate_types).bind(event_types);
+        }
+        let record = async {
+            let mut tx = lock(conn, &self.schema).await?;
+            tx.execute(query.bind(self.wait.as_secs_f64()).persistent(false)).await?;
+            tx.commit().await
+        };
+        if_accessible(record.await)
+    }
+
+    /// Returns the recorded types.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn list(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError> {
+        let query = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_list.sql"))));
+        let rows = session::fetch_all(conn, query.bind(self.wait.as_secs_f64())).await;
+        let rows = rows.map_err(|error| store_error("reading the handled types", error))?.into_iter();
+        Ok(rows
+            .map(|(aggregate_type, event_type, is_live)| HandledType { aggregate_type, event_type, is_live })
+            .collect())
+    }
+}
+
+fn if_accessible(result: sqlx::Result<()>) -> Result<bool, StoreError> {
+    match result {
+        Err(error) if sqlstate::MISSING_OBJECT.matches(&error) || sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => {
+            Ok(false)
+        }
+        other => other.map(|()| true).map_err(|error| store_error("recording the handled types", error)),
+    }
+}

@@ -1,0 +1,151 @@
+//! The connections of a consumer's handlers.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use outbox_core::{ConfigError, StoreError, StoreErrorKind};
+use sqlx::pool::PoolConnection;
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, PgConnection, PgPool, PgTransaction, Postgres};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::PgConfig;
+use crate::db::connect::Connector;
+use crate::db::error::store_error;
+use crate::db::schema::filled;
+use crate::db::{dedicated, session};
+
+/// How long a handler waits for a connection from the consumer's own pool.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The timeout for [`HandlerPool::begin`], which equals sqlx's default wait for a connection.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Begins handlers' transactions with the relay's host selection, password sources and pooler detection. It is part of
+/// the storage of the `outbox-consumer` crate.
+///
+/// An sqlx pool has one host and one password, so it is replaced after a connection fails.
+#[derive(Debug)]
+pub struct HandlerPool {
+    connector: Connector,
+    /// The application's pool, which is never replaced.
+    given: Option<PgPool>,
+    size: u32,
+    limit: Duration,
+    current: Mutex<Option<Arc<HandlerHost>>>,
+}
+
+/// The server on which a handler's transaction runs.
+#[derive(Debug)]
+pub struct HandlerHost {
+    pool: PgPool,
+    begin: Arc<str>,
+    is_pooled: bool,
+    has_failed: AtomicBool,
+}
+
+impl HandlerHost {
+    /// Whether connections may go through a transaction pooler, where named prepared statements are unsafe.
+    #[must_use]
+    pub const fn is_pooled(&self) -> bool {
+        self.is_pooled
+    }
+
+    /// Makes the next transaction select a host again.
+    pub fn report_outage(&self) {
+        self.has_failed.store(true, Relaxed);
+    }
+}
+
+impl HandlerPool {
+    /// Creates a pool of `size` connections, or wraps `given`, without connecting. The server ends a statement or an
+    /// idle transaction after `limit`.
+    ///
+    /// # Errors
+    /// Fails if the connection string is invalid.
+    pub fn new(database: &PgConfig, given: Option<PgPool>, size: u32, limit: Duration) -> Result<Self, ConfigError> {
+        Ok(Self { connector: database.validated_connector()?, given, size, limit, current: Mutex::default() })
+    }
+
+    /// Opens a connection outside the pool, starting with the host that last worked.
+    ///
+    /// # Errors
+    /// Fails if no host accepts it.
+    pub async fn connect(&self) -> Result<PgConnection, StoreError> {
+        self.connector.connect().await
+    }
+
+    /// Begins a transaction within 30 s. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn begin(&self) -> Result<(PgTransaction<'static>, Arc<HandlerHost>), StoreError> {
+        let mut used = None;
+        let attempts = async {
+            loop {
+                let host = self.host().await?;
+                let is_retry = used.replace(Arc::clone(&host)).is_some();
+                match host.pool.begin_with(AssertSqlSafe(Arc::clone(&host.begin))).await {
+                    Ok(tx) => return Ok((tx, host)),
+                    Err(error) if is_retry => return Err(failed(error)),
+                    // An expired password or a connection that was closed while idle is not an outage.
+                    Err(_) => host.report_outage(),
+                }
+            }
+        };
+        let begun = timeout(BEGIN_TIMEOUT, Box::pin(attempts)).await.unwrap_or_else(|_| {
+            Err(StoreError::new(StoreErrorKind::Unavailable, format!("no response within {BEGIN_TIMEOUT:?}")))
+        });
+        begun.inspect_err(|_| used.iter().for_each(|host| host.report_outage()))
+    }
+
+    /// Returns a connection from the pool without the settings of a handler's transaction.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn acquire(&self) -> Result<PoolConnection<Postgres>, StoreError> {
+        self.host().await?.pool.acquire().await.map_err(failed)
+    }
+
+    async fn host(&self) -> Result<Arc<HandlerHost>, StoreError> {
+        let mut current = self.current.lock().await;
+        current.take_if(|host| host.has_failed.load(Relaxed));
+        match &*current {
+            Some(host) => Ok(Arc::clone(host)),
+            None => Ok(Arc::clone(current.insert(Arc::new(Box::pin(self.open()).await?)))),
+        }
+    }
+
+    async fn open(&self) -> Result<HandlerHost, StoreError> {
+        let pool = match &self.given {
+            Some(pool) => pool.clone(),
+            None => {
+                let (connection, options) = self.connector.select_host().await?;
+                connection.close().await.map_err(failed)?;
+                // A closed connection fails at BEGIN, before the handler runs, so a ping for each event is not needed.
+                let pool = PgPoolOptions::new().max_connections(self.size).test_before_acquire(false);
+                pool.acquire_timeout(ACQUIRE_TIMEOUT).connect_lazy_with(options)
+            }
+        };
+        let mut connection = pool.acquire().await.map_err(failed)?;
+        let settings = session::fetch_one(&mut connection, sqlx::query(include_str!("sql/handler_settings.sql")));
+        let (own_timeout, applies_remotely): (Option<i64>, bool) = settings.await.map_err(failed)?;
+        let is_pooled = match pool.connect_options().connect().await {
+            Ok(other) => dedicated::share_backends(&mut connection, other).await.map_err(failed)?,
+            // The role may have no connection to spare. Unnamed statements work everywhere.
+            Err(_) => true,
+        };
+        let limit = i64::try_from(self.limit.as_millis()).unwrap_or(i64::MAX);
+        let (statement, idle) = (own_timeout.unwrap_or(limit).min(limit).to_string(), limit.to_string());
+        let durability = if applies_remotely { "remote_apply" } else { "on" };
+        let values = [("{statement_ms}", &*statement), ("{idle_ms}", &*idle), ("{durability}", durability)];
+        let begin = filled(include_str!("sql/handler_begin.sql"), &values).into();
+        Ok(HandlerHost { pool, begin, is_pooled, has_failed: AtomicBool::new(false) })
+    }
+}
+
+fn failed(error: sqlx::Error) -> StoreError {
+    store_error("beginning a transaction", error)
+}

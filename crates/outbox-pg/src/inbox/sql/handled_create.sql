@@ -1,0 +1,8 @@
+-- Called by: HandledTypes::create, after queue_lock.sql.
+-- Index: none. Locks: none on existing tables.
+CREATE TABLE IF NOT EXISTS {schema}.handled_types (
+  aggregate_type text,
+  event_type     text,
+  seen_at        timestamptz NOT NULL DEFAULT now(),
+  PRIMARY KEY (aggregate_type, event_type)
+);

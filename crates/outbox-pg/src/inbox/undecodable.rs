@@ -1,0 +1,92 @@
+//! Stores an undecodable message's metadata in ASCII headers, which every database encoding accepts.
+
+use std::hash::Hasher as _;
+
+use bytes::Bytes;
+use outbox_core::wire::{percent_decode, percent_encode};
+use outbox_core::{Headers, Undecodable};
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+use uuid::Uuid;
+
+/// Holds [`Original`] as percent-encoded JSON. The other headers are a readable copy, and all that release 0.1.2 stored.
+const ORIGINAL_HEADER: &str = "outbox-original";
+
+#[derive(Serialize, Deserialize)]
+struct Original {
+    headers: Headers,
+    topic: Option<String>,
+    key: Option<Vec<u8>>,
+    position: Option<String>,
+}
+
+/// Derives an ID from the content and position, so that a redelivery adds no other dead letter. The IDs are stored, so
+/// the algorithm must not change.
+pub(super) fn id(Undecodable { headers, body, origin, .. }: &Undecodable) -> Uuid {
+    let half = |salt: u8| {
+        let mut hasher = SipHasher13::new();
+        let text = |hasher: &mut SipHasher13, text: &String| {
+            hasher.write(text.as_bytes());
+            hasher.write(&[0xff]);
+        };
+        hasher.write(&[salt]);
+        hasher.write(&(headers.len() as u64).to_le_bytes());
+        headers.iter().flat_map(|(name, value)| [name, value]).for_each(|part| text(&mut hasher, part));
+        hasher.write(&(body.len() as u64).to_le_bytes());
+        hasher.write(body);
+        origin.topic.iter().chain(&origin.position).for_each(|part| text(&mut hasher, part));
+        hasher.finish()
+    };
+    Uuid::from_u64_pair(half(0), half(1))
+}
+
+/// Returns the message's headers, and one from which [`restore`] recovers them exactly.
+pub(super) fn headers(message: &Undecodable) -> Headers {
+    let (mut headers, origin) = (message.headers.clone(), message.origin.clone());
+    let original = Original {
+        headers: headers.clone(),
+        topic: origin.topic,
+        key: origin.key.map(Vec::from),
+        position: origin.position,
+    };
+    let json = serde_json::json!(original).to_string();
+    headers.insert(ORIGINAL_HEADER.to_owned(), percent_encode(&json, |c| matches!(c, ' '..='~')).into_owned());
+    headers
+}
+
+/// Rebuilds a message from its stored headers and body.
+pub(super) fn restore(headers: Headers, body: Bytes) -> Undecodable {
+    let original =
+        headers.get(ORIGINAL_HEADER).and_then(|text| serde_json::from_slice(&percent_decode(text.as_bytes())).ok());
+    let mut message = Undecodable::new("", headers, body);
+    if let Some(Original { headers, topic, key, position }) = original {
+        message.headers = headers;
+        (message.origin.topic, message.origin.key, message.origin.position) = (topic, key.map(Bytes::from), position);
+    }
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::Origin;
+
+    use super::*;
+
+    fn message() -> Undecodable {
+        Undecodable::new("", [("a\0".to_owned(), "ü 5%41".to_owned())].into(), "body".into())
+    }
+
+    #[test]
+    fn id_without_an_origin_is_the_released_one() {
+        assert_eq!(id(&message()).simple().to_string(), "337e1a2ddc204b13ddeed153cba44e15");
+    }
+
+    #[test]
+    fn headers_and_origin_survive_storage() {
+        let mut placed = message();
+        placed.origin = Origin::new("zażółć", "3").with_key(Some(vec![0, 255].into()));
+        assert_ne!(id(&placed), id(&message()));
+        let stored = headers(&placed).into_iter().filter(|(_, value)| value.is_ascii()).collect();
+        assert_eq!(restore(stored, placed.body.clone()), placed);
+    }
+}

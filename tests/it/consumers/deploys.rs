@@ -1,0 +1,101 @@
+//! A rolling deploy that adds a handler, its rollback and a second deploy, under traffic on real brokers.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::time::Duration;
+
+use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig};
+use outbox_core::{Envelope, NewEvent, Payload};
+use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_testkit::subscriber_suite::Subscription as _;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::chaos::MISPLACED;
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{pass, seconds, until};
+
+const ACCOUNTS: i64 = 5;
+
+#[derive(serde::Deserialize, outbox_core::Event)]
+#[event(aggregate_type = "account", event_type = "old")]
+struct Old(#[event(aggregate_id)] i32, i32);
+
+#[derive(serde::Deserialize, outbox_core::Event)]
+#[event(aggregate_type = "account", event_type = "new")]
+struct New(#[event(aggregate_id)] i32, i32);
+
+async fn old(Old(account, version): Old, cx: &mut Context) -> HandlerResult {
+    let insert = sqlx::query("INSERT INTO ledger (account, version) VALUES ($1, $2)");
+    insert.bind(account).bind(version).execute(cx.db()).await?;
+    Ok(())
+}
+
+async fn new(event: New, cx: &mut Context) -> HandlerResult {
+    old(Old(event.0, event.1), cx).await
+}
+
+async fn every_event_is_handled_in_order(broker: &str) {
+    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("deploys").await);
+    db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
+    let start = |is_new: bool| {
+        let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscription.subscriber()).on(old);
+        let builder = builder.with_route(|route| route.with_lease(RouteConfig::MIN_LEASE).with_max_attempts(1));
+        let consumer = if is_new { builder.on(new) } else { builder }.with_concurrency(2).build().unwrap();
+        let stop = CancellationToken::new();
+        (consumer.health(), stop.clone(), AbortOnDropHandle::new(tokio::spawn(consumer.run(stop.cancelled_owned()))))
+    };
+    let mut replicas = vec![start(false), start(false)];
+    until(seconds(60), "the old version runs", async || replicas.iter().all(|replica| replica.0.is_ready())).await;
+    replicas.push(start(true));
+    until(seconds(60), "the new version runs", async || replicas[2].0.is_ready()).await;
+
+    let (sent, is_done) = (AtomicI64::new(0), AtomicBool::new(false));
+    let produce = async {
+        let destination = Connected(subscription.clone(), subscription.publisher());
+        while !is_done.load(SeqCst) {
+            let number = sent.fetch_add(1, SeqCst);
+            let payload = Payload::json(&[number % ACCOUNTS, number / ACCOUNTS + 1]).unwrap();
+            let event = NewEvent::new(
+                "account",
+                (number % ACCOUNTS).to_string(),
+                if number % 2 == 0 { "old" } else { "new" },
+                payload,
+            );
+            destination
+                .publish(&[Envelope::new(number, uuid::Uuid::now_v7().into(), event)
+                    .with_created_at(std::time::SystemTime::now())])
+                .await;
+            pass(Duration::from_millis(30)).await;
+        }
+    };
+    let deploy = async {
+        for next in [Some(true), Some(false), Some(false), Some(false), Some(true), Some(true), None] {
+            let (target, received) = (sent.load(SeqCst) + 15, "SELECT count(*) FROM inbox.processed_events");
+            until(seconds(90), "these replicas receive", async || db.number(received).await >= target).await;
+            let (_, stop, task) = replicas.remove(0);
+            stop.cancel();
+            task.await.unwrap().unwrap();
+            replicas.extend(next.map(start));
+        }
+        is_done.store(true, SeqCst);
+    };
+    tokio::join!(produce, deploy);
+    let (sent, handled) = (sent.load(SeqCst), "SELECT count(*) FROM ledger");
+    until(seconds(90), "every event is handled", async || db.number(handled).await >= sent).await;
+    assert_eq!((db.number(handled).await, db.number(MISPLACED).await), (sent, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_rabbitmq() {
+    Box::pin(every_event_is_handled_in_order("rabbitmq")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_nats() {
+    Box::pin(every_event_is_handled_in_order("nats")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_kafka() {
+    Box::pin(every_event_is_handled_in_order("kafka")).await;
+}
