@@ -20,7 +20,7 @@ cat >rabbitmq.json <<END
   "users": [{ "name": "relay", "password": "$rabbitmq", "tags": ["administrator"] }],
   "permissions": [{ "user": "relay", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" }],
   "exchanges": [{ "name": "events", "vhost": "/", "type": "topic", "durable": true, "auto_delete": false, "arguments": {} }],
-  "queues": [{ "name": "events", "vhost": "/", "durable": true, "auto_delete": false, "arguments": { "x-queue-type": "quorum", "x-single-active-consumer": true, "x-delivery-limit": -1 } }],
+  "queues": [{ "name": "events", "vhost": "/", "durable": true, "auto_delete": false, "arguments": { "x-queue-type": "quorum", "x-single-active-consumer": true, "x-delivery-limit": 1000000000 } }],
   "bindings": [{ "source": "events", "vhost": "/", "destination": "events", "destination_type": "queue", "routing_key": "#", "arguments": {} }]
 }
 END

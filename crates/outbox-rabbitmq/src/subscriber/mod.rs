@@ -35,7 +35,7 @@ use crate::receive::{headers, receive};
 ///   application consumes.
 /// - Priorities, message TTLs, `drop-head` overflow and a quorum queue's delivery limit reorder or discard messages,
 ///   and are not checked. The delivery limit is 20 by default since RabbitMQ 4.0, and each lost connection counts
-///   against every prefetched message: set `x-delivery-limit` to -1. The subscriber warns from the fifth redelivery.
+///   against every prefetched message: raise `x-delivery-limit`. The subscriber warns from the fifth redelivery.
 ///
 /// # Permissions
 /// The subscriber needs only `read` permission on the queue. On RabbitMQ 4.2.6 and 4.3.0 it then cannot count

@@ -150,7 +150,7 @@ impl Session {
             tracing::warn!(
                 queue = %self.queue,
                 delivery_count = count,
-                "messages redelivered repeatedly; rabbitmq drops them at the queue's delivery limit unless it is -1"
+                "messages redelivered repeatedly; rabbitmq drops them at the queue's delivery limit, 20 by default"
             );
         }
         // The round trip also rejects messages that were prefetched on a connection that has since been lost.

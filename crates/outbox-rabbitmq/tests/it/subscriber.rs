@@ -10,8 +10,10 @@ use crate::logs::Log;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documented_queue_survives_repeated_redelivery_with_a_warning() {
     let broker = Broker::bare(&shared_url()).await;
-    let arguments =
-        [("x-single-active-consumer", AMQPValue::Boolean(true)), ("x-delivery-limit", AMQPValue::LongInt(-1))];
+    let arguments = [
+        ("x-single-active-consumer", AMQPValue::Boolean(true)),
+        ("x-delivery-limit", AMQPValue::LongInt(1_000_000_000)),
+    ];
     broker.declare_exchange(&[]).await;
     broker.declare_queue(Kind::Quorum, &arguments).await;
     broker.bind("#").await;
