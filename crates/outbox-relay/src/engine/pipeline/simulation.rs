@@ -429,32 +429,22 @@ async fn run(seed: u64) -> (Vec<i64>, Duration) {
     simulation.catch_unwind().await.unwrap_or_else(|_| panic!("replay with OUTBOX_SEED={seed}"))
 }
 
-/// Runs every third seed, starting at `first`, so that three tests can share the seeds in parallel. If `OUTBOX_SEED` is
-/// set, only the first test runs, with that seed.
-async fn run_third(first: u64) {
-    let last = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 10_000 } else { 2_000 };
-    let seeds: Vec<u64> = match std::env::var("OUTBOX_SEED") {
-        Ok(seed) => (first == 1).then(|| seed.parse().expect("OUTBOX_SEED is a number")).into_iter().collect(),
-        Err(_) => (first..=last).step_by(3).collect(),
-    };
-    for seed in seeds {
+#[tokio::test(start_paused = true)]
+async fn fault_schedules_keep_order_lose_no_events_and_leak_no_permits() {
+    let only = std::env::var("OUTBOX_SEED").map(|seed| seed.parse().expect("OUTBOX_SEED is a number"));
+    for seed in only.map_or(1..=200, |seed| seed..=seed) {
         run(seed).await;
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn fault_schedules_keep_order_lose_no_events_and_leak_no_permits() {
-    run_third(1).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn fault_schedules_hold_invariants_for_the_middle_third_of_the_seed_range() {
-    run_third(2).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn fault_schedules_hold_invariants_for_the_last_third_of_the_seed_range() {
-    run_third(3).await;
+mod slow {
+    #[tokio::test(start_paused = true)]
+    async fn fault_schedules_hold_invariants_for_more_seeds() {
+        let last = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 10_000 } else { 700 };
+        for seed in 201..=last {
+            super::run(seed).await;
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -64,7 +64,11 @@ async fn failing_aggregates_do_not_slow_healthy_ones() {
 async fn lone_event_that_fails_ambiguously_uses_attempts_only_after_the_blame_after_period() {
     let (store, publisher) = (MemoryStore::new(), endpoint(|_| ambiguous(ErrorKind::Failed)));
     insert(&store, ["a"]);
-    let running = run(config().with_blame_after(600 * SECOND).with_max_attempts(3), &store, &publisher);
+    let running = run(
+        config().with_poll_interval(SECOND).with_blame_after(600 * SECOND).with_max_attempts(3),
+        &store,
+        &publisher,
+    );
     elapse(2 * SECOND).await;
     for _ in 0..85 {
         elapse(7 * SECOND).await;

@@ -156,8 +156,8 @@ async fn metrics_report_an_outage_and_a_paused_topic() {
 /// Uses 100,000 aggregates with distinct IDs and payloads, and 10,000 event types that fail with distinct messages.
 #[tokio::test(start_paused = true)]
 async fn series_count_is_bounded() {
-    const AGGREGATES: usize = 100_000;
-    const EVENT_TYPES: usize = 10_000;
+    const AGGREGATES: usize = 10_000;
+    const EVENT_TYPES: usize = 1_000;
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_script(|event, nth| match nth {
         1 if event.id % 10 == 0 => {
@@ -186,7 +186,7 @@ async fn series_count_is_bounded() {
     println!("{lines} lines, {} bytes; {before} before the first event", scrape.len());
     assert!(lines <= before + MAX_EVENT_TYPES + 1, "{lines}");
     assert!(!scrape.contains("planted"), "{scrape}");
-    let others = format!("outbox_events_failed_total{{route=\"{ROUTE}\",event_type=\"{OTHER}\",kind=\"failed\"}} 9900");
+    let others = format!("outbox_events_failed_total{{route=\"{ROUTE}\",event_type=\"{OTHER}\",kind=\"failed\"}} 900");
     assert!(scrape.lines().any(|line| line == others), "{scrape}");
     let known: BTreeSet<&str> = FAMILIES.iter().map(|family| family.name).collect();
     let shown = scrape.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());

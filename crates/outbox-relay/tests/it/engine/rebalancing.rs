@@ -109,7 +109,8 @@ async fn relays_beyond_the_bucket_count_stand_by() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Destination(MemoryPublisher::new()));
     let stores: Vec<MemoryStore> = (0..66).map(|_| store.another_relay()).collect();
-    let relays: Vec<_> = stores.iter().map(|store| run(config(), store, &publisher)).collect();
+    let relays: Vec<_> =
+        stores.iter().map(|store| run(config().with_poll_interval(SECOND), store, &publisher)).collect();
     let all: Vec<&MemoryStore> = stores.iter().collect();
     store.wait_until(|view| shares(view, &all).is_some_and(|shares| shares.iter().all(|own| *own <= 1))).await;
     insert(&store, 0..1_000);
