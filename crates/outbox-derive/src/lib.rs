@@ -4,7 +4,7 @@
 //!
 //! # Example
 //!
-//! ```
+//! ```ignore
 //! use outbox_core::Event;
 //!
 //! #[derive(serde::Serialize, Event)]

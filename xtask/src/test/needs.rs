@@ -125,7 +125,7 @@ pub(super) static NEEDS: &[Need] = &[
         }),
         prerequisite: "Debian 12, or nats-server 2.9 on the PATH",
         tests: Scope(&[
-            ("outbox-nats::it", "* !conformance::new_server::* !ordered::*"),
+            ("outbox-nats::it", "* !conformance::new_server::*"),
             (LAUNCHERS, "nats::*"),
             (END_TO_END, "*old_nats*"),
         ]),

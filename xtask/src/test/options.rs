@@ -132,6 +132,7 @@ impl Options {
         arguments.extend(self.targets.is_empty().then_some("--tests"));
         arguments.extend(["--profile", self.tier.profile()]);
         arguments.extend(self.includes_ignored.then_some("--run-ignored=all"));
+        arguments.extend((self.tier == Tier::Ci && self.is_filtered()).then_some("--ignore-default-filter"));
         let mut filter = if self.filtersets.is_empty() { "all()".to_owned() } else { self.filtersets.join("|") };
         if !excluded.is_empty() {
             filter = format!("({filter}) - ({})", excluded.join("|"));

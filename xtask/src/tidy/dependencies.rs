@@ -123,9 +123,9 @@ fn check_features(findings: &mut Vec<Finding>) -> Outcome {
         let libraries = tree.lines().filter(|line| line.starts_with(char::is_alphabetic));
         Ok(libraries.map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
     };
-    for library in resolve("--workspace")?.difference(&resolve("--package=outbox-features")?) {
+    for library in resolve("--workspace")?.symmetric_difference(&resolve("--package=outbox-features")?) {
         let remedy = "add the dependency or feature, or each selection of tests compiles it again";
-        findings.push(Finding::new("tests/features/Cargo.toml", format!("lacks `{library}`"), remedy));
+        findings.push(Finding::new("tests/features/Cargo.toml", format!("differs from the workspace in `{library}`"), remedy));
     }
     Ok(())
 }
