@@ -163,7 +163,7 @@ pub(super) static NEEDS: &[Need] = &[
         tests: Scope(&[
             ("outbox-sqs::it", "*"),
             (LAUNCHERS, "sqs::*"),
-            (END_TO_END, "*sqs* consumers::conformance::missing_*"),
+            (END_TO_END, "*sqs* *sns* consumers::conformance::missing_*"),
         ]),
     },
     Need {
