@@ -125,7 +125,11 @@ fn check_features(findings: &mut Vec<Finding>) -> Outcome {
     };
     for library in resolve("--workspace")?.symmetric_difference(&resolve("--package=outbox-features")?) {
         let remedy = "add the dependency or feature, or each selection of tests compiles it again";
-        findings.push(Finding::new("tests/features/Cargo.toml", format!("differs from the workspace in `{library}`"), remedy));
+        findings.push(Finding::new(
+            "tests/features/Cargo.toml",
+            format!("differs from the workspace in `{library}`"),
+            remedy,
+        ));
     }
     Ok(())
 }

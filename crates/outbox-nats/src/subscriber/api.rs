@@ -158,17 +158,25 @@ impl Api<'_> {
         let body = json!({ "batch": max, "max_bytes": size, "no_wait": true, "expires": expires }).to_string();
         self.bounded(client.publish_with_reply(subject, inbox, Bytes::from(body))).await?;
         let mut batch = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, mut expected) = (0, max);
         // The server sends no status if the messages add up to exactly `max_bytes`.
-        while batch.len() < max && max_bytes.is_none_or(|limit| bytes < limit) {
+        while batch.len() < expected && max_bytes.is_none_or(|limit| bytes < limit) {
             let Ok(Some(message)) = timeout(PULL_EXPIRY + self.limit(), replies.next()).await else {
                 return Err(self.unresponsive());
             };
+            let is_full =
+                message.description.as_ref().is_some_and(|text| text.contains("MaxBytes") || text == "Batch Completed");
             match message.status.map(|status| status.as_u16()) {
                 None | Some(200) => {}
-                Some(404 | 408) => break,
-                Some(409) if message.description.as_ref().is_some_and(|text| text.contains("MaxBytes")) => {
-                    return Ok((!batch.is_empty()).then_some(batch));
+                Some(status) if matches!(status, 404 | 408) || is_full => {
+                    // A replicated consumer sends this status ahead of the messages, which first await replication.
+                    let unsent = message.headers.as_ref().and_then(|headers| headers.get("Nats-Pending-Messages"));
+                    let unsent = unsent.and_then(|count| count.as_str().parse().ok());
+                    expected = unsent.map_or(batch.len(), |unsent| max.saturating_sub(unsent));
+                    if is_full && expected == 0 {
+                        return Ok(None);
+                    }
+                    continue;
                 }
                 Some(status) => {
                     let text = message.description.unwrap_or_default();

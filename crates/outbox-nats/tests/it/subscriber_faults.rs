@@ -11,6 +11,7 @@ use outbox_testkit::services::require;
 use outbox_testkit::subscriber_suite::receive_raw;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts a cluster; runs with --full"]
 async fn unacknowledged_batch_of_a_replicated_interest_stream_is_replayed() {
     let start = || Nats::start_cluster(&Binary::find(Version::New)?);
     let nodes = require("nats", tokio::task::block_in_place(start));
