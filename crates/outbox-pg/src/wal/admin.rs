@@ -12,6 +12,7 @@ use super::backfill::Backfill;
 use super::checks::{self, Purpose, Report};
 use super::cleanup::{self, Scope};
 use super::config::{CaptureConfig, TableMapping};
+use super::debezium::{self, DebeziumOutput};
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result};
 use super::gap::Gap;
@@ -138,6 +139,16 @@ impl CaptureAdmin {
         let errors = state.err().into_iter().chain(cleanup_problems);
         found.extend(errors.map(|error| Finding { severity: Severity::Error, text: error.to_string() }));
         Ok(found)
+    }
+
+    /// Returns a warning for each mapped column that makes `output` differ from that of Debezium's outbox event router.
+    /// Missing tables and columns are left to [`check`](Self::check).
+    ///
+    /// # Errors
+    /// Fails if the connection or the query fails.
+    pub async fn debezium_differences(&self, output: DebeziumOutput) -> Result<Vec<String>, CaptureError> {
+        let mut conn = self.endpoints.database().await?;
+        debezium::differences(&mut conn, &self.config, output).await
     }
 
     /// Reads the capture status. If capture is configured, this also checks the table mappings and, while no process

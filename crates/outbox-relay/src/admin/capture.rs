@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use outbox_core::wire::Format;
 use outbox_pg::check::Severity;
 use outbox_pg::operator::Operator;
-use outbox_pg::wal::{CaptureAdmin, CaptureError, CaptureState, CaptureStatus, InitProgress, Lsn, Start};
+use outbox_pg::wal::{
+    CaptureAdmin, CaptureError, CaptureState, CaptureStatus, DebeziumOutput, InitProgress, Lsn, Start,
+};
 
 use super::check::Finding;
 use super::error::{AdminError, ErrorCode, Result};
@@ -16,6 +19,7 @@ use crate::settings::{Settings, format_duration};
 pub(crate) struct CaptureService {
     admin: CaptureAdmin,
     is_configured: bool,
+    debezium_outputs: Vec<DebeziumOutput>,
 }
 
 impl CaptureService {
@@ -25,7 +29,7 @@ impl CaptureService {
         let mut config = settings.capture.clone().unwrap_or_default();
         config.url.clone_from(&settings.wal_url);
         let admin = CaptureAdmin::new(database, &config).map_err(|error| invalid(error.to_string()))?;
-        Ok(Self { admin, is_configured: settings.capture.is_some() })
+        Ok(Self { admin, is_configured: settings.capture.is_some(), debezium_outputs: debezium_outputs(settings) })
     }
 
     pub(crate) fn setup_sql(&self) -> Result<String> {
@@ -117,6 +121,12 @@ impl CaptureService {
             let problem = self.status().await.ok().and_then(|status| status.problem);
             findings.extend(problem.map(|problem| finding("warning", problem)));
         }
+        for output in &self.debezium_outputs {
+            match Box::pin(self.admin.debezium_differences(*output)).await {
+                Ok(warnings) => findings.extend(warnings.into_iter().map(|text| finding("warning", text))),
+                Err(error) => findings.push(finding("error", error.to_string())),
+            }
+        }
         findings
     }
 
@@ -124,6 +134,21 @@ impl CaptureService {
         let missing = || AdminError::new(ErrorCode::Invalid, "capture.slot: is missing; this command needs [capture]");
         self.is_configured.then_some(&self.admin).ok_or_else(missing)
     }
+}
+
+/// Lists the parts of Debezium's output that any destination is configured to reproduce.
+fn debezium_outputs(settings: &Settings) -> Vec<DebeziumOutput> {
+    let converts_keys = |converter: &str| {
+        settings
+            .destinations()
+            .any(|destination| destination.broker.text("key_converter").as_deref() == Some(converter))
+    };
+    let outputs = [
+        (DebeziumOutput::Headers, settings.destinations().any(|destination| destination.format == Format::Debezium)),
+        (DebeziumOutput::JsonKey, converts_keys("json")),
+        (DebeziumOutput::JsonKeyWithSchema, converts_keys("json-with-schema")),
+    ];
+    outputs.into_iter().filter_map(|(output, is_used)| is_used.then_some(output)).collect()
 }
 
 fn require_reason(operator: &Operator) -> Result<()> {

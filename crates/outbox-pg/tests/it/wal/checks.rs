@@ -1,7 +1,7 @@
 //! Tests that WAL capture rejects unsafe configurations.
 
 use outbox_pg::operator::Operator;
-use outbox_pg::wal::Start;
+use outbox_pg::wal::{DebeziumOutput, Field, FieldSource, Start, TableMapping};
 use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::services::postgres::Options;
 
@@ -116,5 +116,41 @@ async fn init_refuses_column_types_that_cannot_be_converted() {
     for column in ["object", "nested"] {
         pg.config.tables[0].payload = column.to_owned();
         refuses(&pg, "refers to a large object").await;
+    }
+}
+
+#[tokio::test]
+async fn columns_that_debezium_serializes_differently_are_reported() {
+    use DebeziumOutput::{Headers, JsonKey, JsonKeyWithSchema};
+
+    let ddl = "CREATE TABLE source (plain varchar(255) NOT NULL, nullable text, preset text NOT NULL DEFAULT 'a', \
+               id uuid NOT NULL, number bigint NOT NULL, zoned timestamptz, day date, span interval, body jsonb)";
+    let mut pg = Fixture::with(Options::default(), ddl).await;
+    let column = FieldSource::column;
+    for (output, source, expected) in [
+        (JsonKeyWithSchema, column("plain"), None),
+        (JsonKeyWithSchema, column("id"), Some("column id of public.source has type uuid")),
+        (JsonKeyWithSchema, column("number"), Some("has type bigint")),
+        (JsonKeyWithSchema, column("nullable").or(column("plain")), Some("is nullable")),
+        (JsonKeyWithSchema, column("preset"), Some("has a default")),
+        (JsonKeyWithSchema, FieldSource::member("body", ["id"]), None),
+        (JsonKeyWithSchema, column("absent"), None),
+        (JsonKey, column("id"), None),
+        (JsonKey, column("number"), Some("use \"string\"")),
+        (Headers, column("zoned"), Some("column zoned of public.source has type timestamp with time zone")),
+        (Headers, column("day"), Some("has type date")),
+        (Headers, column("span"), Some("has type interval")),
+        (Headers, column("number"), None),
+        (Headers, FieldSource::value("zoned"), None),
+    ] {
+        let case = format!("{output:?}, {source:?}");
+        let table = TableMapping::new("public.source");
+        pg.config.tables[0] = match output {
+            Headers => table.with_header_source("header", source),
+            _ => table.with_source(Field::AggregateId, source),
+        };
+        let warnings = pg.admin().debezium_differences(output).await.unwrap();
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{case}: {warnings:?}");
+        assert!(expected.is_none_or(|text| warnings[0].contains(text)), "{case}: {warnings:?}");
     }
 }

@@ -235,3 +235,29 @@ mod released {
         assert_eq!(call(&directory, "wal status --output json", 0).json()["state"], "on");
     }
 }
+
+#[cfg(feature = "kafka")]
+#[test]
+fn check_warns_about_differences_from_debezium_only_if_a_route_reproduces_it() {
+    let (server, directory) = prepared("");
+    server.psql("ALTER TABLE outboxevent ADD sent timestamptz, ALTER aggregateid TYPE uuid USING NULL").unwrap();
+    // The broker never responds, which fails its own check but not that of capture.
+    let broker = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (url, address) = (server.url(), broker.local_addr().unwrap());
+    for (format, converter, expected) in [
+        ("plain", "string", [false, false]),
+        ("debezium", "json", [true, false]),
+        ("debezium", "json-with-schema", [true, true]),
+    ] {
+        let config = format!(
+            "[database]\nurl = '{url}'\n[[route]]\nformat = '{format}'\n\
+             [route.kafka]\nbrokers = '{address}'\nconnect_timeout = '100ms'\nkey_converter = '{converter}'\n\
+             {CAPTURE}header_columns = {{ sent = 'sent' }}"
+        );
+        std::fs::write(directory.path().join("outbox.toml"), config).unwrap();
+        let report = call(&directory, "check --connect", 1).stdout;
+        let warned =
+            ["sent", "aggregateid"].map(|name| report.contains(&format!("capture: warning: column {name} of")));
+        assert_eq!(warned, expected, "{format}, {converter}: {report}");
+    }
+}
