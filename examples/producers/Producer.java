@@ -5,7 +5,7 @@ import org.postgresql.util.PSQLException;
 
 class Producer {
     static final String ENQUEUE = """
-        SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => ?,
+        SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => ?::text,
                               event_type => ?, payload => ?::json, headers => ?::json)""";
     static final String SCHEDULE = """
         INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)

@@ -11,7 +11,7 @@ import (
 	"github.com/lib/pq"
 )
 
-const enqueue = `SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => $1,
+const enqueue = `SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => $1::text,
                                        event_type => $2, payload => $3, headers => $4)`
 const schedule = `INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                   VALUES ('order', $1, $2, $3, now() + $4::interval)`

@@ -1,7 +1,7 @@
 // Writes events with pg. DATABASE_URL names the database.
 const { Client } = require("pg");
 
-const ENQUEUE = `SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => $1,
+const ENQUEUE = `SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => $1::text,
                                        event_type => $2, payload => $3, headers => $4) AS event_id`;
 const SCHEDULE = `INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                   VALUES ('order', $1, $2, $3, now() + $4::interval)`;

@@ -5,7 +5,7 @@ import os
 import psycopg
 from psycopg.types.json import Json
 
-ENQUEUE = """SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => %s,
+ENQUEUE = """SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => %s::text,
                                    event_type => %s, payload => %s, headers => %s)"""
 SCHEDULE = """INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
               VALUES ('order', %s, %s, %s, now() + %s::interval)"""
@@ -17,7 +17,7 @@ with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
     with conn.transaction():  # commits when the block exits
         conn.execute("INSERT INTO orders (id, state) VALUES (17, 'paid')")
         paid = {"order": 17, "customer": "Zoë"}
-        event_id = conn.execute(ENQUEUE, ["17", "order.paid", Json(paid), Json({"tenant": "acme"})]).fetchone()[0]
+        event_id = conn.execute(ENQUEUE, [17, "order.paid", Json(paid), Json({"tenant": "acme"})]).fetchone()[0]
         conn.execute(SCHEDULE, ["17", "order.review", Json({"order": 17}), "7 days"])
 
         # Bind a batch as one value: a statement is limited to 65,535 parameters.
@@ -26,14 +26,14 @@ with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
         # An invalid event aborts the transaction. Use a savepoint to recover.
         try:
             with conn.transaction():
-                conn.execute(ENQUEUE, ["17", "", Json({}), None])
+                conn.execute(ENQUEUE, [17, "", Json({}), None])
         except psycopg.errors.CheckViolation as error:
             print("refused:", error.diag.constraint_name)  # events_event_type
 
     try:
         with conn.transaction():  # an exception rolls back the order and the event
             conn.execute("INSERT INTO orders (id, state) VALUES (18, 'paid')")
-            conn.execute(ENQUEUE, ["18", "order.paid", Json({"order": 18}), None])
+            conn.execute(ENQUEUE, [18, "order.paid", Json({"order": 18}), None])
             raise RuntimeError("the card was refused")
     except RuntimeError as error:
         print("rolled back:", error)

@@ -2,7 +2,7 @@
 \set ON_ERROR_STOP on
 BEGIN;
 INSERT INTO orders (id, state) VALUES (17, 'paid');
-SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => '17', event_type => 'order.paid',
+SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 17::text, event_type => 'order.paid',
                       payload => '{"order": 17, "customer": "Zoë"}', headers => '{"tenant": "acme"}') AS event_id \gset
 INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
 VALUES ('order', '17', 'order.review', '{"order": 17}', now() + interval '7 days');
@@ -14,7 +14,7 @@ SELECT 'order', n, 'order.imported', json_build_object('order', n) FROM generate
 -- An invalid event aborts the transaction. Use a savepoint to recover.
 SAVEPOINT event;
 \set ON_ERROR_STOP off
-SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => '17', event_type => '', payload => '{}');
+SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 17::text, event_type => '', payload => '{}');
 \set ON_ERROR_STOP on
 \echo refused: :LAST_ERROR_MESSAGE
 ROLLBACK TO SAVEPOINT event;
@@ -22,6 +22,6 @@ COMMIT;
 
 BEGIN;
 INSERT INTO orders (id, state) VALUES (18, 'paid');
-SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => '18', event_type => 'order.paid', payload => '{}');
+SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 18::text, event_type => 'order.paid', payload => '{}');
 ROLLBACK; -- discards the order and the event
 \echo enqueued: :event_id
