@@ -20,6 +20,7 @@ mod java;
 pub mod kafka;
 mod ledger;
 pub mod nats;
+pub mod orms;
 mod packages;
 pub mod postgres;
 pub mod process;

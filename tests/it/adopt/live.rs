@@ -1,5 +1,7 @@
 //! Runs the cut-over and rollback scripts of `adopt --sql` while services keep writing.
 
+mod orms;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -27,6 +29,7 @@ struct Legacy {
     flags: &'static [&'static str],
     /// The result of the drain query once the relay has published all that it will.
     drained: &'static str,
+    /// Creates the table, unless an ORM does, and its first rows.
     table: &'static str,
     insert: &'static str,
     /// Some services delete each row immediately after inserting it, because their relay reads the WAL.
@@ -212,15 +215,19 @@ fn is_lock_timeout(error: &sqlx::Error) -> bool {
     error.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
 }
 
-/// Returns the event IDs in the order in which the relay printed them.
-fn written(output: &str) -> Vec<EventId> {
-    let event = |line: &str| serde_json::from_str::<Value>(line).unwrap()["payload"]["event"].as_str().unwrap().parse();
-    output.lines().map(|line| EventId::from_uuid(event(line).unwrap())).collect()
+/// Returns the ledger's ID for an event that the relay printed.
+fn ledger_id(event: &Value) -> EventId {
+    let id = event["payload"]["event"].as_str().unwrap_or_else(|| panic!("not the committed payload: {event}"));
+    EventId::from_uuid(id.parse().unwrap())
 }
 
-/// Cuts over from `legacy` to this outbox and rolls back under load, using the proposed mapping.
-async fn cut_over_and_roll_back(legacy: &'static Legacy) {
-    let fixture = Fixture::own().await;
+/// Cuts over from `legacy` to this outbox and rolls back under load, using the proposed mapping. `start_writers`
+/// receives the services' database URL. Returns the events that the new relay printed.
+async fn cut_over_and_roll_back(
+    fixture: &Fixture,
+    legacy: &'static Legacy,
+    start_writers: impl AsyncFnOnce(String, Arc<Service>) -> JoinSet<()>,
+) -> Vec<Value> {
     let db = &fixture.db;
     within(seconds(100), async {
         let mut conn = db.connect().await;
@@ -244,11 +251,9 @@ async fn cut_over_and_roll_back(legacy: &'static Legacy) {
                 publish(&mut publisher, legacy, &published).await.unwrap();
             }
         });
-        let (service, mut services) = (Arc::new(Service::default()), JoinSet::new());
+        let service = Arc::new(Service::default());
         let url = db.url().replacen("postgres://postgres@", "postgres://service@", 1);
-        for number in 0..WRITERS {
-            services.spawn(serve(url.clone(), legacy, number, Arc::clone(&service)));
-        }
+        let services = start_writers(url.clone(), Arc::clone(&service)).await;
         until(seconds(20), "the old relay publishes", async || seen.lock().await.len() >= 200).await;
 
         // Stall the old relay and keep a service's transaction open. The cut-over script must wait for that transaction
@@ -282,7 +287,8 @@ async fn cut_over_and_roll_back(legacy: &'static Legacy) {
         relay.signal("TERM");
         let mut relay = relay;
         assert_eq!(relay.exit_code().await, Some(0));
-        let ours = written(&relay.output());
+        let printed: Vec<Value> = relay.output().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let ours: Vec<EventId> = printed.iter().map(ledger_id).collect();
         until(seconds(20), "events accumulate again", async || db.count("events").await > 50).await;
         until(seconds(20), "the rollback succeeds", async || try_script(&mut conn, &back).await).await;
         until(seconds(20), "the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
@@ -301,21 +307,30 @@ async fn cut_over_and_roll_back(legacy: &'static Legacy) {
         println!("{} by the old relay, {} by ours: {verdict}", seen.lock().await.len(), ours.len());
         assert!(verdict.holds_with(0), "{verdict}");
         assert_eq!(db.count("events").await, 0);
+        printed
     })
-    .await;
+    .await
+}
+
+/// Runs the scenario with writers that send the SQL of `legacy`.
+async fn migrate_with_sql_writers(legacy: &'static Legacy) {
+    let writers = async |url: String, service: Arc<Service>| -> JoinSet<()> {
+        (0..WRITERS).map(|number| serve(url.clone(), legacy, number, Arc::clone(&service))).collect()
+    };
+    cut_over_and_roll_back(&Fixture::own().await, legacy, writers).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_from_a_debezium_outbox_table_and_its_rollback_work_under_load() {
-    cut_over_and_roll_back(&DEBEZIUM).await;
+    migrate_with_sql_writers(&DEBEZIUM).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_from_a_table_with_a_processed_at_column_and_its_rollback_work_under_load() {
-    cut_over_and_roll_back(&PROCESSED_AT).await;
+    migrate_with_sql_writers(&PROCESSED_AT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_from_a_table_with_a_status_column_and_its_rollback_work_under_load() {
-    cut_over_and_roll_back(&STATUS).await;
+    migrate_with_sql_writers(&STATUS).await;
 }

@@ -3,10 +3,13 @@
 use std::process::Command;
 
 use outbox_services::install::POSTGRES_MAJORS;
+use outbox_services::orms;
 
 use super::features;
-use crate::cargo::{bin_dir, build_binaries, cargo, clippy, execute, has_subcommand, share_lock};
-use crate::{Outcome, brokers, chaos, compat, demo, dist, drivers, error_text, fuzz, scripts, test, tidy, words};
+use crate::cargo::{bin_dir, build_binaries, cargo, clippy, execute, has_subcommand, root, share_lock};
+use crate::{
+    Outcome, brokers, chaos, compat, demo, dist, drivers, error_text, fuzz, progress, scripts, test, tidy, words,
+};
 
 /// A name and the checks that it stands for.
 pub(super) type Part = (&'static str, fn() -> Outcome);
@@ -62,7 +65,14 @@ fn lint() -> Outcome {
     tidy::run(&[])?;
     scripts::lint()?;
     outbox_services::debezium::lint().map_err(error_text)?;
+    lint_orm_writers().map_err(error_text)?;
     clippy(&["--workspace", "--all-features", "--all-targets"])
+}
+
+fn lint_orm_writers() -> outbox_services::Result<()> {
+    let writers = root().join("tests/it/adopt/writers");
+    orms::compile_with_hibernate(&writers.join("HibernateWriter.java"), &bin_dir().join("classes"), &progress)?;
+    orms::check_django_types(&writers.join("django_writer.py"), &progress)
 }
 
 fn tests(pg_major: u32, arguments: &str) -> Outcome {

@@ -1,6 +1,6 @@
 //! Which tests need which servers and tools. A run fails if a test uses one that is not declared here.
 
-use outbox_services::{Result, browser, drivers, install, nats};
+use outbox_services::{Result, browser, drivers, install, nats, orms};
 
 use super::scope::Scope;
 use crate::progress;
@@ -241,6 +241,18 @@ pub(super) static NEEDS: &[Need] = &[
         source: Source::Tool(&["java"], || drivers::jdbc(&progress).map(drop)),
         prerequisite: "JDK 17 or later",
         tests: Scope(&[(END_TO_END, "manual::producers::java_*")]),
+    },
+    Need {
+        key: "hibernate",
+        source: Source::Tool(&["javac"], || orms::hibernate(&progress).map(drop)),
+        prerequisite: "JDK 17 or later and Maven",
+        tests: Scope(&[(END_TO_END, "adopt::live::orms::*hibernate*")]),
+    },
+    Need {
+        key: "django",
+        source: Source::Tool(&["python3"], || orms::django(&progress).map(drop)),
+        prerequisite: PYTHON,
+        tests: Scope(&[(END_TO_END, "adopt::live::orms::*django*")]),
     },
     Need {
         key: "browser",

@@ -1,0 +1,70 @@
+//! Hibernate and Django, for test programs that write to an outbox table as applications do.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::cache::make_base_dir;
+use crate::packages::python;
+use crate::process::run;
+use crate::{Result, ServiceError, drivers, java};
+
+const HIBERNATE: &str = "6.6.29.Final";
+const DJANGO: &str = "django==5.2.20";
+const DJANGO_STUBS: &str = "django-stubs==5.2.7";
+const MYPY: &str = "mypy==1.18.2";
+
+/// Downloads Hibernate and the JDBC driver unless they are cached, and returns the directory of their JAR files.
+///
+/// # Errors
+/// Fails if Maven is not installed or the download fails.
+pub fn hibernate(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    let home = make_base_dir()?.join(format!("hibernate-{HIBERNATE}"));
+    if !home.is_dir() {
+        progress("Hibernate: downloading with Maven (about 25 MB)");
+        java::download(&home, include_str!("pom.xml"), &format!("release={HIBERNATE}")).map_err(|error| {
+            ServiceError::with_context("can't download Hibernate (install Maven and JDK 17 or newer)", error)
+        })?;
+    }
+    Ok(home.join("libs"))
+}
+
+/// Compiles a Hibernate program into `classes` with all lints enabled, and returns a `java` command that lacks only the
+/// main class and its arguments.
+///
+/// # Errors
+/// Fails if Hibernate cannot be downloaded, no JDK is installed, or `javac` reports a warning.
+pub fn compile_with_hibernate(source: &Path, classes: &Path, progress: &dyn Fn(&str)) -> Result<Command> {
+    let jars = format!("{}/*", hibernate(progress)?.display());
+    let options = ["-Xlint:all", "-Werror", "-proc:none", "-cp", &jars, "-d"];
+    run(java::tool("javac").args(options).arg(classes).arg(source))?;
+    let class_path = format!("{jars}:{}", classes.display());
+    let mut command = java::tool("java");
+    command.args(["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", &class_path]);
+    Ok(command)
+}
+
+/// Downloads Django and psycopg unless they are cached, and returns a `python3` command that can import them.
+///
+/// # Errors
+/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
+pub fn django(progress: &dyn Fn(&str)) -> Result<Command> {
+    python_with(&[python(DJANGO, "about 9 MB", progress)?, drivers::psycopg(progress)?])
+}
+
+/// Type-checks a Django program with `mypy --strict`.
+///
+/// # Errors
+/// Fails if the tools cannot be downloaded, or mypy reports an error.
+pub fn check_django_types(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
+    let packages = [python(MYPY, "about 15 MB", progress)?, python(DJANGO_STUBS, "about 10 MB", progress)?];
+    let cache = make_base_dir()?.join("mypy-cache");
+    run(python_with(&packages)?.args(["-m", "mypy", "--strict", "--cache-dir"]).arg(cache).arg(source)).map(drop)
+}
+
+fn python_with(packages: &[PathBuf]) -> Result<Command> {
+    let path =
+        std::env::join_paths(packages).map_err(|error| ServiceError::with_context("can't set PYTHONPATH", error))?;
+    let mut command = Command::new("python3");
+    command.env("PYTHONPATH", path);
+    Ok(command)
+}
