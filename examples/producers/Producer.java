@@ -1,4 +1,4 @@
-// Writes events with JDBC. JDBC_URL names the database.
+// Writes events with JDBC.
 import java.sql.*;
 import java.util.stream.IntStream;
 import org.postgresql.util.PSQLException;
@@ -35,13 +35,13 @@ class Producer {
             String eventId = write(conn, ENQUEUE, "17", "order.paid", paid, "{\"tenant\": \"acme\"}");
             write(conn, SCHEDULE, "17", "order.review", "{\"order\": 17}", "7 days");
 
-            // Bind a batch as one value: a statement is limited to 65,535 parameters.
+            // Bind one value: statements allow only 65,535 parameters.
             try (PreparedStatement many = conn.prepareStatement(IMPORT)) {
                 many.setString(1, IntStream.range(0, 20000).mapToObj(n -> "{\"order\": " + n + "}").toList().toString());
                 many.executeUpdate();
             }
 
-            // An invalid event aborts the transaction. Use a savepoint to recover.
+            // Recover from an invalid event.
             Savepoint savepoint = conn.setSavepoint();
             try {
                 write(conn, ENQUEUE, "17", "", "{}", null);

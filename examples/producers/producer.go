@@ -1,4 +1,4 @@
-// Writes events with database/sql and lib/pq. DATABASE_URL names the database.
+// Writes events with database/sql and lib/pq.
 package main
 
 import (
@@ -16,7 +16,7 @@ const enqueue = `SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id =
 const schedule = `INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                   VALUES ('order', $1, $2, $3, now() + $4::interval)`
 
-// pay writes an order and its events in one transaction, and returns the id of the first event.
+// pay writes an order and its events atomically, and returns the first event ID.
 func pay(db *sql.DB) (eventID string, err error) {
 	tx, err := db.Begin()
 	if err != nil {
@@ -35,7 +35,7 @@ func pay(db *sql.DB) (eventID string, err error) {
 		return "", err
 	}
 
-	// An invalid event aborts the transaction. Use a savepoint to recover.
+	// Recover from an invalid event.
 	if _, err = tx.Exec(`SAVEPOINT event`); err != nil {
 		return "", err
 	}

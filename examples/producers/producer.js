@@ -1,4 +1,4 @@
-// Writes events with pg. DATABASE_URL names the database.
+// Writes events with pg.
 const { Client } = require("pg");
 
 const ENQUEUE = `SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => $1::text,
@@ -32,12 +32,12 @@ async function main() {
     const { rows } = await client.query(ENQUEUE, ["17", "order.paid", paid, { tenant: "acme" }]);
     await client.query(SCHEDULE, ["17", "order.review", { order: 17 }, "7 days"]);
 
-    // Bind a batch as one value: a statement is limited to 65,535 parameters.
+    // Bind one value: statements allow only 65,535 parameters.
     // Pass JSON text, because pg converts JavaScript arrays to SQL arrays.
     const many = Array.from({ length: 20000 }, (_, n) => ({ order: n }));
     await client.query(IMPORT, [JSON.stringify(many)]);
 
-    // An invalid event aborts the transaction. Use a savepoint to recover.
+    // Recover from an invalid event.
     await client.query("SAVEPOINT event");
     try {
       await client.query(ENQUEUE, ["17", "", {}, null]);

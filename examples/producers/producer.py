@@ -1,4 +1,4 @@
-"""Writes events with psycopg 3. DATABASE_URL names the database."""
+"""Writes events with psycopg 3."""
 
 import os
 
@@ -20,10 +20,10 @@ with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
         event_id = conn.execute(ENQUEUE, [17, "order.paid", Json(paid), Json({"tenant": "acme"})]).fetchone()[0]
         conn.execute(SCHEDULE, ["17", "order.review", Json({"order": 17}), "7 days"])
 
-        # Bind a batch as one value: a statement is limited to 65,535 parameters.
+        # Bind one value: statements allow only 65,535 parameters.
         conn.execute(IMPORT, [Json([{"order": n} for n in range(20_000)])])
 
-        # An invalid event aborts the transaction. Use a savepoint to recover.
+        # Recover from an invalid event.
         try:
             with conn.transaction():
                 conn.execute(ENQUEUE, [17, "", Json({}), None])

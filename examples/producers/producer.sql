@@ -1,4 +1,4 @@
--- Writes events with psql: psql "$DATABASE_URL" -f producer.sql
+-- Usage: psql "$DATABASE_URL" -f producer.sql
 \set ON_ERROR_STOP on
 BEGIN;
 INSERT INTO orders (id, state) VALUES (17, 'paid');
@@ -11,7 +11,7 @@ VALUES ('order', '17', 'order.review', '{"order": 17}', now() + interval '7 days
 INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
 SELECT 'order', n, 'order.imported', json_build_object('order', n) FROM generate_series(0, 19999) AS n ORDER BY n;
 
--- An invalid event aborts the transaction. Use a savepoint to recover.
+-- Recover from an invalid event.
 SAVEPOINT event;
 \set ON_ERROR_STOP off
 SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 17::text, event_type => '', payload => '{}');

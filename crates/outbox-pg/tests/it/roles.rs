@@ -45,6 +45,16 @@ async fn producer_role_can_only_enqueue_and_cancel_events() {
     let scheduled = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
                      VALUES ('a', 'b', 'c', '1', now())";
     run(&mut conn, scheduled).await.unwrap();
+    // ORMs read the primary key back. It is the only readable column, and is not enough to lock a row.
+    for (table, insert) in [("events", insert), ("scheduled", scheduled)] {
+        run(&mut conn, &format!("{insert} RETURNING id")).await.unwrap();
+        assert_denied(&mut conn, &format!("SELECT id FROM outbox.{table} FOR KEY SHARE")).await;
+        let columns = "event_id aggregate_type aggregate_id event_type payload payload_bytes content_type headers \
+                       created_at";
+        for column in columns.split(' ') {
+            assert_denied(&mut conn, &format!("SELECT id FROM outbox.{table} WHERE {column} IS NULL")).await;
+        }
+    }
     // A producer can cancel an event whose ID it knows, but cannot read or change any others.
     assert_denied(&mut conn, &format!("{scheduled} RETURNING event_id")).await;
     assert_denied(&mut conn, "SELECT event_id FROM outbox.scheduled").await;
@@ -53,7 +63,7 @@ async fn producer_role_can_only_enqueue_and_cancel_events() {
     assert_denied(&mut conn, &format!("{insert} RETURNING event_id")).await;
     assert_denied(&mut conn, "SELECT nextval('outbox.events_id_seq')").await;
     assert_denied(&mut conn, "SELECT setval('outbox.events_id_seq', 1)").await;
-    assert_denied(&mut conn, "SELECT count(*) FROM outbox.events").await;
+    assert_denied(&mut conn, "SELECT bucket FROM outbox.events").await;
     assert_denied(&mut conn, "SELECT count(*) FROM outbox.all_events").await;
     assert_denied(&mut conn, "DELETE FROM outbox.events").await;
     assert_denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;

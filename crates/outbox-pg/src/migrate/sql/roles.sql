@@ -31,14 +31,16 @@ GRANT USAGE, CREATE ON SCHEMA {schema} TO {migrator};
 REVOKE ALL
   ON FUNCTION {schema}.cancel(uuid), {schema}.extend_history(boolean), {schema}.purge_history(timestamptz, bigint) FROM PUBLIC;
 
--- Producers can write events, but cannot read them or choose their position: id, bucket, created_at and the
--- sequence are not granted. The enqueue functions run with the privileges of their caller.
+-- Producers can write events, but cannot read their contents or choose their position: they can neither set id,
+-- bucket and created_at nor use the sequence. The enqueue functions run with the privileges of their caller.
 GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers)
   ON {schema}.events TO {producer};
 -- Producers can schedule events and cancel them by event id. The REVOKE removes wider privileges of earlier versions.
 REVOKE SELECT (event_id), DELETE ON {schema}.scheduled FROM {producer};
 GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, due_at)
   ON {schema}.scheduled TO {producer};
+-- ORMs insert with RETURNING id. The column reveals only the number and order of events; cancel needs the event_id.
+GRANT SELECT (id) ON {schema}.events, {schema}.scheduled TO {producer};
 -- This grant matters only if ALTER DEFAULT PRIVILEGES has removed the default right of PUBLIC to execute functions.
 GRANT EXECUTE ON FUNCTION {schema}.cancel(uuid), {schema}.enqueue_jsonb(text, text, text, jsonb, jsonb, uuid),
   {schema}.enqueue(text, text, text, json, json, uuid, bytea, text) TO {producer};
