@@ -9,6 +9,7 @@ use super::table::TableMapping;
 use crate::admin::check::{Finding, Severity};
 use crate::db::schema::SchemaName;
 use crate::db::session::begin_query;
+use crate::db::sqlstate::REJECTED_VALUE;
 
 /// The operation for which the checks run. It decides which findings are errors and which are only warnings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,13 +80,14 @@ pub(super) async fn run(
         .bind(tables)
         .bind(columns)
         .bind(fields);
-    let rows: Vec<(String, String)> = within(CALL_TIMEOUT, async {
+    let mut rows: Vec<(String, String)> = within(CALL_TIMEOUT, async {
         let mut transaction = begin_query(conn).await?;
         let rows = query.fetch_all(&mut *transaction).await?;
         transaction.commit().await?;
         Ok(rows)
     })
     .await?;
+    rows.extend(within(CALL_TIMEOUT, unknown_zone(conn, config)).await?.map(|text| ("error".to_owned(), text)));
     let lacks_column = rows.iter().any(|(level, _)| level == "column");
     let finding = |(level, text): (String, String)| Finding {
         severity: purpose.severity(&level),
@@ -94,6 +96,24 @@ pub(super) async fn run(
     let mut findings: Vec<Finding> = rows.into_iter().map(finding).collect();
     findings.sort_by_key(|finding| finding.severity != Severity::Error);
     Ok(Report { findings, lacks_column })
+}
+
+/// Describes a `time_zone` that the server does not know, which would turn every row into a dead letter.
+async fn unknown_zone(conn: &mut PgConnection, config: &CaptureConfig) -> Result<Option<String>> {
+    let zones: Vec<&str> = config.tables.iter().filter_map(|table| table.time_zone.as_deref()).collect();
+    if zones.is_empty() {
+        return Ok(None);
+    }
+    let mut transaction = begin_query(conn).await?;
+    let query = sqlx::query(include_str!("sql/check_zones.sql")).persistent(false).bind(zones);
+    let result = query.execute(&mut *transaction).await;
+    transaction.rollback().await?;
+    match result {
+        Err(error) if REJECTED_VALUE.matches(&error) => Ok(error
+            .as_database_error()
+            .map(|error| format!("capture.table has an unknown time_zone: {}", error.message()))),
+        result => Ok(result.map(|_| None)?),
+    }
 }
 
 /// Lists every mapped column, and again with each use that may restrict its type, as `checks.sql` expects them.

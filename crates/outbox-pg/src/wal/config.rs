@@ -133,6 +133,10 @@ impl CaptureConfig {
         require(prefix.is_some() || !self.tables.is_empty(), "table", "is required unless message_prefix is set")?;
         for (index, table) in self.tables.iter().enumerate() {
             table.validate()?;
+            if table.large_object {
+                let problem = "stores its payload as a large object, which capture cannot read; use `adopt --sql`";
+                return Err(ConfigError::new("table", format!("{:?} {problem}", table.name)));
+            }
             if self.tables[..index].iter().any(|earlier| earlier.name == table.name) {
                 return Err(ConfigError::new("table", format!("{:?} is listed twice", table.name)));
             }

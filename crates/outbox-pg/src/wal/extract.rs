@@ -83,6 +83,17 @@ pub(super) fn timestamp(number: &str, unit: Epoch) -> Result<String, Unreadable>
     Ok(rfc3339_micros(UNIX_EPOCH + Duration::from_micros(micros)))
 }
 
+/// Appends `zone` to an ISO date or timestamp that has no offset.
+pub(super) fn zoned<'a>(time: &'a str, zone: Option<&str>) -> Cow<'a, str> {
+    let consists_of = |text: &str, others: &str| text.chars().all(|c| c.is_ascii_digit() || others.contains(c));
+    match (zone, time.split_at_checked(10)) {
+        (Some(zone), Some((date, rest))) if consists_of(date, "-") && consists_of(rest, ":. T") => {
+            Cow::Owned(format!("{time} {zone}"))
+        }
+        _ => Cow::Borrowed(time),
+    }
+}
+
 /// Iterates over the `name=value` lines of Java properties text. Ignores other lines, such as comments.
 pub(super) fn properties(text: &str) -> impl Iterator<Item = (&str, String)> {
     text.split('\n').filter_map(|line| {
@@ -103,7 +114,7 @@ fn unescape(value: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Epoch, Unreadable, member, properties, timestamp};
+    use super::{Epoch, Unreadable, member, properties, timestamp, zoned};
 
     #[test]
     fn path_selects_a_member_as_postgresql_does() {
@@ -143,6 +154,17 @@ mod tests {
         }
         for number in ["", "-1", "+1", " 1", "1.", ".5", "1.2.3", "1e3", "253402300800", "99999999999999999999"] {
             assert_eq!(timestamp(number, Epoch::Seconds), Err(Unreadable::NotEpoch), "{number}");
+        }
+    }
+
+    #[test]
+    fn zone_applies_only_to_times_without_an_offset() {
+        for time in ["2024-05-06", "2024-05-06 07:08:09.1", "2024-05-06T07:08"] {
+            assert_eq!(zoned(time, Some("Asia/Tokyo")), format!("{time} Asia/Tokyo"));
+            assert_eq!(zoned(time, None), time);
+        }
+        for time in ["2024-05-06 07:08:09+00", "2024-05-06T07:08:09-05:00", "2024-05-06T07:08:09Z", "-infinity", ""] {
+            assert_eq!(zoned(time, Some("Asia/Tokyo")), time);
         }
     }
 

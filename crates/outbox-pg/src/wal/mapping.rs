@@ -32,6 +32,8 @@ pub(super) fn converted_type(name: &str) -> Option<u32> {
 /// A [`TableMapping`] resolved to column indexes for one version of the table.
 pub(super) struct RowMapper<'c> {
     table: &'c TableMapping,
+    /// The scope, if any, and the table's name.
+    id_prefix: String,
     column_count: usize,
     /// The name and index of every mapped column.
     mapped: Vec<(&'c str, usize)>,
@@ -68,6 +70,7 @@ impl<'c> RowMapper<'c> {
         let reader = |source: FieldSource| Reader::new(&source, columns);
         Ok(Self {
             table,
+            id_prefix: table.id_scope.iter().flat_map(|scope| [scope, "\0"]).chain([table.name.as_str()]).collect(),
             column_count: columns.len(),
             mapped: table.columns().into_iter().filter_map(indexed).collect(),
             fields: Field::ALL.map(|field| table.source(field).map(reader).unwrap_or_default()),
@@ -88,21 +91,24 @@ impl<'c> RowMapper<'c> {
         }
         let values = Values::read(&self.fields, row);
         let names = [Field::AggregateType, Field::AggregateId, Field::EventType].map(|field| values.text(field));
-        // An ID that is not a UUID is hashed together with the table name and the aggregate. Without the aggregate,
-        // serial IDs from tables of the same name would collide between services that share a broker or a consumer.
+        // An ID that is not a UUID is hashed together with the scope, the table name and the aggregate. Otherwise serial
+        // IDs would collide between services that share a broker or a consumer.
         let hashed = |id: &str| {
             let [aggregate_type, aggregate_id, _] = names.map(|name| name.unwrap_or_default().as_bytes());
-            hashed_id(&[self.table.name.as_bytes(), b"\0", aggregate_type, b"\0", aggregate_id, b"\0", id.as_bytes()])
+            hashed_id(&[self.id_prefix.as_bytes(), b"\0", aggregate_type, b"\0", aggregate_id, b"\0", id.as_bytes()])
         };
         let id = values.text(Field::EventId).map(|id| Uuid::try_parse(id).unwrap_or_else(|_| hashed(id)));
         let key = self.key(row);
+        let zone = self.table.time_zone.as_deref();
+        let [created_at, due_at] =
+            [Field::CreatedAt, Field::DueAt].map(|field| values.text(field).map(|time| extract::zoned(time, zone)));
         let event = Event {
             origin,
             id: id.unwrap_or_else(|| origin.event_id()),
             names,
             content_type: values.text(Field::ContentType).filter(|text| !text.is_empty()),
-            created_at: values.text(Field::CreatedAt),
-            due_at: values.text(Field::DueAt),
+            created_at: created_at.as_deref(),
+            due_at: due_at.as_deref(),
             key: key.as_deref().map(|key| (self.table.name.as_str(), key)),
             ..Event::default()
         };

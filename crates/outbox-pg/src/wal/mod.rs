@@ -76,3 +76,4 @@ pub use position::Lsn;
 pub use preview::PreviewEvent;
 pub(crate) use preview::preview;
 pub use state::{CaptureState, CaptureStatus, status};
+pub(crate) use table::is_zone;

@@ -34,7 +34,7 @@ pub struct TableMapping {
     /// The payload column. Default `payload`. JSON is published as JSON, `bytea` and other text as bytes, and NULL as
     /// JSON `null`.
     pub payload: String,
-    /// A timestamp column, read as UTC if it has no time zone. Default `None`: the commit time.
+    /// A timestamp column. Default `None`: the commit time.
     pub created_at: Option<String>,
     /// A column with a JSON object of headers. Default `None`.
     pub headers: Option<String>,
@@ -60,6 +60,14 @@ pub struct TableMapping {
     pub retention: Option<Duration>,
     /// The columns of a unique key, by which rows are deleted after `retention`. Default: the event ID's column.
     pub retention_key: Vec<String>,
+    /// The zone of creation and due times that have none, such as `America/New_York`. Default `None`: UTC.
+    pub time_zone: Option<String>,
+    /// Text that is hashed with IDs that are not UUIDs, so that same-named tables of two databases give different event
+    /// IDs. Changing it changes those IDs. Default `None`.
+    pub id_scope: Option<String>,
+    /// Whether the payload's column holds the number of a large object, as Hibernate's `@Lob` does. Only a cut-over can
+    /// read one; capture refuses it. Default `false`.
+    pub large_object: bool,
 }
 
 impl Default for TableMapping {
@@ -83,6 +91,9 @@ impl Default for TableMapping {
             filter: None,
             retention: None,
             retention_key: Vec::new(),
+            time_zone: None,
+            id_scope: None,
+            large_object: false,
         }
     }
 }
@@ -224,6 +235,27 @@ impl TableMapping {
         self
     }
 
+    /// Sets [`time_zone`](Self::time_zone).
+    #[must_use]
+    pub fn with_time_zone(mut self, time_zone: impl Into<String>) -> Self {
+        self.time_zone = Some(time_zone.into());
+        self
+    }
+
+    /// Sets [`id_scope`](Self::id_scope).
+    #[must_use]
+    pub fn with_id_scope(mut self, id_scope: impl Into<String>) -> Self {
+        self.id_scope = Some(id_scope.into());
+        self
+    }
+
+    /// Sets [`large_object`](Self::large_object).
+    #[must_use]
+    pub fn with_large_object(mut self, large_object: bool) -> Self {
+        self.large_object = large_object;
+        self
+    }
+
     /// Returns the source from which a field is read, or `None` for an optional field that is not mapped.
     #[must_use]
     pub fn source(&self, field: Field) -> Option<FieldSource> {
@@ -325,6 +357,14 @@ impl TableMapping {
         if let Some(filter) = &self.filter {
             filter.validate().map_err(|problem| format!("has an invalid `filter`: {problem}"))?;
         }
+        require(
+            self.time_zone.as_deref().is_none_or(is_zone),
+            "has an invalid `time_zone`: write a name such as \"America/New_York\"",
+        )?;
+        require(
+            self.id_scope.as_ref().is_none_or(|scope| (1..=255).contains(&scope.len()) && !scope.contains('\0')),
+            "has an invalid `id_scope`: must be 1 to 255 bytes without NUL",
+        )?;
         let has_aggregate = self.aggregate_id != DEFAULT_AGGREGATE_ID || self.sources.contains_key(&Field::AggregateId);
         require(!(self.unordered && has_aggregate), UNORDERED_CONFLICT)?;
         let Some(retention) = self.retention else { return Ok(()) };
@@ -333,6 +373,12 @@ impl TableMapping {
         require(!key.is_empty(), "needs a `retention_key`, because its `event_id` is not a plain column")?;
         require(key.iter().collect::<BTreeSet<_>>().len() == key.len(), "lists a column twice in `retention_key`")
     }
+}
+
+/// Whether `text` has the form of a time zone's name. Only the server knows whether the zone exists.
+pub(crate) fn is_zone(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '_' | '+' | '-');
+    is_name(text) && text.starts_with(|c: char| c.is_ascii_alphabetic()) && text.chars().all(is_allowed)
 }
 
 /// The keys of a `[[capture.table]]` entry.
@@ -358,6 +404,9 @@ struct Keys {
     #[serde(deserialize_with = "some_duration")]
     retention: Option<Duration>,
     retention_key: Vec<String>,
+    time_zone: Option<String>,
+    id_scope: Option<String>,
+    large_object: bool,
 }
 
 fn some_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
@@ -379,6 +428,9 @@ impl<'de> Deserialize<'de> for TableMapping {
             filter: keys.filter,
             retention: keys.retention,
             retention_key: keys.retention_key,
+            time_zone: keys.time_zone,
+            id_scope: keys.id_scope,
+            large_object: keys.large_object,
             ..Self::default()
         };
         for (field, source) in [
@@ -470,6 +522,8 @@ mod tests {
             (r#""unordered": true, "aggregate_id": "aggregateid""#, "both `unordered` and `aggregate_id`"),
             (r#""filter": {"column": "a", "equals": []}"#, "at least one value"),
             (r#""filter": {"column": "a", "equals": true}"#, "quote numbers and booleans"),
+            (r#""time_zone": "+02:00""#, "America/New_York"),
+            (r#""id_scope": """#, "`id_scope`"),
             (r#""retention": "3651d""#, "0s to 3650d"),
             (r#""retention": "0s", "event_id": {"column": "a", "path": ["b"]}"#, "needs a `retention_key`"),
             (r#""retention": "0s", "retention_key": ["a", "a"]"#, "twice"),

@@ -88,7 +88,7 @@ SELECT 'setup', format('column %I of %s is mapped to trace_context but has type 
   FROM mapped WHERE field = 'trace_context' AND category <> 'S'
 UNION
 SELECT 'error', format('column %I of %s refers to a large object, whose content capture cannot read; store the payload as '
-                       'json, jsonb, text or bytea', col, name)
+                       'json, jsonb, text or bytea, or use `adopt --sql`', col, name)
   FROM mapped WHERE field = 'payload' AND base_type = 'oid'::regtype
 UNION
 SELECT 'setup', format('column %I of %s is mapped to headers but has type %s; use json, jsonb or text, or header_columns',
