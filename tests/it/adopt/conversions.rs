@@ -44,7 +44,6 @@ const CONVERSIONS: &[[&str; 4]] = &[
 
 /// Each case has the affected old relays, a change to the setup, and part of the error of `adopt` or its script.
 const REFUSALS: &[(&[OldRelay], &str, &str)] = &[
-    (ALL, "ALTER TABLE $table DROP payload, ADD payload oid", "unsupported payload type oid"),
     (ALL, "ALTER TABLE $table RENAME payload TO body", "has no column"),
     (ALL, "REVOKE outbox_producer FROM table_owner; GRANT USAGE ON SCHEMA outbox TO table_owner", "permission denied"),
     (ALL, "INSERT INTO $table (aggregateid) VALUES (NULL)", "aggregate_id must be"),

@@ -139,11 +139,16 @@ impl Fixture {
 
     /// Runs a script with `psql --file`, which sends each statement separately.
     pub(super) fn apply(&self, script: &str) {
+        self.try_apply(script).unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    /// Like [`Self::apply`], but returns the error output if the script fails.
+    pub(super) fn try_apply(&self, script: &str) -> Result<(), String> {
         let saved = file(script);
         let mut psql = Command::new(Binaries::find(None).unwrap().path("psql"));
         psql.args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", "--dbname", &self.db.url(), "--file"]).arg(saved.path());
         let output = block_in_place(|| psql.env("PGCLIENTENCODING", "UTF8").output()).unwrap();
-        assert!(output.status.success(), "{}\n{script}", String::from_utf8_lossy(&output.stderr));
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
     }
 
     /// Runs `inserts` while a relay captures with `mapping`, and returns the stored events.

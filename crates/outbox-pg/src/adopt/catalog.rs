@@ -20,6 +20,10 @@ const BEGIN: &str = concat!(include_str!("sql/begin.sql"), ";\n", include_str!("
 /// Longer than the statement timeout, so that it expires only if the server is unreachable.
 const DEADLINE: Duration = Duration::from_secs(30);
 
+/// The number of rows from which a mapping is inferred, and the characters of each value that are read.
+const SAMPLE_ROWS: u16 = 200;
+const SAMPLE_CHARS: u16 = 16_000;
+
 /// The result of reading a table's rows, or the reason why the server refused. A mapping can be proposed without rows.
 pub(super) type Readable<T> = Result<T, String>;
 
@@ -38,14 +42,14 @@ async fn find(conn: &mut PgConnection, name: &str) -> Result<Option<i64>, AdoptE
 
 pub(super) async fn describe(conn: &mut PgConnection, wanted: &str) -> Result<Table, AdoptError> {
     type TableRow = (String, String, String, Option<String>, Vec<String>);
-    type ColumnRow = (String, Oid, String, String, bool, Option<String>, bool);
+    type ColumnRow = (String, Oid, String, String, bool, Option<String>, bool, bool, Vec<String>);
 
     let missing = || {
         let hint = "check database.url, and write schema.table if the table is not on the search path";
         AdoptError::Table(format!("table {wanted:?} does not exist; {hint}"))
     };
     let oid = find(conn, wanted).await?.ok_or_else(missing)?;
-    let mut tables: Vec<TableRow> = fetch(conn, BEGIN, sqlx::query(include_str!("sql/table.sql")).bind(oid)).await?;
+    let mut tables: Vec<TableRow> = query(conn, sqlx::query(include_str!("sql/table.sql")).bind(oid)).await?;
     let (schema, name, kind, root, primary_key) = tables.pop().ok_or_else(missing)?;
     let problem = match (kind.as_str(), root) {
         ("v" | "m", _) => Some("is a view; name the table that the service inserts into".to_owned()),
@@ -59,30 +63,84 @@ pub(super) async fn describe(conn: &mut PgConnection, wanted: &str) -> Result<Ta
     if let Some(problem) = problem {
         return Err(AdoptError::Table(format!("{schema}.{name} {problem}")));
     }
-    let columns: Vec<ColumnRow> = fetch(conn, BEGIN, sqlx::query(include_str!("sql/columns.sql")).bind(oid)).await?;
-    let column = |(name, oid, base_type, category, not_null, default, is_generated): ColumnRow| {
-        let category = category.chars().next().unwrap_or('X');
-        Column { name, base_type_oid: oid.0, base_type, category, not_null, default, is_generated }
-    };
+    let columns: Vec<ColumnRow> = query(conn, sqlx::query(include_str!("sql/columns.sql")).bind(oid)).await?;
+    let column =
+        |(name, oid, base_type, category, not_null, default, is_generated, is_unique, allowed): ColumnRow| Column {
+            name,
+            base_type_oid: oid.0,
+            is_large_object: base_type == "oid",
+            base_type,
+            category: category.chars().next().unwrap_or('X'),
+            not_null,
+            default,
+            is_generated,
+            is_unique,
+            allowed,
+            sample: Vec::new(),
+        };
     let columns = columns.into_iter().map(column).collect();
-    Ok(Table { schema, name, columns, primary_key, is_partitioned: kind == "p" })
+    let mut table = Table { schema, name, columns, primary_key, is_partitioned: kind == "p", ..Table::default() };
+    let surroundings = sqlx::query(include_str!("sql/surroundings.sql")).bind(oid);
+    (table.slots, table.database, table.time_zone) = query(conn, surroundings).await?.pop().ok_or_else(missing)?;
+    // Some providers deny this, and the database's name must then suffice.
+    let cluster: Readable<Vec<String>> =
+        readable(query(conn, sqlx::query(include_str!("sql/cluster.sql"))).await, &table)?;
+    table.database.extend(cluster.iter().flatten().flat_map(|id| ["-", id]));
+    sample(conn, &mut table).await?;
+    Ok(table)
 }
 
-/// Returns the text of `columns` in up to `limit` rows.
+/// Adds some rows to the table's columns, or the reason why there are none.
+async fn sample(conn: &mut PgConnection, table: &mut Table) -> Result<(), AdoptError> {
+    let cut = |column: &Column| format!("left({}, {SAMPLE_CHARS})", text(&column.name));
+    let rows = texts(conn, table, table.columns.iter().map(cut).collect(), SAMPLE_ROWS).await?;
+    table.unreadable = rows.as_ref().err().cloned();
+    for row in rows.unwrap_or_default() {
+        table.columns.iter_mut().zip(row).for_each(|(column, value)| column.sample.push(value));
+    }
+    for column in table.columns.iter_mut().filter(|column| column.category == 'S') {
+        let numbers: Option<Vec<i64>> = column.values().map(|value| value.parse::<u32>().ok().map(i64::from)).collect();
+        // An ID can equal the number of a large object by chance.
+        if let Some(numbers) = numbers.filter(|numbers| !numbers.is_empty() && !column.is_named("*id *key")) {
+            let exists = sqlx::query(include_str!("sql/large_objects.sql")).bind(numbers);
+            column.is_large_object = !query::<(bool,)>(conn, exists).await?.is_empty();
+        }
+    }
+    Ok(())
+}
+
+/// Returns the text of `columns` in up to `limit` rows. For the column `large_object`, returns the object's text.
 pub(super) async fn rows(
     conn: &mut PgConnection,
     table: &Table,
     columns: &[&str],
+    large_object: Option<&str>,
     limit: u16,
 ) -> Result<Readable<Vec<Vec<Option<String>>>>, AdoptError> {
-    // `format` calls the type's output function, as logical decoding does. A cast to text differs for some types.
-    let text = |name: &&str| {
-        let name = escape_identifier(name);
-        format!("CASE WHEN num_nulls({name}) = 0 THEN format('%s', {name}) END")
+    let value = |&name: &&str| {
+        if large_object == Some(name) {
+            format!("convert_from(lo_get({}::oid), 'UTF8')", text(name))
+        } else {
+            text(name)
+        }
     };
-    let values = columns.iter().map(text).collect::<Vec<_>>().join(", ");
-    let sql = filled(include_str!("sql/rows.sql"), &[("{values}", values.as_str()), ("{table}", &quoted(table))]);
-    readable(fetch(conn, BEGIN, sqlx::query(AssertSqlSafe(sql)).bind(i64::from(limit))).await, table)
+    texts(conn, table, columns.iter().map(value).collect(), limit).await
+}
+
+/// `format` calls the type's output function, as logical decoding does. A cast to text differs for some types.
+fn text(column: &str) -> String {
+    let name = escape_identifier(column);
+    format!("CASE WHEN num_nulls({name}) = 0 THEN format('%s', {name}) END")
+}
+
+async fn texts(
+    conn: &mut PgConnection,
+    table: &Table,
+    values: Vec<String>,
+    limit: u16,
+) -> Result<Readable<Vec<Vec<Option<String>>>>, AdoptError> {
+    let sql = filled(include_str!("sql/rows.sql"), &[("{values}", &values.join(", ")), ("{table}", &quoted(table))]);
+    readable(query(conn, sqlx::query(AssertSqlSafe(sql)).bind(i64::from(limit))).await, table)
 }
 
 /// Returns some of the distinct values of `column`.
@@ -93,7 +151,7 @@ pub(super) async fn distinct(
 ) -> Result<Readable<Vec<String>>, AdoptError> {
     let column = escape_identifier(column);
     let sql = filled(include_str!("sql/distinct.sql"), &[("{column}", column.as_str()), ("{table}", &quoted(table))]);
-    readable(fetch(conn, BEGIN, sqlx::query(AssertSqlSafe(sql))).await, table)
+    readable(query(conn, sqlx::query(AssertSqlSafe(sql))).await, table)
 }
 
 fn quoted(table: &Table) -> String {
@@ -113,6 +171,14 @@ fn readable<T>(result: Result<Vec<(T,)>, AdoptError>, table: &Table) -> Result<R
         }
         Err(error) => Err(error),
     }
+}
+
+/// Runs a query that names every object outside `pg_catalog` with its schema.
+pub(super) async fn query<T: for<'r> FromRow<'r, PgRow>>(
+    conn: &mut PgConnection,
+    query: sqlx::query::Query<'_, Postgres, PgArguments>,
+) -> Result<Vec<T>, AdoptError> {
+    fetch(conn, BEGIN, query).await
 }
 
 async fn fetch<T: for<'r> FromRow<'r, PgRow>>(

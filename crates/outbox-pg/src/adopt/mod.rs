@@ -19,7 +19,10 @@
 mod catalog;
 mod cutover;
 mod error;
+mod infer;
+mod installed;
 mod marker;
+mod members;
 mod names;
 mod proposal;
 mod render;
@@ -31,6 +34,7 @@ mod tests;
 
 pub use cutover::{Cutover, OldRelay};
 pub use error::AdoptError;
+pub use installed::check_cutovers;
 pub use proposal::Proposal;
 pub use render::to_toml;
 pub use source::{Samples, SourceTable};

@@ -1,6 +1,9 @@
 //! The outbox tables of known frameworks.
 
+use std::collections::BTreeMap;
+
 use self::Link::{Column, Member, Milliseconds, TableName, Value};
+use super::infer::Guess;
 use super::table::Table;
 use crate::wal::Field::{
     AggregateId, AggregateType, ContentType, CreatedAt, DueAt, EventId, EventType, Headers, Payload,
@@ -13,12 +16,12 @@ pub(super) const SINGLE_STREAM: &str = "all";
 #[derive(Debug)]
 pub(super) struct Shape {
     pub(super) name: &'static str,
-    /// A table has this shape if it has all these columns.
+    /// A table has this shape if it has all these columns. With `sources`, they may follow any naming convention.
     columns: &'static [&'static str],
     /// Each field's source, followed by its fallbacks. Empty if the column names explain themselves.
     sources: &'static [(Field, &'static [Link])],
     /// The column to filter by, if each event is stored once for every value of it.
-    pub(super) repeated_by: Option<&'static str>,
+    repeated_by: Option<&'static str>,
     /// The column that marks a row, with its published and pending values.
     pub(super) marker: Option<[&'static str; 3]>,
     /// What applies to the framework, whatever the mapping.
@@ -95,7 +98,10 @@ static SHAPES: [Shape; 12] = [
         sources: &[
             (EventId, &[Column("MessageId")]),
             (AggregateType, &[TableName("")]),
-            (AggregateId, &[Column("CorrelationId"), Column("MessageId")]),
+            (
+                AggregateId,
+                &[Column("CorrelationId"), Column("OutboxId"), Column("InboxMessageId"), Column("MessageId")],
+            ),
             (EventType, &[Member("Body", &["messageType", "0"])]),
             (Payload, &[Column("Body")]),
             (CreatedAt, &[Column("SentTime")]),
@@ -196,29 +202,42 @@ static SHAPES: [Shape; 12] = [
 
 impl Shape {
     pub(super) fn of(table: &Table) -> Option<&'static Self> {
-        SHAPES.iter().find(|shape| shape.columns.iter().all(|name| table.column(name).is_some()))
+        let has = |shape: &Self, name| if shape.has_sources() { table.column_like(name) } else { table.column(name) };
+        SHAPES.iter().find(|shape| shape.columns.iter().all(|name| has(shape, name).is_some()))
     }
 
     pub(super) const fn has_sources(&self) -> bool {
         !self.sources.is_empty()
     }
 
+    /// Returns the column to filter by, if each event is stored once for every value of it.
+    pub(super) fn repeated_by<'t>(&self, table: &'t Table) -> Option<&'t str> {
+        Some(&table.column_like(self.repeated_by?)?.name)
+    }
+
     /// Returns the sources whose columns the table has.
-    pub(super) fn sources(&self, table: &Table) -> Vec<(Field, FieldSource)> {
-        let chain = |links: &[Link]| links.iter().filter_map(|link| link.source(table)).reduce(FieldSource::or);
-        self.sources.iter().filter_map(|(field, links)| Some((*field, chain(links)?))).collect()
+    pub(super) fn guesses(&self, table: &Table) -> BTreeMap<Field, Guess> {
+        let guess = |links: &[Link]| {
+            let source = links.iter().filter_map(|link| link.source(table)).reduce(FieldSource::or)?;
+            let evidence = match source.value {
+                Some(_) => format!("CHECK: a constant, because {} does not store it", self.name),
+                None => format!("where {} stores it", self.name),
+            };
+            Some(Guess { source, evidence })
+        };
+        self.sources.iter().filter_map(|(field, links)| Some((*field, guess(links)?))).collect()
     }
 }
 
 impl Link {
     fn source(self, table: &Table) -> Option<FieldSource> {
-        let source = match self {
-            Self::Column(column) => FieldSource::column(column),
-            Self::Member(column, path) => FieldSource::member(column, path.iter().copied()),
-            Self::Milliseconds(column) => FieldSource::column(column).with_epoch(Epoch::Milliseconds),
+        let name = |column| table.column_like(column).map(|column| &column.name);
+        Some(match self {
+            Self::Column(column) => FieldSource::column(name(column)?),
+            Self::Member(column, path) => FieldSource::member(name(column)?, path.iter().copied()),
+            Self::Milliseconds(column) => FieldSource::column(name(column)?).with_epoch(Epoch::Milliseconds),
             Self::Value(value) => FieldSource::value(value),
             Self::TableName(prefix) => FieldSource::value(table.name.strip_prefix(prefix).unwrap_or(&table.name)),
-        };
-        source.column.as_deref().is_none_or(|name| table.column(name).is_some()).then_some(source)
+        })
     }
 }

@@ -4,12 +4,12 @@ use sqlx::PgConnection;
 
 use super::cutover::{Cutover, OldRelay};
 use super::error::AdoptError;
-use super::proposal::{self, FILTER, Proposal};
+use super::proposal::{self, Proposal};
 use super::shapes::Shape;
 use super::table::Table;
 use super::{catalog, marker};
 use crate::db::schema::SchemaName;
-use crate::wal::{PreviewEvent, TableMapping, preview};
+use crate::wal::{Field, FieldSource, PreviewEvent, TableMapping, preview};
 
 /// The minimum number of rows that are read to find samples for a mapping with a filter.
 const FILTERED_ROWS: u16 = 200;
@@ -34,8 +34,8 @@ pub struct Samples {
 }
 
 impl SourceTable {
-    /// Reads a table's definition, which needs no privilege on it. `name` is `table` or `schema.table`. It is resolved
-    /// as in SQL, or else taken literally.
+    /// Reads a table's definition, which needs no privilege on it, and up to 200 rows if it may. `name` is `table` or
+    /// `schema.table`. It is resolved as in SQL, or else taken literally.
     ///
     /// # Errors
     /// [`AdoptError::Table`] if the table is missing or is a view or a partition. Also fails if a query fails.
@@ -49,18 +49,16 @@ impl SourceTable {
         format!("{}.{}", self.table.schema, self.table.name)
     }
 
-    /// Proposes a mapping, from the table's shape if it is known and otherwise from its column names.
+    /// Proposes a mapping, from the table's shape if it is known and otherwise from its columns and rows.
     ///
     /// # Errors
     /// Fails if the connection does. Rows that cannot be read only add a note.
     pub async fn propose(&self, conn: &mut PgConnection) -> Result<Proposal, AdoptError> {
-        let repeats = match Shape::of(&self.table).and_then(|shape| shape.repeated_by) {
+        let repeats = match Shape::of(&self.table).and_then(|shape| shape.repeated_by(&self.table)) {
             Some(column) => catalog::distinct(conn, &self.table, column).await?,
             None => Ok(Vec::new()),
         };
-        let mut proposal = Proposal::infer(&self.table, repeats.as_deref().unwrap_or_default());
-        proposal.notes.extend(repeats.err().map(|reason| format!("No rows could be read: {reason}.")));
-        Ok(proposal)
+        Ok(Proposal::infer(&self.table, &repeats.unwrap_or_default()))
     }
 
     /// Checks an existing mapping against the table, and adds the caveats that apply to it.
@@ -75,8 +73,8 @@ impl SourceTable {
     /// Maps up to `count` existing rows, as capture would.
     ///
     /// # Errors
-    /// Fails if the connection does, or if the mapping does not fit the table. An incomplete proposal, an empty table
-    /// and a missing privilege are reported in [`Samples::unavailable`].
+    /// Fails if the connection does, or if the mapping does not fit the table. An empty table and a missing
+    /// privilege are reported in [`Samples::unavailable`]. An unresolved field is shown as `?`.
     pub async fn samples(
         &self,
         conn: &mut PgConnection,
@@ -87,14 +85,16 @@ impl SourceTable {
         if count == 0 {
             return Ok(Samples::default());
         }
-        if proposal.unresolved.iter().any(|&key| key != FILTER) {
-            return Ok(unavailable("the mapping is incomplete"));
+        let missing = Field::ALL.into_iter().filter(|field| proposal.unresolved.contains(&field.name()));
+        let mapping = &missing
+            .fold(proposal.mapping.clone(), |mapping, field| mapping.with_source(field, FieldSource::value("?")));
+        if *mapping == proposal.mapping {
+            proposal::check(&self.table, mapping).map_err(AdoptError::Invalid)?;
         }
-        let mapping = &proposal.mapping;
-        proposal::check(&self.table, mapping).map_err(AdoptError::Invalid)?;
+        let large_object = self.table.large_object(mapping).map(|column| column.name.as_str());
         let names = mapping.columns();
         let limit = if mapping.filter.is_some() { count.max(FILTERED_ROWS) } else { count };
-        let rows = match catalog::rows(conn, &self.table, &names, limit).await? {
+        let rows = match catalog::rows(conn, &self.table, &names, large_object, limit).await? {
             Ok(rows) if rows.is_empty() => return Ok(unavailable("the table is empty")),
             Ok(rows) => rows,
             Err(reason) => return Ok(unavailable(&reason)),
@@ -113,7 +113,7 @@ impl SourceTable {
         Ok(Samples { events, unavailable: None })
     }
 
-    /// Returns how the old relay finds its rows, if the table's definition leaves no doubt.
+    /// Returns how the old relay finds its rows, if only one of [`Proposal::old_relays`] is possible and needs no values.
     #[must_use]
     pub fn old_relay(&self) -> Option<OldRelay> {
         marker::infer(&self.table)
@@ -122,7 +122,7 @@ impl SourceTable {
     /// Returns the value that a new row has in `column`: its constant default, or `None` for NULL.
     ///
     /// # Errors
-    /// [`AdoptError::Invalid`] if the column is missing, or has no constant default and cannot be NULL.
+    /// [`AdoptError::Invalid`] if the column is missing, or if neither its definition nor the rows show the value.
     pub fn initial_value(&self, column: &str) -> Result<Option<String>, AdoptError> {
         marker::initial_value(&self.table, column).map_err(AdoptError::Invalid)
     }

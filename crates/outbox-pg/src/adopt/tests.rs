@@ -9,29 +9,40 @@ use crate::wal::{Field, FieldSource, RowFilter};
 const MODULITH: &str = "id:uuid listener_id event_type serialized_event publication_date:timestamptz \
     completion_date:timestamptz?";
 
-/// Builds a table from `name:type` pairs. The default type is text, `?` allows NULL, and the first column is the key.
+/// Builds a table from `name:type=value,value` items. The default type is text, `?` allows NULL, the values are the
+/// sampled rows, in which `-` is NULL, and the first column is the key.
 fn table(columns: &str) -> Table {
     let column = |text: &str| {
+        let (text, values) = text.split_once('=').unwrap_or((text, ""));
         let definition = text.trim_end_matches('?');
         let (name, base_type) = definition.split_once(':').unwrap_or((definition, "text"));
         let category = match base_type {
             "text" => 'S',
-            "int8" => 'N',
+            "int8" | "oid" => 'N',
+            "bool" => 'B',
+            "timestamp" | "timestamptz" => 'D',
             _ => 'U',
         };
         Column {
             name: name.to_owned(),
-            base_type_oid: 0,
             base_type: base_type.to_owned(),
             category,
             not_null: !text.ends_with('?'),
-            default: None,
-            is_generated: false,
+            sample: values.split_terminator(',').map(|value| (value != "-").then(|| value.to_owned())).collect(),
+            is_large_object: base_type == "oid",
+            ..Column::default()
         }
     };
-    let columns: Vec<Column> = columns.split(' ').map(column).collect();
+    let columns: Vec<Column> = columns.split_whitespace().map(column).collect();
     let primary_key = vec![columns[0].name.clone()];
-    Table { schema: "public".to_owned(), name: "t".to_owned(), columns, primary_key, is_partitioned: false }
+    let [schema, name, time_zone, database] = ["public", "t", "America/New_York", "shop"].map(str::to_owned);
+    Table { schema, name, columns, primary_key, time_zone, database, ..Table::default() }
+}
+
+#[track_caller]
+fn assert_lines(proposal: &Proposal, lines: &[&str]) {
+    let toml = proposal.to_toml();
+    assert!(lines.iter().all(|line| toml.lines().any(|found| found == *line)), "{lines:?} in {toml}");
 }
 
 fn infer(columns: &str) -> Proposal {
@@ -78,6 +89,11 @@ fn known_shapes_get_complete_mappings() {
         r#"event_type = { column = "Body", path = ["messageType", 0] }"#,
     );
     check_shape(
+        "MassTransit",
+        "sequence_number:int8 sent_time:timestamptz message_id:uuid content_type body correlation_id:uuid? outbox_id:uuid?",
+        r#"aggregate_id = { column = "correlation_id", fallback = { column = "outbox_id", fallback = "message_id" } }"#,
+    );
+    check_shape(
         "CAP",
         "Id:int8 Name Content? Added:timestamp StatusName",
         r#"payload = { column = "Content", path = ["Value"] }"#,
@@ -103,8 +119,8 @@ fn known_shapes_get_complete_mappings() {
 #[test]
 fn synonyms_match_in_snake_case_and_camel_case() {
     for columns in [
-        "message_id entity_type entity_id event_name event_data:jsonb occurred_at:timestamptz",
-        "messageId entityType entityId eventName eventData:jsonb occurredAt:timestamptz",
+        "message_id:uuid entity_type entity_id event_name event_data:jsonb occurred_at:timestamptz",
+        "messageId:uuid entityType entityId eventName eventData:jsonb occurredAt:timestamptz",
     ] {
         let proposal = infer(columns);
         assert_eq!((proposal.shape, proposal.notes.len()), (None, 0), "{proposal:?}");
@@ -115,19 +131,76 @@ fn synonyms_match_in_snake_case_and_camel_case() {
 }
 
 #[test]
-fn event_id_prefers_a_column_that_cannot_be_null() {
-    assert_eq!(infer("id:int8 event_id:uuid").mapping.event_id, "event_id");
-    assert_eq!(infer("seq:int8 event_id:uuid?").mapping.event_id, "seq");
+fn event_id_must_be_shown_to_be_unique() {
+    assert_eq!(infer("id:int8=1,2 event_id:uuid=a,b").mapping.event_id, "event_id");
+    for columns in ["id:int8=1,2 event_id:uuid=a,a", "id:int8 event_id:uuid", "id:int8=1,2 event_id:uuid?=a,b"] {
+        let proposal = infer(columns);
+        assert!(proposal.mapping.event_id == "id" && has_note(&proposal, "nothing shows"), "{columns}: {proposal:?}");
+    }
 }
 
 #[test]
 fn unresolved_fields_are_commented_out_and_refused_by_name() {
-    let columns = "id:uuid type payload:oid created_at:int8";
+    let columns = "id:uuid type before:jsonb after:jsonb created_at:int8";
     let proposal = infer(columns);
-    assert_eq!(proposal.unresolved, ["aggregate_type", "aggregate_id", "payload"]);
-    assert!(proposal.to_toml().contains("\n# aggregate_id = ") && !proposal.to_toml().contains("\naggregate_id"));
-    assert!(has_note(&proposal, "has type oid") && has_note(&proposal, "epoch"), "{proposal:?}");
-    assert!(check(&table(columns), &proposal.mapping).unwrap_err().contains("aggregate_id: public.t has no column"));
+    assert_eq!(proposal.unresolved, ["payload"]);
+    assert!(proposal.to_toml().contains("\n# payload = ") && !proposal.to_toml().contains("\npayload"));
+    assert!(has_note(&proposal, "epoch"), "{proposal:?}");
+    assert!(check(&table(columns), &proposal.mapping).unwrap_err().contains("payload: public.t has no column"));
+}
+
+#[test]
+fn every_column_is_mapped_the_marker_or_listed() {
+    let proposal =
+        infer("id:uuid key topic routing_key tenant_id headerbag type value:jsonb sent_at:timestamptz? attempts:int8");
+    assert_lines(
+        &proposal,
+        &[
+            r#"aggregate_type = "topic""#,
+            r#"aggregate_id = "key""#,
+            r#"payload = "value""#,
+            r#"headers = "headerbag""#,
+            r#"header_columns = { "routing_key" = "routing_key", "tenant_id" = "tenant_id" }"#,
+        ],
+    );
+    assert_eq!(proposal.unused, ["attempts"]);
+    assert_eq!(proposal.evidence.len(), proposal.to_toml().lines().count() - 2, "{proposal:?}");
+}
+
+#[test]
+fn aggregate_comes_from_what_the_event_types_mention_or_is_a_marked_constant() {
+    let columns = infer("id:uuid=1,2 type=OrderPaid,OrderSent user_id=1,1 order_id=7,- payloadJson={},{}");
+    let fallback = r#"fallback = { value = "all" }"#;
+    let expected = format!(r#"aggregate_id = {{ column = "order_id", {fallback} }}"#);
+    assert_lines(&columns, &[r#"aggregate_type = { value = "order" }"#, &expected, r#"payload = "payloadJson""#]);
+    let member = infer(r#"id:uuid=1 type=cart.closed data={"cartId":7}"#);
+    assert_lines(&member, &[&format!(r#"aggregate_id = {{ column = "data", path = ["cartId"], {fallback} }}"#)]);
+    let neither = infer("id:uuid type data CreatedUtc:timestamptz");
+    assert_lines(&neither, &[r#"aggregate_id = { value = "all" }"#, r#"created_at = "CreatedUtc""#]);
+    assert!(neither.evidence.iter().any(|(key, why)| *key == "aggregate_id" && why.starts_with("CHECK")));
+}
+
+#[test]
+fn event_type_that_two_columns_could_hold_is_the_one_that_varies() {
+    let proposal = infer("id:uuid=1,2 message_type=event,event message_name=placed,paid payload={},{}");
+    assert_eq!(proposal.mapping.event_type, "message_name");
+    assert!(proposal.evidence.iter().any(|(_, why)| why.starts_with("CHECK") && why.contains("message_type")));
+}
+
+#[test]
+fn topic_is_not_the_aggregate_type_if_that_would_split_an_aggregate() {
+    let proposal = infer("id:uuid=1,2 type=a,b topic=placed,paid key=7,7 payload={},{}");
+    assert_lines(&proposal, &[r#"aggregate_type = { value = "t" }"#, r#"header_columns = { "topic" = "topic" }"#]);
+}
+
+#[test]
+fn scope_zone_and_large_object_follow_from_the_columns() {
+    let mut table = table("id:int8 type payload:oid created_at:timestamp");
+    assert_eq!(Proposal::infer(&table, &[]).mapping.time_zone, None, "the service supplies the time");
+    table.columns[3].default = Some("now()".to_owned());
+    let expected = [r#"id_scope = "shop""#, r#"time_zone = "America/New_York""#, "large_object = true"];
+    assert_lines(&Proposal::infer(&table, &[]), &expected);
+    assert_eq!(infer("id:uuid type payload").mapping.id_scope, None);
 }
 
 #[test]
@@ -152,16 +225,25 @@ fn old_relay_is_inferred_only_when_certain() {
         "id payload",
         "id sent_at:timestamptz",
         "id sent_at:timestamptz? status",
+        "id processed_at:timestamptz? outbox_status",
+        "id published_at:timestamptz? published_to_bus:bool",
         "id sent_at:timestamptz? processed_at:timestamptz?",
         MODULITH,
     ] {
         assert!(marker::infer(&table(columns)).is_none(), "{columns}");
     }
+    let read_by_slot = Table { slots: vec!["debezium".to_owned()], ..table("id published_at:timestamptz?") };
+    assert!(marker::infer(&read_by_slot).is_none());
+    let options = Proposal::infer(&read_by_slot, &[]).old_relays;
+    assert!(options[0].starts_with("--published published_at=now") && options[1].starts_with("--old-slot debezium"));
 }
 
 #[test]
-fn pending_value_is_never_null_for_a_not_null_column() {
-    let table = table("id status sent_at:timestamptz?");
-    assert_eq!(marker::initial_value(&table, "sent_at"), Ok(None));
-    assert!(marker::initial_value(&table, "status").unwrap_err().contains("--pending"));
+fn pending_value_is_null_only_for_a_time_or_if_the_rows_show_it() {
+    for column in ["mark:timestamptz?", "mark?=-,sent"] {
+        assert_eq!(marker::initial_value(&table(column), "mark"), Ok(None), "{column}");
+    }
+    for column in ["mark", "mark?", "mark:int8?=0,0", "mark:int8?=-,0", "mark?=-,new,sent"] {
+        assert!(marker::initial_value(&table(column), "mark").unwrap_err().contains("--pending"), "{column}");
+    }
 }

@@ -2,12 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::quote::identifier;
 use crate::adopt::table::{Column, Table};
 use crate::wal::{Epoch, Field, FieldSource, TableMapping};
-
-/// The type of a reference to a large object, whose content is not in the row.
-const OID_TYPE: u32 = 26;
 
 /// The order in which fields are tried when a rollback rebuilds a column that several of them read.
 const RESTORED_FROM: [Field; 10] = [
@@ -32,28 +28,14 @@ pub(super) fn find_column<'t>(table: &'t Table, name: &str) -> Result<&'t Column
 pub(super) struct Encoder<'a> {
     mapping: &'a TableMapping,
     columns: Vec<&'a Column>,
+    /// The column that holds the number of a large object.
+    large_object: Option<&'a str>,
 }
 
 impl<'a> Encoder<'a> {
     pub(super) fn new(table: &'a Table, mapping: &'a TableMapping) -> Result<Self, String> {
         let columns = mapping.columns().into_iter().map(|name| find_column(table, name)).collect::<Result<_, _>>()?;
-        let payload = mapping.source(Field::Payload).unwrap_or_default();
-        for name in payload.chain().filter_map(|link| link.column.as_deref()) {
-            if find_column(table, name)?.base_type_oid == OID_TYPE {
-                return Err(format!("unsupported payload type oid: column {name:?} only refers to a large object"));
-            }
-        }
-        Ok(Self { mapping, columns })
-    }
-
-    /// Returns an SQL array of the mapped columns of row `r`. `format` uses a type's output function, as capture
-    /// does; a cast to `text` would spell booleans differently and trim `char(n)`.
-    pub(super) fn column_texts(&self) -> String {
-        let text = |column: &&Column| {
-            let name = identifier(&column.name);
-            format!("  CASE WHEN num_nulls((r).{name}) = 0 THEN format('%s', (r).{name}) END")
-        };
-        format!("ARRAY[\n{}\n]", self.columns.iter().map(text).collect::<Vec<_>>().join(",\n"))
+        Ok(Self { mapping, columns, large_object: table.large_object(mapping).map(|column| column.name.as_str()) })
     }
 
     pub(super) fn document(&self) -> Map<String, Value> {
@@ -66,6 +48,11 @@ impl<'a> Encoder<'a> {
         set("header_columns", Value::Object(headers.collect()));
         set("tombstone_on_null", json!(mapping.tombstone_on_null));
         set("tombstone_on_empty", json!(mapping.tombstone_on_empty));
+        for (key, value) in [("time_zone", &mapping.time_zone), ("id_scope", &mapping.id_scope)] {
+            if let Some(value) = value {
+                set(key, json!(value));
+            }
+        }
         for field in Field::ALL {
             if let Some(source) = mapping.source(field) {
                 set(field.name(), self.source(&source));
@@ -85,6 +72,7 @@ impl<'a> Encoder<'a> {
                 "column": link.column,
                 "cell": index.map(|index| index + 1),
                 "kind": index.and_then(|index| kind(self.columns[index])),
+                "is_large": self.large_object.filter(|&name| link.column.as_deref() == Some(name)).map(|_| true),
                 "path": (!link.path.is_empty()).then_some(&link.path),
                 "value": link.value,
                 "unit": link.epoch.map(microseconds),
@@ -97,7 +85,10 @@ impl<'a> Encoder<'a> {
     fn column(&self, column: &Column) -> Value {
         let mapping = self.mapping;
         let is_whole = |source: &FieldSource| {
-            source.column.as_ref() == Some(&column.name) && source.path.is_empty() && source.fallback.is_none()
+            source.column.as_ref() == Some(&column.name)
+                && source.path.is_empty()
+                && source.fallback.is_none()
+                && self.large_object != Some(&column.name)
         };
         let whole = |field: Field| mapping.source(field).filter(is_whole).map(|source| (field.name(), source.epoch));
         let field = RESTORED_FROM.into_iter().find_map(whole);

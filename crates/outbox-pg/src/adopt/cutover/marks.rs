@@ -4,6 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::encode::find_column;
 use super::quote::{identifier, json_literal, literal};
+use crate::adopt::names::PUBLISHED;
 use crate::adopt::table::{Column, Table};
 use crate::wal::{Field, TableMapping};
 
@@ -13,7 +14,7 @@ pub(super) fn placeholders(
     mapping: &TableMapping,
     published: &[(String, String)],
     pending: &[(String, Option<String>)],
-) -> Result<[(&'static str, String); 5], String> {
+) -> Result<[(&'static str, String); 8], String> {
     if let Some(filter) = &mapping.filter
         && find_column(table, &filter.column)?.is_generated
     {
@@ -22,48 +23,93 @@ pub(super) fn placeholders(
             filter.column
         ));
     }
-    let mut is_pending = Vec::new();
+    let mut all_pending = Vec::new();
     for (name, value) in pending {
         let column = find_column(table, name)?;
-        match value {
-            None if column.not_null => {
-                return Err(format!("column {name:?} is never NULL; give its value with --pending COLUMN=VALUE"));
-            }
-            None => is_pending.push(format!("(r).{} IS NULL", identifier(name))),
-            // A rollback restores this value, but no row can be recognized by it.
-            Some(value) if is_now(column, value) => {}
-            Some(value) => is_pending.push(format!("(r).{} = {}", identifier(name), literal(value))),
+        if value.is_none() && column.not_null {
+            return Err(format!("column {name:?} is never NULL; give its value with --pending COLUMN=VALUE"));
+        }
+        // A rollback restores `now`, but no row can be recognized by it.
+        if !value.as_ref().is_some_and(|value| is_now(column, value)) {
+            all_pending.push(equals("t", column, value.as_deref()));
         }
     }
-    let mut is_published = Vec::new();
-    for (name, value) in published {
-        let column = find_column(table, name)?;
-        if mapping.columns().contains(&name.as_str()) {
-            return Err(format!("column {name:?} is used by the mapping, so it cannot also mark rows as published"));
-        }
-        let Some((_, before)) = pending.iter().find(|(other, _)| other == name) else { continue };
-        let name = identifier(name);
-        // The old relay writes its own times, so any time other than the pending one means published.
-        match (before, column.category) {
-            (Some(before), _) if before == value || is_now(column, before) => {}
-            (None, 'D' | 'N') => is_published.push(format!("(r).{name} IS NOT NULL")),
-            (Some(before), 'D') => is_published.push(format!("(r).{name} <> {}", literal(before))),
-            _ => is_published.push(format!("(r).{name} = {}", literal(value))),
-        }
-    }
-    if is_published.is_empty() {
-        return Err("--published and --pending must give different values for at least one column".to_owned());
-    }
+    let markers = markers(table, mapping, published, pending)?;
+    let any =
+        |condition: &dyn Fn(&Marker<'_>) -> String| markers.iter().map(condition).collect::<Vec<_>>().join(" OR ");
+    let is_published = any(&|marker| marker.is_published("t"));
+    let is_pending = any(&|marker| marker.is_pending("t"));
+    let is_reset = any(&|marker| format!("{} AND {}", marker.is_published("($1)"), marker.is_pending("($2)")));
+    let is_unsent = format!("{} OR ({is_published}) IS NOT TRUE", all_pending.join(" AND "));
     let published: Map<String, Value> = published.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
     let pending: Map<String, Value> = pending.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
     let order = ordering(table, mapping, &published);
     Ok([
         ("published", json_literal(&published)),
         ("pending", json_literal(&pending)),
-        ("is_published", is_published.join(" OR ")),
-        ("is_pending", is_pending.join(" AND ")),
+        ("is_published", literal(&is_published)),
+        ("is_pending", literal(&is_pending)),
+        ("is_reset", literal(&is_reset)),
+        ("is_unsent", literal(&is_unsent)),
+        ("published_words", literal(PUBLISHED)),
         ("ordering", if order.is_empty() { "NULL".to_owned() } else { literal(&order.join(", ")) }),
     ])
+}
+
+/// A column whose value tells published rows from pending ones.
+struct Marker<'a> {
+    column: &'a Column,
+    published: &'a str,
+    pending: Option<&'a str>,
+}
+
+impl Marker<'_> {
+    fn is_pending(&self, row: &str) -> String {
+        equals(row, self.column, self.pending)
+    }
+
+    fn is_published(&self, row: &str) -> String {
+        let name = identifier(&self.column.name);
+        // The old relay writes its own times, so any time other than the pending one means published.
+        match (self.pending, self.column.category) {
+            (None, 'D' | 'N') => format!("{row}.{name} IS NOT NULL"),
+            (Some(pending), 'D') => format!("{row}.{name} <> {}", literal(pending)),
+            _ => equals(row, self.column, Some(self.published)),
+        }
+    }
+}
+
+fn markers<'a>(
+    table: &'a Table,
+    mapping: &TableMapping,
+    published: &'a [(String, String)],
+    pending: &'a [(String, Option<String>)],
+) -> Result<Vec<Marker<'a>>, String> {
+    let mut markers = Vec::new();
+    for (name, value) in published {
+        let column = find_column(table, name)?;
+        if mapping.columns().contains(&name.as_str()) {
+            return Err(format!("column {name:?} is used by the mapping, so it cannot also mark rows as published"));
+        }
+        let Some((_, before)) = pending.iter().find(|(other, _)| other == name) else { continue };
+        if !before.as_ref().is_some_and(|before| before == value || is_now(column, before)) {
+            markers.push(Marker { column, published: value, pending: before.as_deref() });
+        }
+    }
+    // A row can have any number of attempts, whether it is published or not.
+    let is_counter = |marker: &Marker<'_>| marker.column.is_named("*attempt* *retr* *tries *count");
+    if !markers.iter().all(is_counter) {
+        markers.retain(|marker| !is_counter(marker));
+    }
+    if markers.is_empty() {
+        return Err("--published and --pending must give different values for at least one column".to_owned());
+    }
+    Ok(markers)
+}
+
+fn equals(row: &str, column: &Column, value: Option<&str>) -> String {
+    let name = identifier(&column.name);
+    value.map_or_else(|| format!("{row}.{name} IS NULL"), |value| format!("{row}.{name} = {}", literal(value)))
 }
 
 fn is_now(column: &Column, value: &str) -> bool {

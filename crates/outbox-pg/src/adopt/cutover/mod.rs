@@ -101,7 +101,6 @@ impl Cutover {
             ("before", qualified(&before)),
             ("before_name", identifier(&before)),
             ("mapping", json_literal(&encoder.document())),
-            ("column_texts", encoder.column_texts()),
         ];
         let (install, rollback) = match old {
             OldRelay::Marks { published, pending } => {

@@ -6,7 +6,14 @@ WITH RECURSIVE chain (attnum, type_oid) AS (
   SELECT chain.attnum, t.typbasetype FROM chain JOIN pg_type AS t ON t.oid = chain.type_oid WHERE t.typbasetype <> 0
 )
 SELECT a.attname::text, t.oid, t.typname::text, t.typcategory::text, a.attnotnull, pg_get_expr(d.adbin, d.adrelid),
-       a.attgenerated <> ''
+       a.attgenerated <> '',
+       EXISTS (SELECT FROM pg_index WHERE indrelid = a.attrelid AND indisunique AND indisvalid AND indnkeyatts = 1
+                                      AND indkey[0] = a.attnum AND indpred IS NULL),
+       ARRAY(SELECT enumlabel::text FROM pg_enum WHERE enumtypid = t.oid
+             UNION
+             SELECT word[1] FROM pg_constraint, regexp_matches(pg_get_expr(conbin, conrelid), '''(\w+)''', 'g') AS word
+              WHERE conrelid = a.attrelid AND contype = 'c' AND conkey = ARRAY[a.attnum]
+              ORDER BY 1)
   FROM chain
   JOIN pg_type AS t ON t.oid = chain.type_oid AND t.typbasetype = 0
   JOIN pg_attribute AS a ON a.attrelid = $1::int8::oid AND a.attnum = chain.attnum

@@ -53,6 +53,9 @@ mod tests {
             header_columns = { "a.b" = "c", tenant = { column = "h", path = ["tenant"] } }
             filter = { column = "h", path = ["kind"], equals = ["a", "b"] }
             tombstone_on_empty = true
+            time_zone = "America/New_York"
+            id_scope = "shop"
+            large_object = true
             retention = "7d"
             retention_key = ["id", "time"]
             "#,

@@ -104,7 +104,11 @@ pub(super) async fn run(settings: &Settings, args: &AdoptArgs, output: Output) -
         return print(output, &sql, &json!({ "sql": sql }));
     }
     let samples = table.samples(&mut connection, &proposal, args.rows).await.map_err(failure)?;
-    print(output, &report::text(origin, &proposal, &samples), &report::json(origin, &proposal, &samples))
+    print(
+        output,
+        &report::text(origin, &proposal, table.old_relay().is_some(), &samples),
+        &report::json(origin, &proposal, &samples),
+    )
 }
 
 fn sql(
@@ -120,11 +124,12 @@ fn sql(
             proposal.unresolved.join(", ")
         )));
     }
-    let cutover = table.cutover(&settings.database.schema, proposal, &old_relay(args, table)?).map_err(failure)?;
+    let old_relay = old_relay(args, table, proposal)?;
+    let cutover = table.cutover(&settings.database.schema, proposal, &old_relay).map_err(failure)?;
     if matches!(part, Part::All | Part::Cutover) {
         // The SQL may be piped straight into psql, so the caveats go to stderr.
-        for note in &proposal.notes {
-            tracing::warn!("{}", one_line(note));
+        for note in report::caveats(proposal, &old_relay) {
+            tracing::warn!("{}", one_line(&note));
         }
     }
     Ok(match part {
@@ -139,7 +144,7 @@ fn sql(
     })
 }
 
-fn old_relay(args: &AdoptArgs, table: &SourceTable) -> Result<OldRelay, Failure> {
+fn old_relay(args: &AdoptArgs, table: &SourceTable, proposal: &Proposal) -> Result<OldRelay, Failure> {
     if let Some(slot) = &args.old_slot {
         return Ok(OldRelay::Slot(slot.clone()));
     }
@@ -147,10 +152,13 @@ fn old_relay(args: &AdoptArgs, table: &SourceTable) -> Result<OldRelay, Failure>
         return Ok(OldRelay::Deletes);
     }
     if args.published.is_empty() {
-        return table.old_relay().ok_or_else(|| Failure::Usage(NEEDS_OLD_RELAY.to_owned()));
+        let options =
+            proposal.old_relays.iter().fold(NEEDS_OLD_RELAY.to_owned(), |text, option| text + "; possible: " + option);
+        return table.old_relay().ok_or_else(|| Failure::Usage(one_line(&options)));
     }
     let mut pending = args.pending.clone();
-    if pending.is_empty() {
+    // An option such as `--pending attempts=0` only adds a reset, so the marker's own value is still needed.
+    if !args.published.iter().any(|(column, _)| pending.iter().any(|(other, _)| other == column)) {
         for (column, _) in &args.published {
             pending.push((column.clone(), table.initial_value(column).map_err(failure)?));
         }

@@ -1,8 +1,10 @@
 //! Formats a mapping with its notes and sample events.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outbox_pg::adopt::{Proposal, Samples};
+use outbox_pg::adopt::{OldRelay, Proposal, Samples};
 use outbox_pg::wal::PreviewEvent;
 use serde_json::{Value, json};
 
@@ -15,22 +17,66 @@ const MAX_VALUE_CHARS: usize = 200;
 const WIDTH: usize = 116;
 
 /// Returns valid TOML, in which everything but the mapping is a comment.
-pub(super) fn text(origin: &str, proposal: &Proposal, samples: &Samples) -> String {
+pub(super) fn text(origin: &str, proposal: &Proposal, is_relay_known: bool, samples: &Samples) -> String {
     let name = &proposal.mapping.name;
     let title = match (origin, proposal.shape) {
         ("proposal", Some(shape)) => format!("Proposed mapping for {name} (recognized: {shape})"),
-        ("proposal", None) => format!("Proposed mapping for {name} (inferred from column names)"),
+        ("proposal", None) => format!("Proposed mapping for {name} (inferred from its columns and rows)"),
         _ => format!("Mapping for {name}, from the {origin}"),
     };
-    let mut sections = vec![comment(&[title]) + &proposal.to_toml()];
-    if !proposal.notes.is_empty() {
-        let mut lines = vec!["Notes:".to_owned()];
-        lines.extend(proposal.notes.iter().flat_map(|note| bullet(note)));
-        sections.push(comment(&lines));
+    let mut sections = vec![comment(&[title]) + &annotated(proposal)];
+    let mut list = |title: &str, items: Vec<String>| {
+        if !items.is_empty() {
+            let lines = items.iter().flat_map(|item| bullet(item));
+            sections.push(comment(&std::iter::once(title.to_owned()).chain(lines).collect::<Vec<_>>()));
+        }
+    };
+    list("Notes:", unused(proposal.unused.iter()).into_iter().chain(proposal.notes.clone()).collect());
+    if is_relay_known {
+        list(
+            "Unless you pass another option, the cut-over hides new rows from the old relay with:",
+            proposal.old_relays.clone(),
+        );
+    } else {
+        let others = ["--delete-rows (if it sends every row that exists)", "--old-slot SLOT (if it reads the WAL)"];
+        let options = proposal.old_relays.iter().cloned().chain(others.map(str::to_owned));
+        list("The cut-over needs the option that says how the old relay finds its rows:", options.collect());
     }
     sections.extend(samples.unavailable.iter().map(|reason| comment(&[format!("Samples are unavailable: {reason}.")])));
     sections.extend(samples.events.iter().enumerate().map(|(index, event)| comment(&sample(index + 1, event))));
     sections.join("\n")
+}
+
+/// Returns the mapping with the evidence for each key as a comment on its line.
+fn annotated(proposal: &Proposal) -> String {
+    let line = |line: &str| match proposal.evidence.iter().find(|(key, _)| line.split(' ').next() == Some(key)) {
+        Some((_, evidence)) => format!("{line:<40}  # {}\n", one_line(evidence)),
+        None => format!("{line}\n"),
+    };
+    proposal.to_toml().lines().map(line).collect()
+}
+
+fn unused<'a>(columns: impl Iterator<Item = &'a String>) -> Option<String> {
+    let columns = columns.map(String::as_str).collect::<Vec<_>>().join(", ");
+    (!columns.is_empty()).then(|| format!("Unused columns, which consumers will not receive: {columns}."))
+}
+
+/// Returns what a person should know before running a cut-over: its marker, the weak guesses and the notes.
+pub(super) fn caveats(proposal: &Proposal, old_relay: &OldRelay) -> Vec<String> {
+    let mut lines: Vec<_> = proposal.old_relays.iter().map(|text| format!("The table suggests {text}.")).collect();
+    let mut marks: &[(String, String)] = &[];
+    if let OldRelay::Marks { published, pending } = old_relay {
+        let before = pending.iter().map(|(column, value)| format!("{column}={}", value.as_deref().unwrap_or("NULL")));
+        let after = published.iter().map(|(column, value)| format!("{column}={value}"));
+        let [after, before] = [after.collect::<Vec<_>>(), before.collect()].map(|values| values.join(", "));
+        lines.push(format!("New rows get {after}, and a rollback restores {before}."));
+        marks = published;
+    }
+    let guesses = proposal.evidence.iter().filter(|(_, evidence)| evidence.starts_with("CHECK"));
+    lines.extend(guesses.map(|(key, evidence)| format!("{key}: {evidence}.")));
+    lines.extend(unused(proposal.unused.iter().filter(|&name| marks.iter().all(|(column, _)| column != name))));
+    lines.extend(proposal.notes.clone());
+    lines
 }
 
 /// Escapes each line, so that text from the database cannot end the comment or control the terminal.
@@ -106,6 +152,9 @@ pub(super) fn json(origin: &str, proposal: &Proposal, samples: &Samples) -> Valu
         "mapping": proposal.to_toml(),
         "unresolved": proposal.unresolved,
         "notes": proposal.notes,
+        "evidence": proposal.evidence.iter().cloned().collect::<BTreeMap<_, _>>(),
+        "unused": proposal.unused,
+        "old_relays": proposal.old_relays,
         "samples": samples.events.iter().map(event).collect::<Vec<_>>(),
         "samples_unavailable": samples.unavailable,
     })

@@ -17,7 +17,21 @@ CREATE FUNCTION {cutover}.mapping() RETURNS jsonb IMMUTABLE RETURN {mapping}::js
 
 CREATE FUNCTION {cutover}.old_table() RETURNS regclass STABLE RETURN {table_literal}::regclass;
 
-CREATE FUNCTION {cutover}.column_texts(r {table}) RETURNS text[] STABLE RETURN {column_texts};
+CREATE FUNCTION {cutover}.role_name(grantee oid) RETURNS text STABLE
+RETURN CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END;
+
+-- Default privileges must not open this schema, whose views act with the owner's privileges.
+DO $$
+DECLARE
+  statement text;
+BEGIN
+  FOR statement IN
+    SELECT DISTINCT format('REVOKE ALL ON SCHEMA %I FROM %s', nspname, role_name(grantee))
+      FROM pg_namespace, aclexplode(nspacl) WHERE nspname = (current_schemas(false))[2] AND grantee <> nspowner
+  LOOP
+    EXECUTE statement;
+  END LOOP;
+END $$;
 
 CREATE VIEW {cutover}.cutover_events AS
   SELECT id, event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers,

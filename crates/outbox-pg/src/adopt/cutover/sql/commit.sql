@@ -1,6 +1,5 @@
--- Called by: Cutover::new, to end the cut-over script.
--- Index: none. Locks: ShareRowExclusiveLock on the table.
+-- Called by: Cutover::new, to end the cut-over script. No other role can reach the schema's functions by name.
+-- Index: none. Locks: none.
 
-CREATE TRIGGER outbox_forward AFTER INSERT ON {table} FOR EACH ROW EXECUTE FUNCTION {cutover}.on_insert();
-REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {cutover} FROM PUBLIC;
+REVOKE ALL ON FUNCTION {cutover}.on_insert() FROM PUBLIC;
 COMMIT;

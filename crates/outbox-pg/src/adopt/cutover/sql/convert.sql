@@ -3,12 +3,20 @@
 -- the bodies are parsed with the standard_conforming_strings of each service's session.
 -- Index: none. Locks: none.
 
--- Returns the text of the mapped columns, independently of the session's settings.
+-- Returns the text of the mapped columns, independently of the session's settings. `format` uses a type's output
+-- function, as capture does. The statement is dynamic, so that a column's type can change while services run.
 CREATE FUNCTION {cutover}.cells(r anyelement) RETURNS text[] LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, {cutover}, pg_temp SET DateStyle = 'ISO' SET TimeZone = 'UTC' SET bytea_output = 'hex'
 SET IntervalStyle FROM CURRENT SET extra_float_digits FROM CURRENT AS $$
+DECLARE
+  texts text[];
 BEGIN
-  RETURN column_texts(r);
+  EXECUTE (SELECT 'SELECT ARRAY[' || string_agg(
+                    format('CASE WHEN num_nulls(($1).%1$I) = 0 THEN format(''%%s'', ($1).%1$I) END', value ->> 'name'),
+                    ', ' ORDER BY ordinality) || ']'
+             FROM jsonb_array_elements(mapping() -> 'columns') WITH ORDINALITY)
+     INTO texts USING r;
+  RETURN texts;
 END $$;
 
 -- Returns the text of a JSON member. `problem` is 'missing' or 'unreadable' if there is none.
@@ -44,6 +52,17 @@ END $$;
 -- `kind` is the column's type if it needs special handling, and `unit` the microseconds per unit of an epoch.
 CREATE TYPE {cutover}.resolved AS (value text, kind text, unit integer, problem text);
 
+-- Returns the content of a large object, as text if it is UTF-8.
+CREATE FUNCTION {cutover}.large_object(number text) RETURNS {cutover}.resolved LANGUAGE plpgsql STABLE AS $$
+DECLARE
+  bytes bytea;
+BEGIN
+  bytes := lo_get(number::oid);
+  RETURN ROW(convert_from(bytes, 'UTF8'), NULL::text, NULL::integer, NULL::text);
+EXCEPTION WHEN data_exception OR undefined_object THEN
+  RETURN ROW(bytes::text, 'bytea'::text, NULL::integer, CASE WHEN bytes IS NULL THEN 'absent' END);
+END $$;
+
 -- Returns the first alternative of a source that has a value, or else the last.
 CREATE FUNCTION {cutover}.resolve(source jsonb, cells text[]) RETURNS {cutover}.resolved LANGUAGE plpgsql STABLE AS $$
 DECLARE
@@ -55,9 +74,12 @@ BEGIN
     link := source -> place;
     result := ROW(coalesce(link ->> 'value', cells[(link ->> 'cell')::integer]), link ->> 'kind',
                   (link ->> 'unit')::integer, NULL::text);
+    IF link ? 'is_large' AND result.value IS NOT NULL THEN
+      result := large_object(result.value);
+    END IF;
     IF link ? 'path' AND result.value IS NOT NULL THEN
       member := json_member(result.value, result.kind, link -> 'path');
-      result := ROW(member.value, NULL::text, result.unit, member.problem);
+      result := ROW(member.value, NULL::text, (link ->> 'unit')::integer, member.problem);
     END IF;
     EXIT WHEN result.value <> '';
   END LOOP;
@@ -69,6 +91,8 @@ CREATE FUNCTION {cutover}.checked(field text, input {cutover}.resolved) RETURNS 
 BEGIN
   IF input.problem = 'unreadable' THEN
     RAISE data_exception USING MESSAGE = field || ': the column is not JSON';
+  ELSIF input.problem = 'absent' THEN
+    RAISE data_exception USING MESSAGE = field || ': the column does not refer to a large object';
   ELSIF input.problem = 'missing' AND field IN ('event_id', 'aggregate_type', 'aggregate_id', 'event_type', 'payload') THEN
     RAISE data_exception USING MESSAGE = field || ': the JSON member is missing';
   END IF;
@@ -109,7 +133,9 @@ BEGIN
     RETURN NULL;
   END IF;
   BEGIN
-    IF input.unit IS NULL THEN
+    IF input.unit IS NULL AND value ~ '^[0-9-]{10}[0-9:. T]*$' THEN
+      result := concat_ws(' ', value, mapping() ->> 'time_zone')::timestamptz;
+    ELSIF input.unit IS NULL THEN
       result := value::timestamptz;
     ELSIF value ~ '^[0-9]+([.][0-9]+)?$' THEN
       micros := trunc(value::numeric * input.unit);
@@ -163,7 +189,7 @@ BEGIN
   RETURN result;
 END $$;
 
--- Returns an ID that is a UUID as it is. Hashes any other, with the table and the aggregate, into a version 8 UUID.
+-- Returns an ID that is a UUID as it is. Hashes any other, with the scope, table and aggregate, into a version 8 UUID.
 CREATE FUNCTION {cutover}.to_event_id(id text, aggregate_type text, aggregate_id text) RETURNS uuid
 LANGUAGE plpgsql STABLE AS $$
 DECLARE
@@ -177,7 +203,8 @@ BEGIN
      AND length(replace(bare, '-', '')) = 32 AND bare !~ '[^0-9A-Fa-f-]' THEN
     RETURN bare::uuid;
   END IF;
-  hash := sha256(convert_to(mapping() ->> 'name', 'UTF8') || nul || convert_to(coalesce(aggregate_type, ''), 'UTF8')
+  hash := sha256(coalesce(convert_to(mapping() ->> 'id_scope', 'UTF8') || nul, '')
+                 || convert_to(mapping() ->> 'name', 'UTF8') || nul || convert_to(coalesce(aggregate_type, ''), 'UTF8')
                  || nul || convert_to(coalesce(aggregate_id, ''), 'UTF8') || nul || convert_to(id, 'UTF8'));
   hash := set_byte(set_byte(hash, 6, (get_byte(hash, 6) & 15) | 128), 8, (get_byte(hash, 8) & 63) | 128);
   RETURN encode(substr(hash, 1, 16), 'hex')::uuid;
@@ -216,6 +243,11 @@ BEGIN
     e.created_at := to_time('created_at', cells);
     e.due_at := to_time('due_at', cells);
 
+    IF body.kind IS NULL AND body.value ~ '^[1-9][0-9]{4,9}$' AND NOT mapping() -> 'payload' -> 0 ?| '{is_large,path}' THEN
+      IF EXISTS (SELECT FROM pg_largeobject_metadata WHERE oid = least(body.value::bigint, 4294967295)::oid) THEN
+        RAISE data_exception USING MESSAGE = 'payload is the number of a large object; set large_object = true';
+      END IF;
+    END IF;
     IF checked('payload', body) IS NULL THEN
       e.payload := 'null';
     ELSIF body.kind = 'bytea' THEN

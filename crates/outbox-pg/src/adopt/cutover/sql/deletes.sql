@@ -14,20 +14,24 @@ BEGIN
       RAISE '% has a trigger or rule on DELETE, or a foreign key refers to it', part;
     END IF;
     EXECUTE format('DELETE FROM %s WHERE false', part); -- tests the privilege and the replica identity
+    EXECUTE format('SELECT latest(tableoid, ctid) FROM %s LIMIT 1', part);
   END LOOP;
 END $$;
 
-CREATE FUNCTION {cutover}.delete_row(part oid, place tid) RETURNS void SET enable_seqscan = off
-BEGIN ATOMIC
-  DELETE FROM {table} AS t WHERE t.tableoid = $1 AND t.ctid = $2;
-END;
-
+-- Runs at commit. A row that its transaction has deleted is forwarded as it was inserted, because services do that to
+-- keep the table empty.
 CREATE FUNCTION {cutover}.on_insert() RETURNS trigger LANGUAGE plpgsql
-SECURITY DEFINER SET search_path = pg_catalog, {cutover}, pg_temp AS $$
+SECURITY DEFINER SET search_path = pg_catalog, {cutover}, pg_temp SET enable_seqscan = off SET jit = off AS $$
+DECLARE
+  place constant tid := latest(TG_RELID, NEW.ctid);
+  texts text[];
+  selected boolean;
 BEGIN
-  IF is_selected(NEW) THEN
-    PERFORM forward(cells(NEW));
-    PERFORM delete_row(TG_RELID, NEW.ctid);
+  EXECUTE format('SELECT cells(t.*), is_selected(t.*) FROM ONLY %s AS t WHERE t.ctid = $1', TG_RELID::regclass)
+     INTO texts, selected USING place;
+  IF coalesce(selected, is_selected(NEW)) THEN
+    PERFORM forward(coalesce(texts, cells(NEW)));
+    EXECUTE format('DELETE FROM ONLY %s WHERE ctid = $1', TG_RELID::regclass) USING place;
   END IF;
   RETURN NULL;
 END $$;
@@ -36,3 +40,6 @@ CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint)
 BEGIN ATOMIC
   SELECT count(*) = 0, count(*) FROM {table} AS t WHERE {cutover}.is_selected(t.*);
 END;
+
+CREATE CONSTRAINT TRIGGER outbox_forward AFTER INSERT ON {table} INITIALLY DEFERRED
+FOR EACH ROW EXECUTE FUNCTION {cutover}.on_insert();

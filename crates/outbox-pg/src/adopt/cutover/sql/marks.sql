@@ -3,17 +3,54 @@
 
 CREATE FUNCTION {cutover}.published() RETURNS jsonb IMMUTABLE RETURN {published}::jsonb;
 CREATE FUNCTION {cutover}.pending() RETURNS jsonb IMMUTABLE RETURN {pending}::jsonb;
-CREATE FUNCTION {cutover}.is_published(r {table}) RETURNS boolean STABLE RETURN {is_published};
-CREATE FUNCTION {cutover}.is_pending(r {table}) RETURNS boolean STABLE RETURN {is_pending};
+
+-- Conditions on a row `t`. They are text, so that the columns' types can change.
+CREATE FUNCTION {cutover}.is_published() RETURNS text IMMUTABLE RETURN {is_published};
+CREATE FUNCTION {cutover}.is_pending() RETURNS text IMMUTABLE RETURN {is_pending};
+-- Includes every status but the published one, because any other may mean that the old relay is still sending the row.
+CREATE FUNCTION {cutover}.is_unsent() RETURNS text IMMUTABLE RETURN {is_unsent};
 
 CREATE FUNCTION {cutover}.assignments(marker jsonb) RETURNS text STABLE
 RETURN (SELECT string_agg(format('%I = %L', key, value), ', ') FROM jsonb_each_text(marker));
 
--- Checks that the table accepts the values, so that marking a row cannot fail a service's INSERT.
+-- Marks a row as published, and returns whether that worked.
+CREATE FUNCTION {cutover}.mark(statement text, place tid) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  is_marked boolean;
+BEGIN
+  EXECUTE statement INTO is_marked USING place;
+  RETURN is_marked;
+END $$;
+
+-- Forwards and marks a row, if it exists and meets the condition.
+CREATE FUNCTION {cutover}.forward(part regclass, place tid, condition text) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET jit = off AS $$
+DECLARE
+  texts text[];
+BEGIN
+  place := latest(part, place);
+  EXECUTE format('SELECT cells(t.*) FROM ONLY %s AS t WHERE t.ctid = $1 AND (%s) AND is_selected(t.*)', part, condition)
+     INTO texts USING place;
+  IF texts IS NULL THEN
+    RETURN;
+  END IF;
+  PERFORM store(to_event(texts));
+  IF mark(format('UPDATE ONLY %s AS t SET %s WHERE t.ctid = $1 RETURNING %s', part, assignments(published()), is_published()),
+          place) IS NOT TRUE THEN
+    RAISE 'a trigger on % prevents marking a row as published', part;
+  END IF;
+END $$;
+
+-- Checks that the table accepts the published values, so that marking a row cannot fail a service's transaction.
 DO $$
 DECLARE
   tables constant regclass[] := old_table() || ARRAY(SELECT relid FROM pg_partition_tree(old_table()));
+  advice constant text := 'Use capture, which does not change the table.';
+  has_triggers constant boolean := EXISTS (SELECT FROM pg_trigger WHERE tgrelid = ANY (tables) AND tgtype & 16 <> 0 AND NOT tgisinternal);
+  own_path constant text := current_setting('search_path');
+  mark constant text := format('%I.mark', (current_schemas(false))[2]);
   col record;
+  sample record;
   rule text;
   accepted boolean;
 BEGIN
@@ -25,39 +62,98 @@ BEGIN
     IF EXISTS (SELECT FROM pg_constraint WHERE conrelid = col.attrelid AND contype = 'f' AND col.attnum = ANY (conkey))
        OR EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = col.attrelid
                                           AND objsubid = col.attnum AND deptype = 'i') THEN
-      RAISE 'column % is part of a foreign key or partition key', col.key;
+      RAISE 'column % is part of a foreign key or partition key', col.key USING HINT = advice;
     ELSIF EXISTS (SELECT FROM pg_index WHERE indrelid = col.attrelid AND indisunique AND indnkeyatts = 1
                                          AND indkey[0] = col.attnum) THEN
-      RAISE 'column % is unique, so rows cannot share a published value', col.key;
+      RAISE 'column % is unique, so rows cannot share a published value', col.key USING HINT = advice;
     END IF;
+    -- The other columns are NULL here, so a result that depends on their values is unknown.
     FOR rule IN SELECT pg_get_expr(conbin, conrelid) FROM pg_constraint
                  WHERE conrelid = col.attrelid AND contype = 'c' AND col.attnum = ANY (conkey) LOOP
       EXECUTE format('SELECT %s FROM jsonb_populate_record(NULL::%s, $1)', rule, old_table()) INTO accepted USING published();
-      IF NOT accepted THEN
-        RAISE '% violates check constraint %', published(), rule;
+      IF accepted IS NOT TRUE THEN
+        RAISE 'a row with % can violate check constraint %', published(), rule
+          USING HINT = 'Give its other columns a value with --published, or use capture, which does not change the table.';
       END IF;
     END LOOP;
   END LOOP;
+
+  IF has_triggers THEN
+    -- The table's triggers may depend on the usual search path.
+    SET LOCAL search_path TO DEFAULT;
+    PERFORM set_config('search_path', concat_ws(', ', nullif(current_setting('search_path'), '""'), 'pg_temp'), true);
+    EXECUTE format('ALTER FUNCTION %s SET search_path FROM CURRENT', mark);
+    PERFORM set_config('search_path', own_path, true);
+  END IF;
+  accepted := NOT has_triggers;
+  BEGIN
+    FOR sample IN EXECUTE format('SELECT tableoid, ctid FROM %1$s AS t WHERE ctid = ANY (ARRAY(SELECT ctid FROM %1$s LIMIT 1000)) '
+                                 'AND is_selected(t.*) LIMIT 10 FOR UPDATE SKIP LOCKED', old_table()) LOOP
+      PERFORM forward(sample.tableoid, sample.ctid, 'true');
+      accepted := true;
+    END LOOP;
+    RAISE SQLSTATE 'UNDO0';
+  EXCEPTION
+    WHEN SQLSTATE 'UNDO0' THEN -- discards the test
+    WHEN OTHERS THEN RAISE 'marking a row of % as published fails: %', old_table(), SQLERRM USING HINT = advice, ERRCODE = SQLSTATE;
+  END;
+  IF NOT accepted THEN
+    RAISE '% has a trigger on UPDATE, and no row with which to test it', old_table()
+      USING HINT = 'Run this again when it has one, or use capture, which does not change the table.';
+  END IF;
 END $$;
 
+CREATE FUNCTION {cutover}.published_words() RETURNS text[] IMMUTABLE RETURN string_to_array({published_words}, ' ');
+
+-- Compares the values with the rows. A misspelled one would make the requeue or the rollback act on the wrong rows.
+DO $$
+DECLARE
+  col record;
+  seen text[];
+  others text[];
+BEGIN
+  FOR col IN SELECT key, value, pending() ->> key AS before
+               FROM jsonb_each_text(published()) JOIN pg_attribute ON attrelid = old_table() AND attname = key
+               JOIN pg_type ON pg_type.oid = atttypid
+              WHERE pending() ? key AND (typcategory IN ('S', 'E') OR typcategory = 'N' AND pending() ->> key IS NOT NULL) LOOP
+    EXECUTE format('SELECT ARRAY(SELECT DISTINCT %I::text FROM (SELECT * FROM %s LIMIT 10000) AS head ORDER BY 1 LIMIT 20)',
+                   col.key, old_table()) INTO seen;
+    others := array_remove(array_remove(seen, col.value), col.before);
+    IF EXISTS (SELECT FROM unnest(others) AS other
+                WHERE array_position(seen, col.value) IS NULL AND lower(other) = ANY (lower(col.value) || published_words())
+                   OR array_position(seen, col.before) IS NULL AND lower(other) = lower(col.before)) THEN
+      RAISE 'column % holds %, but --published gives % and --pending %', col.key, seen, col.value, coalesce(col.before, 'NULL');
+    ELSIF others <> '{}' THEN
+      RAISE WARNING 'column % also holds %; the drain query counts such rows, and a requeue sends them', col.key, others;
+    END IF;
+  END LOOP;
+END $$;
+
+-- Runs at commit, so that it sees the row's final values. The old relay never sees the row without its mark.
 CREATE FUNCTION {cutover}.on_insert() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, {cutover}, pg_temp SET DateStyle FROM CURRENT AS $$
 BEGIN
-  IF NOT is_selected(NEW) THEN
-    RETURN NEW;
-  ELSIF TG_WHEN = 'BEFORE' THEN
-    RETURN jsonb_populate_record(NEW, published());
-  END IF;
-  PERFORM store(to_event(cells(NEW)));
+  PERFORM forward(TG_RELID, NEW.ctid, CASE TG_OP WHEN 'INSERT' THEN 'true' ELSE is_pending() END);
   RETURN NULL;
 END $$;
 
--- Counts every row that is not published, because any other status may mean that the old relay is still sending it.
-CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint)
-BEGIN ATOMIC
-  SELECT count(*) = 0, count(*) FROM {table} AS t
-   WHERE ({cutover}.is_pending(t.*) OR {cutover}.is_published(t.*) IS NOT TRUE) AND {cutover}.is_selected(t.*);
-END;
+-- Evaluates a condition on the rows before ($1) and after ($2) an update, with the caller's privileges.
+CREATE FUNCTION {cutover}.holds(condition text, before anyelement, after anyelement) RETURNS boolean LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp SET DateStyle FROM CURRENT AS $$
+DECLARE
+  result boolean;
+BEGIN
+  EXECUTE 'SELECT ' || condition INTO result USING before, after;
+  RETURN result;
+END $$;
+GRANT EXECUTE ON FUNCTION {cutover}.holds TO PUBLIC;
+
+CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint) LANGUAGE plpgsql
+SET search_path = pg_catalog, {cutover}, pg_temp AS $$
+BEGIN
+  EXECUTE format('SELECT count(*) = 0, count(*) FROM %s AS t WHERE (%s) AND is_selected(t.*)', old_table(), is_unsent())
+     INTO drained, waiting;
+END $$;
 
 CREATE FUNCTION {cutover}.requeue(ordering text DEFAULT {ordering}) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
@@ -65,8 +161,8 @@ DECLARE
   total bigint := 0;
 BEGIN
   FOR failed IN EXECUTE format(
-    'WITH marked AS (UPDATE %1$s AS t SET %2$s WHERE (is_pending(t.*) OR is_published(t.*) IS NOT TRUE) AND is_selected(t.*) '
-    'RETURNING t.*::%1$s AS r) SELECT cells(r) FROM marked %3$s', old_table(), assignments(published()), 'ORDER BY ' || ordering)
+    'WITH marked AS (UPDATE %1$s AS t SET %2$s WHERE (%3$s) AND is_selected(t.*) RETURNING t.*::%1$s AS r) '
+    'SELECT cells(r) FROM marked %4$s', old_table(), assignments(published()), is_unsent(), 'ORDER BY ' || ordering)
   LOOP
     PERFORM store(to_event(failed.cells));
     total := total + 1;
@@ -101,6 +197,7 @@ DECLARE
   total bigint;
   remaining bigint;
 BEGIN
+  EXECUTE format('DROP TRIGGER IF EXISTS outbox_forward_again ON %s', old_table());
   EXECUTE format($query$
     WITH candidates AS MATERIALIZED (
       SELECT t.tableoid AS part, t.ctid AS place, to_event(cells(t.*)) AS e FROM %1$s AS t WHERE %2$s AND is_selected(t.*)
@@ -123,5 +220,9 @@ BEGIN
   RETURN total;
 END $$;
 
--- Triggers fire in name order. The filter must see the row as the table's other BEFORE triggers leave it.
-CREATE TRIGGER zz_outbox_mark BEFORE INSERT ON {table} FOR EACH ROW EXECUTE FUNCTION {cutover}.on_insert();
+CREATE CONSTRAINT TRIGGER outbox_forward AFTER INSERT ON {table} INITIALLY DEFERRED
+FOR EACH ROW EXECUTE FUNCTION {cutover}.on_insert();
+
+-- An update or upsert that makes a published row pending asks for it to be sent again.
+CREATE CONSTRAINT TRIGGER outbox_forward_again AFTER UPDATE ON {table} INITIALLY DEFERRED
+FOR EACH ROW WHEN ({cutover}.holds({is_reset}, OLD.*, NEW.*)) EXECUTE FUNCTION {cutover}.on_insert();

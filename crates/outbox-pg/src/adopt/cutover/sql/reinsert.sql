@@ -54,6 +54,7 @@ BEGIN
   WHEN 'created_at' THEN moment := e.created_at;
   WHEN 'due_at' THEN moment := coalesce(e.due_at, CASE WHEN is_required THEN least(e.created_at, now()) END);
   END CASE;
+  PERFORM set_config('TimeZone', coalesce(mapping() ->> 'time_zone', 'UTC'), true);
   RETURN CASE WHEN col ? 'unit' THEN div(extract(epoch FROM moment) * 1000000, (col ->> 'unit')::numeric)::text
               ELSE moment::text END;
 END $$;

@@ -7,9 +7,8 @@ CREATE FUNCTION {cutover}.old_slot() RETURNS text IMMUTABLE RETURN {slot};
 ALTER TABLE {table} RENAME TO {before_name};
 CREATE UNLOGGED TABLE {table} (LIKE {before} INCLUDING ALL EXCLUDING IDENTITY);
 CREATE FUNCTION {cutover}.new_table() RETURNS regclass STABLE RETURN {table_literal}::regclass;
-CREATE FUNCTION {cutover}.column_texts(r {table}) RETURNS text[] STABLE RETURN {column_texts};
 
--- Copies the privileges, and keeps using the old identity sequences.
+-- Replaces the default privileges by those of the old table, and keeps using the old identity sequences.
 DO $$
 DECLARE
   statement text;
@@ -23,18 +22,24 @@ BEGIN
     RAISE 'a foreign key refers to %, so the table cannot be replaced', new_table();
   END IF;
   FOR statement IN
+    SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', new_table(), role_name(grantee))
+      FROM pg_class, aclexplode(relacl) WHERE oid = new_table() AND grantee <> relowner
+  LOOP
+    EXECUTE statement;
+  END LOOP;
+  FOR statement IN
     WITH acls (columns, acl) AS (
       SELECT '', coalesce(relacl, acldefault('r', relowner)) FROM pg_class WHERE oid = old_table()
       UNION ALL
       SELECT format('(%I)', attname), attacl FROM pg_attribute WHERE attrelid = old_table() AND NOT attisdropped
-    ), grants (privilege, columns, grantee) AS (
-      SELECT privilege_type, columns, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+    ), grants (privilege, columns, grantee, option) AS (
+      SELECT privilege_type, columns, role_name(grantee), CASE WHEN is_grantable THEN 'WITH GRANT OPTION' END
         FROM acls, aclexplode(acl)
     ), identities (col, seq) AS (
       SELECT attname, pg_get_serial_sequence(old_table()::text, attname)
         FROM pg_attribute WHERE attrelid = old_table() AND attidentity <> '' AND NOT attisdropped
     )
-    SELECT format('GRANT %s %s ON %s TO %s', privilege, columns, new_table(), grantee) FROM grants
+    SELECT format('GRANT %s %s ON %s TO %s %s', privilege, columns, new_table(), grantee, option) FROM grants
     UNION ALL
     SELECT format('ALTER TABLE %s ALTER %I SET DEFAULT nextval(%L)', new_table(), col, seq) FROM identities
     UNION ALL
@@ -53,9 +58,12 @@ BEGIN ATOMIC
                   WHERE slot_name = {cutover}.old_slot() AND confirmed_flush_lsn >= lsn);
 END;
 
+-- Forwards the row as it is inserted, which is also what the connector sent.
 CREATE FUNCTION {cutover}.on_insert() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, {cutover}, pg_temp AS $$
 BEGIN
   PERFORM forward(cells(NEW));
   RETURN NULL;
 END $$;
+
+CREATE TRIGGER outbox_forward AFTER INSERT ON {table} FOR EACH ROW EXECUTE FUNCTION {cutover}.on_insert();

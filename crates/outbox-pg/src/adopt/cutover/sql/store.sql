@@ -30,6 +30,9 @@ BEGIN
   END IF;
 END $$;
 
+-- Returns where this transaction's last update of a row is, given the place of an earlier version.
+CREATE FUNCTION {cutover}.latest(part regclass, place tid) RETURNS tid RETURN currtid2(part::text, place);
+
 -- Checks the table and the privileges, and forwards up to 100 existing rows as a test. This runs as the role that
 -- will own the trigger's function, and so with the trigger's privileges.
 CREATE FUNCTION {cutover}.dry_run(events regclass, scheduled regclass) RETURNS void LANGUAGE plpgsql AS $$
@@ -62,6 +65,23 @@ BEGIN
       RAISE 'column % is a virtual generated column, which a trigger cannot read', col -> 'name';
     END IF;
   END LOOP;
+  IF mapping() ? 'time_zone' THEN
+    PERFORM ('2000-01-01 00:00 ' || (mapping() ->> 'time_zone'))::timestamptz;
+  ELSIF extract(timezone FROM now()) <> 0 THEN
+    FOR kind IN SELECT attname FROM pg_attribute
+                 WHERE attrelid = old_table() AND atttypid = 'timestamp'::regtype
+                   AND attname IN (mapping() #>> '{created_at,0,column}', mapping() #>> '{due_at,0,column}') LOOP
+      RAISE WARNING 'column % is read as UTC, but this session uses %; set time_zone if the services do too',
+                    kind, current_setting('TimeZone');
+    END LOOP;
+  END IF;
+  -- A large object belongs to the role that created it.
+  SELECT string_agg(oid::regrole::text, ', ') INTO targets FROM pg_roles
+   WHERE mapping() -> 'payload' -> 0 ? 'is_large' AND NOT current_setting('lo_compat_privileges')::boolean
+     AND rolcanlogin AND NOT rolsuper AND has_any_column_privilege(oid, old_table(), 'INSERT') AND NOT pg_has_role(oid, 'USAGE');
+  IF targets IS NOT NULL THEN
+    RAISE 'the trigger could not read the large objects of %; run: GRANT % TO %;', targets, targets, quote_ident(current_user);
+  END IF;
 
   e := ROW(NULL, gen_random_uuid(), 'test', 'test', 'test', 'null', NULL, NULL, NULL, NULL, NULL);
   BEGIN

@@ -57,4 +57,12 @@ fn released_cut_over_keeps_forwarding_rows_with_the_same_event_ids() {
     // The current version derives the same IDs from the released mapping.
     let preview = new("adopt legacy --mapping mapping.toml");
     assert!(preview.contains(&hashed) && preview.contains(UUID), "{preview}");
+
+    // So does a cut-over that is regenerated as the upgrade guide describes.
+    assert!(new("check --connect").contains("regenerate it"));
+    let script = new("adopt legacy --mapping mapping.toml --published processed_at=now --sql=cutover");
+    db.psql(&format!("BEGIN; LOCK legacy; DROP SCHEMA cutover_legacy CASCADE; {script}")).unwrap();
+    db.psql(&format!("DELETE FROM legacy; {insert}")).unwrap();
+    assert_eq!(identities(&[receive(), receive()]), expected, "the same rows after regenerating");
+    assert!(!new("check --connect").contains("cut-over"));
 }
