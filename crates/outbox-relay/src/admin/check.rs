@@ -1,5 +1,6 @@
 //! The database checks of `check --connect`.
 
+use outbox_pg::adopt::check_cutovers;
 use outbox_pg::check::{Facts, Severity, facts, is_same_database};
 use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
 use outbox_pg::{Doorbell, PgConfig, SchemaName};
@@ -8,6 +9,7 @@ use sqlx::PgConnection;
 
 use super::database::{Database, connect, query};
 use super::error::{AdminError, Result};
+use crate::failure::with_causes;
 use crate::settings::{Settings, Wakeup};
 
 #[derive(Debug, Serialize)]
@@ -39,9 +41,13 @@ pub(super) async fn database(database: &mut Database, settings: &Settings, liste
     let Facts { server_major, database, schema, role, .. } = &facts;
     let summary = format!("PostgreSQL {server_major}, database {database}, schema {schema}, role {role}");
     let mut findings = vec![Finding::new("database", "ok", summary)];
-    findings.extend(facts.findings().into_iter().map(|finding| match finding.severity {
-        Severity::Warning => warning(finding.text),
-        Severity::Error => Finding::new("database", "error", finding.text),
+    let cutovers = check_cutovers(connection, name).await;
+    findings.extend(cutovers.as_ref().err().map(|error| warning(format!("cut-overs: {}", with_causes(error)))));
+    findings.extend(facts.findings().into_iter().chain(cutovers.unwrap_or_default()).map(|finding| {
+        match finding.severity {
+            Severity::Warning => warning(finding.text),
+            Severity::Error => Finding::new("database", "error", finding.text),
+        }
     }));
     let has_doorbell = facts.table.as_ref().map(|table| table.has_doorbell);
     findings.extend(doorbell(settings.wakeup, has_doorbell));
