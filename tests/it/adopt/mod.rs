@@ -6,3 +6,5 @@ mod fixture;
 mod live;
 mod old_recipes;
 mod shapes;
+mod tables;
+mod writes;

@@ -1,0 +1,191 @@
+//! The cut-over sends the committed row once, whatever statements wrote it, and proves itself before it commits.
+
+use super::fixture::{Fixture, assert_identical};
+
+const TABLE: &str = "
+    SET client_min_messages = warning;
+    DROP SCHEMA IF EXISTS cutover_t, public CASCADE; CREATE SCHEMA public; DELETE FROM outbox.events;
+    CREATE TABLE t (id int PRIMARY KEY, aggregate_type text DEFAULT 'order', aggregate_id varchar(9) DEFAULT '7',
+      event_type text DEFAULT 'placed', payload text, status text DEFAULT 'pending', attempts int DEFAULT 0,
+      published_at timestamptz, created_at timestamptz DEFAULT now());
+    INSERT INTO t (id, payload, status) VALUES (1, '[\"old\"]', 'pending');";
+
+const STATUS: &[&str] = &["--published", "status=sent"];
+const TIME: &[&str] = &["--published", "published_at=now"];
+const DELETES: &[&str] = &["--delete-rows"];
+
+const INSERT: &str = "INSERT INTO t (id, payload) VALUES (2, '[1]');";
+
+/// Recreates the table with a change, and cuts it over.
+fn cut_over(fixture: &Fixture, change: &str, old_relay: &[&str]) -> Result<(), String> {
+    fixture.apply(&format!("{TABLE} {change}"));
+    fixture.try_apply(&fixture.try_adopt("t", "", &[&["--sql=cutover"], old_relay].concat())?)
+}
+
+async fn payloads(fixture: &Fixture) -> String {
+    fixture.stored().await.into_iter().map(|event| String::from_utf8(event.payload).unwrap()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn committed_row_is_sent_once_by_one_relay() {
+    let fixture = Fixture::shared("adopt_writes").await;
+    let upsert = |id: u8| {
+        format!(
+            "INSERT INTO t (id, payload) VALUES ({id}, '[2]')
+                 ON CONFLICT (id) DO UPDATE SET payload = excluded.payload, status = excluded.status;"
+        )
+    };
+    let update = "UPDATE t SET payload = '[2]', status = 'pending' WHERE id = 2;";
+    let undone = "SAVEPOINT s; UPDATE t SET payload = '[3]' WHERE id = 2; ROLLBACK TO s;";
+    // The statements, and the payloads that are forwarded if the old relay marks rows or deletes them.
+    let cases = [
+        (format!("BEGIN; INSERT INTO t (id) VALUES (2); {update} COMMIT"), ["[2]", "[2]"]),
+        (format!("BEGIN; SAVEPOINT a; {INSERT} RELEASE a; {} {undone} COMMIT", upsert(2)), ["[2]", "[2]"]),
+        (format!("BEGIN; {INSERT} INSERT INTO t (id, payload) VALUES (3, '[3]'); {update} COMMIT"), ["[2][3]"; 2]),
+        // The row from before the cut-over still belongs to the old relay.
+        (upsert(1), ["", ""]),
+        (format!("{INSERT} {}", upsert(2)), ["[1][2]", "[1][2]"]),
+        (format!("{INSERT} UPDATE t SET status = 'archived', payload = '[2]' WHERE id = 2"), ["[1]", "[1]"]),
+        (format!("BEGIN; {INSERT} DELETE FROM t WHERE id = 2; COMMIT"), ["", "[1]"]),
+        ("BEGIN; UPDATE t SET attempts = 1; ALTER TABLE t ADD note text; COMMIT".to_owned(), ["", ""]),
+        (
+            format!(
+                "{INSERT} ALTER TABLE t ALTER aggregate_id TYPE text, ALTER status TYPE varchar(20); {}",
+                upsert(3)
+            ),
+            ["[1][2]"; 2],
+        ),
+    ];
+    for (index, old_relay) in [STATUS, DELETES].into_iter().enumerate() {
+        cut_over(&fixture, "", old_relay).unwrap();
+        for (statements, expected) in &cases {
+            fixture.apply(&format!(
+                "DELETE FROM t WHERE id > 1; DELETE FROM outbox.events; ALTER TABLE t DROP IF EXISTS note; {statements}"
+            ));
+            assert_eq!(payloads(&fixture).await, expected[index], "{old_relay:?}: {statements}");
+            assert_eq!(fixture.db.psql("SELECT array_agg(id) FROM t WHERE status = 'pending'"), "{1}", "{statements}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
+    let fixture = Fixture::shared("adopt_proof").await;
+    let trigger = |body: &str| {
+        format!(
+            "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {body}; END $$;
+                 CREATE TRIGGER f BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION f();"
+        )
+    };
+    let needs_attempt = "ALTER TABLE t ADD CHECK (published_at IS NULL OR attempts >= 1)";
+    let audit = format!("CREATE TABLE audit (id int); {}", trigger("INSERT INTO audit VALUES (NEW.id); RETURN NEW"));
+    for (change, old_relay, expected) in [
+        (needs_attempt, TIME, "use capture"),
+        ("ALTER TABLE t ADD CHECK (published_at >= created_at)", TIME, "use capture"),
+        (&trigger("RAISE 'append only'"), TIME, "append only"),
+        (&trigger("RETURN NULL"), TIME, "prevents marking"),
+        (&format!("{audit} DELETE FROM t"), TIME, "no row with which to test"),
+        ("INSERT INTO t (id, status) VALUES (0, 'SENT')", STATUS, "{SENT,pending}"),
+        ("INSERT INTO t (id, status) VALUES (0, 'done')", STATUS, "{done,pending}"),
+        (
+            "ALTER TABLE t DROP status, ADD status int; UPDATE t SET status = 0",
+            &["--published", "status=1"],
+            "--pending",
+        ),
+        ("", &[], "possible: --published status="),
+    ] {
+        let error = cut_over(&fixture, change, old_relay).unwrap_err();
+        assert!(error.contains(expected), "{change}: {error}");
+        assert_eq!(fixture.db.psql("SELECT to_regnamespace('cutover_t')"), "", "{change}");
+    }
+    let with_attempt = [TIME, &["--published", "attempts=1"]].concat();
+    for (change, old_relay) in [(audit.as_str(), TIME), (needs_attempt, &with_attempt)] {
+        cut_over(&fixture, change, old_relay).unwrap();
+        fixture.apply(&format!("{INSERT} UPDATE t SET attempts = 1"));
+        assert_eq!(payloads(&fixture).await, "[1]", "{change}");
+        assert_eq!(fixture.db.psql("SELECT * FROM cutover_t.drain()"), "f|1", "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_object_is_read_or_becomes_a_dead_letter() {
+    let fixture = Fixture::shared("adopt_large").await;
+    let insert = "INSERT INTO t (id, payload) VALUES (2, lo_from_bytea(0, '[\"é\"]'))";
+    let numbers = "UPDATE t SET payload = lo_from_bytea(0, '[0]');";
+    for change in [numbers.to_owned(), format!("{numbers} ALTER TABLE t ALTER payload TYPE oid USING payload::oid")] {
+        cut_over(&fixture, &change, STATUS).unwrap();
+        assert!(fixture.adopt("t", "", &[]).contains("payload         [0]"));
+        fixture.apply(insert);
+        assert_eq!(payloads(&fixture).await, "[\"é\"]");
+    }
+    // An empty table gives no evidence.
+    cut_over(&fixture, "DELETE FROM t", STATUS).unwrap();
+    fixture.apply(insert);
+    assert!(fixture.stored().await[0].defect().unwrap().contains("large_object = true"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scope_and_zone_are_proposed_and_apply_to_capture_and_the_trigger() {
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_zone").await);
+    let create = format!(
+        "{TABLE} DELETE FROM t; ALTER TABLE t ALTER created_at TYPE timestamp;
+         DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET timezone = ''America/New_York''', current_database()); END $$"
+    );
+    capture.apply(&create);
+    trigger.apply(&create);
+    let mapping = trigger.adopt("t", "", &[]);
+    trigger.apply(&trigger.adopt("t", &mapping, &[&["--sql"], DELETES].concat()));
+    let insert = "INSERT INTO t (id, payload, created_at) VALUES (1, '[]', '2024-01-02 03:04:05')";
+    trigger.apply(insert);
+    let events = capture.capture(&mapping, insert).await;
+    assert_identical(&events, &trigger.stored().await);
+    assert_eq!(events[0].created_at.as_deref(), Some("2024-01-02 08:04:05"));
+    let id = events[0].event_id.to_string();
+    assert!(capture.adopt("t", &mapping, &[]).contains(&id));
+    assert!(!capture.adopt("t", "", &[]).contains(&id), "another database has the same event IDs");
+    trigger.apply(&trigger.adopt("t", &mapping, &[&["--sql=rollback"], DELETES].concat()));
+    assert_eq!(trigger.db.psql("SELECT created_at FROM t"), "2024-01-02 03:04:05");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_reports_a_cut_over_that_a_later_change_broke() {
+    let fixture = Fixture::own().await;
+    fixture.apply("CREATE ROLE owner");
+    let check = || {
+        let output = fixture.relay.clone().with("route.0.stdout", "{}").call(&["check", "--connect"]);
+        (output.status.success(), String::from_utf8(output.stdout).unwrap())
+    };
+    for (change, expected) in [
+        ("ALTER TABLE t ALTER aggregate_id TYPE varchar(99), ADD note text", None),
+        ("ALTER TABLE t RENAME status TO state", Some("column status no longer exists")),
+        ("ALTER TABLE t DROP payload", Some("column payload no longer exists")),
+        ("ALTER TABLE t ALTER payload TYPE bytea USING payload::bytea", Some("is now bytea")),
+        ("ALTER TABLE t DISABLE TRIGGER USER", Some("missing or disabled")),
+        ("DROP TABLE t CASCADE; CREATE TABLE t ()", Some("missing or disabled")),
+        ("ALTER VIEW cutover_t.cutover_events OWNER TO owner", Some("owner may not insert")),
+    ] {
+        cut_over(&fixture, "", STATUS).unwrap();
+        fixture.apply(change);
+        let (passed, output) = check();
+        assert_eq!(
+            (passed, output.contains("cut-over")),
+            (expected.is_none(), expected.is_some()),
+            "{change}: {output}"
+        );
+        assert!(output.contains(expected.unwrap_or_default()), "{change}: {output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_table_keeps_its_privileges_despite_default_privileges() {
+    let fixture = Fixture::own().await;
+    fixture.apply("SELECT pg_create_logical_replication_slot('debezium', 'pgoutput'); CREATE ROLE analyst");
+    let defaults = "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO analyst;
+                    ALTER DEFAULT PRIVILEGES GRANT ALL ON SCHEMAS TO analyst;
+                    GRANT SELECT (id) ON t TO analyst WITH GRANT OPTION; CREATE PUBLICATION p FOR TABLE t";
+    cut_over(&fixture, defaults, &["--old-slot", "debezium"]).unwrap();
+    let privileges = "SELECT has_table_privilege('analyst', 't', 'SELECT, INSERT'), has_schema_privilege('analyst', 'cutover_t', 'USAGE'),
+                             has_column_privilege('analyst', 't', 'id', 'SELECT WITH GRANT OPTION')";
+    assert_eq!(fixture.db.psql(privileges), "f|f|t");
+    assert!(fixture.adopt("t_before", "", &[]).contains("--old-slot debezium"));
+}
