@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 
 use super::members::{self, Member};
 use super::names;
-use super::shapes::SINGLE_STREAM;
 use super::table::{Column, Table};
 use crate::wal::{Epoch, Field, FieldSource};
+
+/// The aggregate ID of tables whose key cannot be known. A constant keeps all events in order.
+pub(super) const SINGLE_STREAM: &str = "all";
 
 // The patterns of `names::rank`, best first.
 const EVENT_ID: &str = "event_id message_id msg_id uuid guid id";

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::infer::{self, Guess};
-use super::shapes::{SINGLE_STREAM, Shape};
+use super::shapes::Shape;
 use super::table::{Column, Table};
 use super::{marker, render};
 use crate::wal::{Field, FieldSource, RowFilter, TableMapping, is_zone};
@@ -148,7 +148,7 @@ fn caveats(table: &Table, mapping: &TableMapping) -> Vec<String> {
     if let Some(reason) = &table.unreadable {
         notes.push(format!("Nothing was checked against the rows, because {reason}."));
     }
-    if mapping.source(Field::AggregateId) == Some(FieldSource::value(SINGLE_STREAM)) {
+    if mapping.source(Field::AggregateId) == Some(FieldSource::value(infer::SINGLE_STREAM)) {
         notes.push(
             "No column holds the aggregate ID, so it is a constant and all events form one ordered stream, in which a \
              failing event delays the rest. To order by aggregate, name a JSON member: aggregate_id = { column = \

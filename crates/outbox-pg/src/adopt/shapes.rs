@@ -3,15 +3,12 @@
 use std::collections::BTreeMap;
 
 use self::Link::{Column, Member, Milliseconds, TableName, Value};
-use super::infer::Guess;
+use super::infer::{Guess, SINGLE_STREAM};
 use super::table::Table;
 use crate::wal::Field::{
     AggregateId, AggregateType, ContentType, CreatedAt, DueAt, EventId, EventType, Headers, Payload,
 };
 use crate::wal::{Epoch, Field, FieldSource};
-
-/// The aggregate ID of tables whose key cannot be known. A constant keeps all events in order.
-pub(super) const SINGLE_STREAM: &str = "all";
 
 #[derive(Debug)]
 pub(super) struct Shape {
