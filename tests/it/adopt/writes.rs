@@ -176,6 +176,42 @@ async fn check_reports_a_cut_over_that_a_later_change_broke() {
     }
 }
 
+/// The cut-over runs as an ordinary role here, because a superuser bypasses row security and privileges.
+#[tokio::test(flavor = "multi_thread")]
+async fn change_that_stops_the_trigger_fails_the_write_and_the_check() {
+    let fixture = Fixture::own().await;
+    fixture.apply(
+        "CREATE ROLE owner; GRANT CREATE ON DATABASE postgres TO owner; GRANT USAGE ON SCHEMA outbox TO owner;
+         GRANT ALL ON ALL TABLES IN SCHEMA outbox TO owner",
+    );
+    let check = || fixture.relay.clone().with("route.0.stdout", "{}").call(&["check", "--connect"]);
+    let hide = "ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
+    let partitioned =
+        "ALTER TABLE t RENAME TO plain; CREATE TABLE t (LIKE plain INCLUDING ALL) PARTITION BY RANGE (id);";
+    let partition = "CREATE TABLE later PARTITION OF t DEFAULT";
+    let enumerated = "CREATE TYPE state AS ENUM ('pending', 'sent');
+                      ALTER TABLE t DROP status, ADD status state DEFAULT 'pending';";
+    for (before, old_relay, change, expected) in [
+        ("", STATUS, hide, "row security"),
+        ("", DELETES, hide, "row security"),
+        (partitioned, STATUS, partition, "lacks UPDATE on public.later"),
+        (enumerated, STATUS, "ALTER TYPE state RENAME VALUE 'sent' TO 'done'", "no value 'sent'"),
+    ] {
+        fixture.apply(&format!("{TABLE} {before} GRANT USAGE ON SCHEMA public TO owner; ALTER TABLE t OWNER TO owner"));
+        let script = fixture.adopt("t", "", &[&["--sql=cutover"], old_relay].concat());
+        fixture.apply(&format!("SET ROLE owner; {script}"));
+        assert!(check().status.success(), "before {change}");
+        fixture.apply(change);
+        assert!(fixture.try_apply(INSERT).is_err(), "{old_relay:?}: the insert succeeded after {change}");
+        if change == hide {
+            assert!(fixture.try_apply("SET ROLE owner; SELECT cutover_t.drain()").is_err(), "{old_relay:?}");
+        }
+        let output = check();
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(!output.status.success() && text.contains(expected), "{change}: {text}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_table_keeps_its_privileges_despite_default_privileges() {
     let fixture = Fixture::own().await;

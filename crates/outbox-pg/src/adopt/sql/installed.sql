@@ -24,6 +24,10 @@ WITH installed AS (
     JOIN constants AS m ON m.namespace = i.namespace AND m.proname = 'mapping'
     LEFT JOIN constants AS p ON p.namespace = i.namespace AND p.proname = 'published'
     LEFT JOIN triggers AS t ON t.namespace = i.namespace AND t.tgname = 'outbox_forward' AND t.tgparentid = 0
+), parts AS (
+  -- The table and its partitions, if the trigger reads rows from them.
+  SELECT c.name, c.owner, c.published, t.tgrelid AS part
+    FROM cutover AS c JOIN triggers AS t ON t.namespace = c.namespace AND t.tgname = 'outbox_forward' AND t.tgdeferrable
 ), problems (is_error, name, text) AS (
   SELECT true, name, 'its trigger is missing or disabled, so new rows are not forwarded; cut over again, then requeue'
     FROM cutover AS c
@@ -49,9 +53,20 @@ WITH installed AS (
      AND (NOT has_column_privilege(owner, events, 'payload', 'INSERT')
           OR mapping ? 'created_at' AND NOT has_column_privilege(owner, events, 'created_at', 'INSERT'))
   UNION
-  SELECT true, name, format('its owner %s lacks %s on the table, so the services'' writes fail', owner::regrole, privilege)
-    FROM cutover, unnest(ARRAY['SELECT', CASE WHEN published IS NULL THEN 'DELETE' ELSE 'UPDATE' END]) AS privilege
-   WHERE tgdeferrable AND NOT has_table_privilege(owner, source, privilege)
+  SELECT true, name, format('its owner %s lacks %s on %s, so the services'' writes fail', owner::regrole, privilege, part::regclass)
+    FROM parts, unnest(ARRAY['SELECT', CASE WHEN published IS NULL THEN 'DELETE' ELSE 'UPDATE' END]) AS privilege
+   WHERE NOT has_table_privilege(owner, part, privilege)
+  UNION
+  SELECT true, name, format('row security on %s applies to its owner %s, so the services'' writes fail; give that role '
+                            'BYPASSRLS, or do not force row security', part::regclass, owner::regrole)
+    FROM parts JOIN pg_class AS t ON t.oid = part JOIN pg_roles AS r ON r.oid = owner
+   WHERE relkind = 'r' AND relrowsecurity AND NOT (rolsuper OR rolbypassrls)
+     AND (relforcerowsecurity OR NOT pg_has_role(owner, relowner, 'USAGE'))
+  UNION
+  SELECT true, name, format('column %I has no value %L, so the services'' writes fail; cut over again', key, value)
+    FROM cutover, jsonb_each_text(published), pg_attribute, pg_type AS t
+   WHERE attrelid = source AND attname = key AND t.oid = atttypid AND t.typtype = 'e'
+     AND NOT EXISTS (SELECT FROM pg_enum WHERE enumtypid = t.oid AND enumlabel = value)
   UNION
   SELECT false, name, 'it forwards rows as they are inserted, so it misses updates and upserts; regenerate it as the '
                       'upgrade guide describes'

@@ -36,7 +36,7 @@ BEGIN
   RETURN NULL;
 END $$;
 
-CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint)
+CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint) SET row_security = off
 BEGIN ATOMIC
   SELECT count(*) = 0, count(*) FROM {table} AS t WHERE {cutover}.is_selected(t.*);
 END;

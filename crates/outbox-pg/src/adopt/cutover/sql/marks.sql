@@ -149,7 +149,7 @@ END $$;
 GRANT EXECUTE ON FUNCTION {cutover}.holds TO PUBLIC;
 
 CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint) LANGUAGE plpgsql
-SET search_path = pg_catalog, {cutover}, pg_temp AS $$
+SET search_path = pg_catalog, {cutover}, pg_temp SET row_security = off AS $$
 BEGIN
   EXECUTE format('SELECT count(*) = 0, count(*) FROM %s AS t WHERE (%s) AND is_selected(t.*)', old_table(), is_unsent())
      INTO drained, waiting;

@@ -31,7 +31,15 @@ BEGIN
 END $$;
 
 -- Returns where this transaction's last update of a row is, given the place of an earlier version.
-CREATE FUNCTION {cutover}.latest(part regclass, place tid) RETURNS tid RETURN currtid2(part::text, place);
+-- Fails under row security, because the caller could not tell a hidden row from a deleted one.
+CREATE FUNCTION {cutover}.latest(part regclass, place tid) RETURNS tid LANGUAGE plpgsql AS $$
+BEGIN
+  IF row_security_active(part) THEN
+    RAISE 'row security hides rows of % from %, which forwards them to the outbox', part, current_user
+      USING HINT = 'Give that role BYPASSRLS, or do not force row security on the table.';
+  END IF;
+  RETURN currtid2(part::text, place);
+END $$;
 
 -- Checks the table and the privileges, and forwards up to 100 existing rows as a test. This runs as the role that
 -- will own the trigger's function, and so with the trigger's privileges.
