@@ -132,6 +132,11 @@ fn own_cpu_micros() -> u64 {
     read("self").map_or(0, |process| process.micros)
 }
 
+/// Returns the CPU time of a single-threaded process in nanoseconds. Ticks are too coarse for a mostly idle process.
+pub(crate) fn cpu_nanos(pid: i32) -> Option<u64> {
+    fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?.split(' ').next()?.parse().ok()
+}
+
 /// Returns the CPU time of a JVM's JIT compiler threads in microseconds, or 0 for any other process.
 pub(crate) fn jit_micros(pid: u32) -> u64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();

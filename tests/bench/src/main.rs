@@ -15,6 +15,7 @@ mod consumer;
 mod debezium_kafka;
 mod defaults;
 mod delay;
+mod everyday;
 mod held_snapshot;
 mod hot_aggregate;
 mod isolation;
@@ -70,6 +71,11 @@ const SCENARIOS: &[Scenario] = &[
         name: "held-snapshot",
         about: "throughput while a long-lived snapshot blocks vacuum",
         run: |settings, servers| Box::pin(held_snapshot::run(settings, servers)),
+    },
+    Scenario {
+        name: "everyday",
+        about: "PostgreSQL CPU, statements and latency for single events, against a textbook relay",
+        run: |settings, _| Box::pin(everyday::run(settings)),
     },
     Scenario {
         name: "capture",
@@ -220,6 +226,9 @@ async fn main() -> Outcome {
     }
     if std::env::args().nth(1).is_some_and(|first| first == consumer::CHILD) {
         return consumer::consume().await;
+    }
+    if std::env::args().nth(1).is_some_and(|first| first == everyday::textbook::CHILD) {
+        return Box::pin(everyday::textbook::relay()).await;
     }
     let Some(settings) = Settings::from_arguments(std::env::args().skip(1))? else {
         println!("{}", settings::help(SCENARIOS));

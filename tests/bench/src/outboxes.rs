@@ -135,7 +135,8 @@ async fn drain(connection: &mut PgConnection, schemas: &[String], backlog: Backl
     Ok(rate)
 }
 
-async fn wait_for(connection: &mut PgConnection, count: &str, expected: i64) -> Outcome {
+/// Polls the query `count` until it returns `expected`.
+pub(crate) async fn wait_for(connection: &mut PgConnection, count: &str, expected: i64) -> Outcome {
     let deadline = Instant::now() + TIMEOUT;
     while sqlx::query_scalar::<_, i64>(AssertSqlSafe(count)).fetch_one(&mut *connection).await? != expected {
         if Instant::now() > deadline {
