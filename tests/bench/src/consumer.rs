@@ -7,7 +7,7 @@ use async_nats::jetstream::consumer::{PullConsumer, pull};
 use futures_util::StreamExt as _;
 use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig};
 use outbox_core::wire::{Format, Unreadable};
-use outbox_core::{Decode, TypeNames};
+use outbox_core::{Decode, Envelope, Payload, TypeNames};
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
 use outbox_pg::inbox::{Arrival, Inbox};
 use outbox_services::process::Identity;
@@ -31,11 +31,18 @@ A process consumes a backlog from NATS JetStream and inserts one row per event. 
 is committed. The loop prefetches messages and, for each, commits the inbox record and the row and then acknowledges without
 waiting. The consumer has default settings, so it runs 8 handlers at once.";
 
-const CONTESTANTS: [Contestant; 3] = [
+const CONTESTANTS: [Contestant; 4] = [
     Contestant::new("loop", "a hand-written loop"),
     Contestant::new("consumer", "`outbox-consumer`").against(&["loop"]),
     Contestant::new("consumer-10x", "`outbox-consumer` with ten times the backlog").against(&["loop"]),
+    Contestant::new(LARGE, "`outbox-consumer` with 2,000 incompressible events of 256 KiB"),
 ];
+
+const LARGE: &str = "consumer-256k";
+const LARGE_PAYLOAD_BYTES: usize = 256 * 1024;
+
+/// The number of large events. `--events` cannot raise it, because the NATS server stores at most 1 GB.
+const LARGE_EVENTS: i64 = 2_000;
 
 const PEAK_MEMORY: Measure = Measure::new("peak_resident_mb", "peak memory, MB");
 const INSERT: &str = "INSERT INTO handled (order_id) VALUES ($1)";
@@ -64,12 +71,20 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     backlog.record_settings(&mut report);
     let mut connection = PgConnection::connect(&url).await?;
     let run_one = async |name: &'static str| {
-        let events = backlog.events * if name == "consumer-10x" { 10 } else { 1 };
+        let (events, batch_size) = match name {
+            "consumer-10x" => (backlog.events * 10, 1_000),
+            LARGE => (settings.events(LARGE_EVENTS).min(LARGE_EVENTS), 20),
+            _ => (backlog.events, 1_000),
+        };
         let stream = Stream::create(servers.nats()?).await?;
         let publisher = stream.publisher()?;
-        for batch in (Backlog { events, ..backlog }).envelopes().chunks(1_000) {
+        for batch in (Backlog { events, ..backlog }).envelopes().chunks(batch_size) {
+            let mut batch = batch.to_vec();
+            if name == LARGE {
+                batch.iter_mut().for_each(enlarge);
+            }
             publisher
-                .publish(batch)
+                .publish(&batch)
                 .await
                 .into_outcomes(batch.len())
                 .into_iter()
@@ -95,6 +110,15 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     };
     report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
+}
+
+/// Replaces the payload with a large one of random characters, which PostgreSQL cannot compress.
+fn enlarge(event: &mut Envelope) {
+    let mut random = fastrand::Rng::with_seed(event.id.unsigned_abs());
+    let mut json = format!("{{\"order\":{},\"note\":\"", event.id);
+    let padding = LARGE_PAYLOAD_BYTES - json.len() - 2;
+    json.extend(std::iter::repeat_with(|| random.alphanumeric()).take(padding));
+    event.payload = Payload::raw_json(json + "\"}");
 }
 
 /// Consumes until the process is killed.
