@@ -3,18 +3,18 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::brokers::Destination as _;
 use crate::brokers::nats::Stream;
-use crate::relay_process::RelayProcess;
+use crate::relay_process::{RelayProcess, get, metric};
 use crate::report::{Contestant, EVENTS_PER_SECOND, Figures, Measure, Report};
 use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
+
+const PUBLISHED: &str = "outbox_events_published_total";
 
 const ABOUT: &str = "\
 A relay process with default settings publishes a backlog to NATS JetStream. Each page is requested once while delivery is
@@ -85,12 +85,12 @@ async fn measure(port: u16, consoles: usize, window: Duration) -> Outcome<Figure
         get(port, path).await?;
         figures.push((measure, started.elapsed().as_secs_f64() * 1e3));
     }
-    let (before, started) = (published(port).await?, Instant::now());
+    let (before, started) = (metric(port, PUBLISHED).await?, Instant::now());
     let open = try_join_all(PAGES[..consoles].iter().map(|(_, path)| keep_open(port, path)));
     timeout(window, open).await.ok().transpose()?;
     // tidy: the measurement window
     sleep(window.saturating_sub(started.elapsed())).await;
-    figures.insert(0, (EVENTS_PER_SECOND, (published(port).await? - before) / started.elapsed().as_secs_f64()));
+    figures.insert(0, (EVENTS_PER_SECOND, (metric(port, PUBLISHED).await? - before) / started.elapsed().as_secs_f64()));
     Ok(figures)
 }
 
@@ -102,17 +102,4 @@ async fn keep_open(port: u16, path: &str) -> Outcome {
         // tidy: the refresh interval of a browser
         sleep(Duration::from_millis(interval.ok_or("the page does not refresh")?.parse()?)).await;
     }
-}
-
-async fn published(port: u16) -> Outcome<f64> {
-    let metrics = get(port, "/metrics").await?;
-    let value = metrics.lines().find_map(|line| line.strip_prefix("outbox_events_published_total")?.rsplit(' ').next());
-    Ok(value.ok_or("the relay reports no published events")?.parse()?)
-}
-
-async fn get(port: u16, path: &str) -> Outcome<String> {
-    let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", port)).await?, String::new());
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").as_bytes()).await?;
-    stream.read_to_string(&mut response).await?;
-    if response.starts_with("HTTP/1.1 200") { Ok(response) } else { Err(format!("{path}: {response}").into()) }
 }

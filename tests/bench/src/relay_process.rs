@@ -6,6 +6,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use outbox_services::process::{Guard, Identity, free_port, private_dir, run, wait_until};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::task::block_in_place;
 
 use crate::Outcome;
@@ -118,6 +120,20 @@ impl RelayProcess {
             None => Err(format!("the relay did not exit within {TIMEOUT:?}").into()),
         }
     }
+}
+
+/// Returns the first value of a metric from the admin listener on this port.
+pub(crate) async fn metric(port: u16, name: &str) -> Outcome<f64> {
+    let metrics = get(port, "/metrics").await?;
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.rsplit(' ').next());
+    Ok(value.ok_or_else(|| format!("the relay does not report {name}"))?.parse()?)
+}
+
+pub(crate) async fn get(port: u16, path: &str) -> Outcome<String> {
+    let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", port)).await?, String::new());
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+    stream.read_to_string(&mut response).await?;
+    if response.starts_with("HTTP/1.1 200") { Ok(response) } else { Err(format!("{path}: {response}").into()) }
 }
 
 /// Runs a subcommand with a TOML configuration and returns its standard output.

@@ -66,6 +66,8 @@ families! {
         "Delivered events that were deleted without a history row because the insert failed.";
     LEASE_LOSSES = "outbox_lease_losses_total", Counter, ["route"],
         "Times this relay lost its lease without releasing it.";
+    SPILLS = "outbox_events_spilled_total", Counter, ["route"],
+        "Events that were evicted from the in-memory queue, to be read again.";
     WAKEUPS = "outbox_wakeups_total", Counter, ["route", "cause"],
         "Reads of an idle route by cause: poll, doorbell (a commit notification) or check (before and periodically during sleep).";
     DESTINATION_ACKS = "outbox_destination_acknowledged_total", Counter, ["route", "destination"],

@@ -258,6 +258,7 @@ fn counters(text: &mut Text, routes: &[RouteHealth]) {
     }
     plain(text, &families::HISTORY_LOST, |route| &route.counters().history_lost);
     plain(text, &families::LEASE_LOSSES, |route| &route.counters().lease_losses);
+    plain(text, &families::SPILLS, |route| &route.counters().spilled);
     text.family(&families::WAKEUPS);
     for route in routes {
         let causes = route.counters().recorded.wakeups();

@@ -6,6 +6,9 @@ use super::connect::Worker;
 use super::database::{CREATE_SOURCE, Database, EVENTS, SOURCE, Table};
 use crate::Outcome;
 use crate::relay_process::{self, RelayProcess};
+use crate::report::Measure;
+
+const SPILLS: Measure = Measure::new("spilled_events", "spilled events");
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Publisher<'a> {
@@ -93,6 +96,12 @@ impl Running<'_> {
             Self::Connector { worker, .. } => worker.log(),
             Self::Relay(relay) => relay.log(),
         }
+    }
+
+    /// Returns the number of events that the relay dropped from memory and had to read again.
+    pub(super) async fn spills(&self) -> Outcome<Option<(Measure, f64)>> {
+        let Self::Relay(relay) = self else { return Ok(None) };
+        Ok(Some((SPILLS, relay_process::metric(relay.port, "outbox_events_spilled_total").await?)))
     }
 
     pub(super) async fn stop(self) -> Outcome {

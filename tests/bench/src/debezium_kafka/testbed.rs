@@ -117,7 +117,8 @@ impl<'a> Testbed<'a> {
         } else {
             Box::pin(drain::measure(&topic, &processes, count, window, self.quick)).await
         };
-        let (figures, delivered) = measured.map_err(|error| format!("{error}\n{}", running.log()))?;
+        let (mut figures, delivered) = measured.map_err(|error| format!("{error}\n{}", running.log()))?;
+        figures.extend(running.spills().await?);
         running.stop().await?;
 
         Box::pin(verify(&topic, events, delivered)).await?;
