@@ -25,9 +25,9 @@ use super::window::InFlight;
 use crate::telemetry::{BatchTimer, Counters, Lines, StoreCall};
 use crate::{OnDead, RouteConfig};
 
-/// The interval between deletions while more acknowledgements are expected. Events acknowledged one by one then share a
-/// commit, at the cost of more duplicates after a crash.
-const LINGER: Duration = Duration::from_millis(20);
+/// How long an acknowledged event waits for its deletion, unless the window is half full. Events acknowledged one by one
+/// then share a commit. After a crash they are duplicates, within the bound of one window.
+const LINGER: Duration = Duration::from_millis(100);
 
 /// The results of a write-back that concern other stages.
 #[derive(Debug, Default)]
@@ -40,13 +40,14 @@ pub(super) struct Written {
 pub(super) struct Completion {
     settles: SettleQueue,
     writes: WriteQueue,
-    next_settle: Instant,
+    /// When the acknowledged events are deleted, or `None` for at once.
+    next_settle: Option<Instant>,
     history_error: String,
 }
 
 impl Completion {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { settles: SettleQueue::new(), writes: WriteQueue::new(), next_settle: now, history_error: String::new() }
+    pub(super) fn new() -> Self {
+        Self { settles: SettleQueue::new(), writes: WriteQueue::new(), next_settle: None, history_error: String::new() }
     }
 
     /// Whether every acknowledged event has been deleted, except those whose rows another transaction has locked.
@@ -64,7 +65,7 @@ impl Completion {
     }
 
     pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
-        [Some(self.next_settle), self.settles.next_due(), self.writes.next_due()]
+        [self.next_settle, self.settles.next_due(), self.writes.next_due()]
     }
 
     pub(super) fn record(&mut self, cx: &mut Context<'_>, mut flight: InFlight, record: Record) {
@@ -96,20 +97,26 @@ impl Completion {
         cx.reporter.observers.published(&event.envelope);
         cx.queue.finish(&event);
         cx.recovery.finished(id);
+        self.next_settle.get_or_insert(cx.now + LINGER);
         let confirmed = Confirmed { id, event_id, retried: event.retried, locked: false };
         self.settles.push(Acked { event: confirmed, permit, timer: event.timer, refused: false, locked_since: None });
     }
 
     /// Returns the next deletion, if one is due. `is_urgent` skips the batching delay, because a shutdown, a rebalance
     /// or crash isolation is waiting for the deletions.
-    pub(super) fn poll_settle(&mut self, cx: &Context<'_>, expects_acks: bool, is_urgent: bool) -> Option<Command> {
-        if cx.now < self.next_settle && expects_acks && !is_urgent && !cx.window.is_half_full() {
+    pub(super) fn poll_settle(&mut self, cx: &Context<'_>, is_urgent: bool) -> Option<Command> {
+        if self.next_settle.is_some_and(|at| cx.now < at) && !is_urgent && !cx.window.is_half_full() {
             return None;
         }
         let is_urgent = |events, bytes| is_urgent || cx.window.is_half_full_of(events, bytes);
         let (events, history) = self.settles.begin(cx.now, is_urgent)?;
-        self.next_settle = cx.now + LINGER;
+        self.next_settle = None;
         Some(Command::Settle(events, history))
+    }
+
+    /// Ends the delay of the events that wait for deletion.
+    pub(super) fn flush(&mut self) {
+        self.next_settle = None;
     }
 
     pub(super) fn poll_write(&mut self, now: Instant, ownership: &Arc<Ownership>) -> Option<Command> {

@@ -39,11 +39,12 @@ async fn delivery_uses_the_expected_number_of_store_calls() {
     let publisher = Arc::new(MemoryPublisher::new());
     insert(&store, 0..1_500);
     let running = run(config(), &store, &publisher);
-    settled(&store).await;
+    publisher.wait_for(1_500).await;
     let calls = |call| store.calls(call);
-    assert_eq!([calls(Call::Acquire), calls(Call::OpenLane), calls(Call::Renew)], [1, 1, 1]);
     // 1,500 events take two reads of at most 1,000. The second reaches the end of the backlog, so there is no third.
     assert_eq!(calls(Call::Read), 2);
+    settled(&store).await;
+    assert_eq!([calls(Call::Acquire), calls(Call::OpenLane), calls(Call::Renew)], [1, 1, 1]);
     assert_eq!(calls(Call::Settle), 2);
     assert_eq!([calls(Call::WriteBack), calls(Call::RetryStates), calls(Call::Sweep), calls(Call::Release)], [0; 4]);
     // The events of each read are published in one call.
@@ -64,8 +65,10 @@ async fn idle_route_delivers_within_one_poll_interval() {
     for n in 0..20 {
         let inserted = Instant::now();
         insert(&store, [n]);
-        settled(&store).await;
+        publisher.wait_for(n + 1).await;
         assert!(inserted.elapsed() <= 60 * MILLI, "took {:?}", inserted.elapsed());
+        settled(&store).await;
+        assert!(inserted.elapsed() <= 160 * MILLI, "deleted after {:?}", inserted.elapsed());
     }
     running.stop().await;
 }

@@ -125,6 +125,8 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
         assert_eq!(running.health.routes()[3].status().not_ready(), None);
     }
     assert_all_of(&healthy, "well", 1_600);
+    // Acknowledged events are deleted in groups.
+    elapse(SECOND).await;
     store.view(|view| assert_eq!((view.retries().len(), view.dead_letters().len(), view.pending()), (0, 0, 4_800)));
     running.stop().await;
 }
