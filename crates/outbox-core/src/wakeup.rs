@@ -18,6 +18,12 @@ pub trait Wakeup: fmt::Debug + Send {
         None
     }
 
+    /// Whether every commit that the current read may miss will end a [`wait`](Self::wait). If so, the relay waits after
+    /// a read that reached the end of the outbox, instead of reading until it finds nothing. Default `false`.
+    fn is_notified(&self) -> bool {
+        false
+    }
+
     /// Records the relay's activity, to avoid wakeups for events it has already read. Does nothing by default.
     #[doc(alias = "record_activity")]
     fn note(&mut self, activity: Activity) {

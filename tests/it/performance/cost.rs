@@ -3,13 +3,16 @@
 //! These tests count a relay's calls. `plans.rs` in `outbox-pg` checks the query plan and messages of each call.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
+use outbox_pg::PgConfig;
 use outbox_relay::Ordering;
 use outbox_testkit::services::postgres::Options;
 use sqlx::PgConnection;
 
 use crate::fixtures::database::{Database, number, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::doorbell::{DoorbellRelay, enqueue, wait_asleep};
 use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::recorder::Recorder;
 use crate::fixtures::tap::Tap;
@@ -100,4 +103,36 @@ async fn ordered_delivery_of_a_backlog_stays_within_its_budget_of_round_trips_an
 #[tokio::test(flavor = "multi_thread")]
 async fn unordered_delivery_of_a_backlog_stays_within_its_budget_of_round_trips_and_wal_bytes() {
     drains_a_backlog(Ordering::None).await;
+}
+
+/// Samples and deletes run on timers, so their limits depend on the duration.
+#[tokio::test(flavor = "multi_thread")]
+async fn single_event_costs_one_round_trip_of_three_statements_and_no_lock_sample() {
+    let db = Database::own().await;
+    let (tap, recorder, mut conn) = (Tap::start(&db.url()).await, Recorder::new(), db.connect().await);
+    let relay = DoorbellRelay::start(&PgConfig::new(tap.url(&db.url())), &recorder);
+    wait_asleep(&db).await;
+    let mut deliver = async |events: usize| {
+        let mut trips = Vec::new();
+        for _ in 0..events {
+            recorder.wait_for(enqueue(&mut conn).await, seconds(30)).await;
+            pass(Duration::from_millis(20)).await;
+            trips.push(tap.take());
+        }
+        trips
+    };
+    deliver(10).await;
+    let started = Instant::now();
+    let trips = deliver(100).await;
+    let millis = usize::try_from(started.elapsed().as_millis()).unwrap();
+    relay.stop().await;
+
+    let is_one_read = |trips: &&Vec<String>| {
+        let reads: Vec<_> = trips.iter().filter(|trip| trip.contains("EXECUTE outbox_")).collect();
+        matches!(reads[..], [read] if read.split(';').count() == 3)
+    };
+    assert!(trips.iter().filter(is_one_read).count() >= 75, "{trips:#?}");
+    let count = |text: &str| trips.iter().flatten().filter(|trip| trip.contains(text)).count();
+    assert!(count("pg_current_snapshot") <= 5 + millis / 5_000, "too many samples in {millis} ms: {trips:#?}");
+    assert!((1..=2 + millis / 100).contains(&count("DELETE FROM \"outbox\".events")), "{millis} ms: {trips:#?}");
 }

@@ -1,6 +1,6 @@
 //! Idle connections, to one database or to many, within a limit on the number of open connections.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -33,8 +33,12 @@ pub(crate) struct Open {
     pub(crate) connection: PgConnection,
     /// A time taken just after the connection was established, so the connection is at least this old.
     pub(crate) connected_at: Instant,
-    /// For each schema, the process ID of the backend that holds its prepared statements.
-    pub(crate) plans: HashMap<SchemaName, i32>,
+    /// The process ID of the backend that answered the last read.
+    pub(crate) backend: Option<i32>,
+    /// The outboxes that the connection has read.
+    pub(crate) schemas: HashSet<SchemaName>,
+    /// The names of the statements that it has prepared.
+    pub(crate) prepared: HashSet<String>,
 }
 
 #[derive(Debug)]
@@ -153,12 +157,13 @@ impl Server {
             StoreError::new(StoreErrorKind::Unavailable, detail)
         };
         let connection = timeout(CONNECT_DEADLINE, self.connect()).await.map_err(timed_out)??;
-        Ok((Open { connection, connected_at: Instant::now(), plans: HashMap::new() }, slot))
+        let (schemas, prepared) = (HashSet::new(), HashSet::new());
+        Ok((Open { connection, connected_at: Instant::now(), backend: None, schemas, prepared }, slot))
     }
 
     /// Keeps a connection for reuse. It must not be in a transaction.
     pub(crate) fn keep(&self, open: Open) {
-        if open.plans.len() < MAX_SCHEMAS {
+        if open.schemas.len() < MAX_SCHEMAS {
             self.cache.state().idle.push_back(Idle { server: self.id, since: Instant::now(), open });
         }
     }

@@ -3,6 +3,8 @@
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPool, PgPoolOptions};
 use sqlx::{Connection as _, Executor as _, Row as _};
 
+use crate::db::connect::Connector;
+
 /// How many times [`is_pooled`] samples the backends of its two connections.
 const SAMPLES: usize = 10;
 
@@ -51,6 +53,15 @@ pub(crate) async fn share_backends(one: &mut PgConnection, mut other: PgConnecti
     }
     other.close().await?;
     Ok(false)
+}
+
+/// Whether `connection` has a backend of its own, which makes named statements safe. The test needs a second connection,
+/// so the answer is `false` if the role has none to spare.
+pub(crate) async fn is_direct(connection: &mut PgConnection, connector: &Connector) -> Result<bool, sqlx::Error> {
+    match Box::pin(connector.connect()).await {
+        Ok(other) => Ok(!share_backends(connection, other).await?),
+        Err(_) => Ok(false),
+    }
 }
 
 async fn backend_pid(connection: &mut PgConnection) -> Result<i32, sqlx::Error> {

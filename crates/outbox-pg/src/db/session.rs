@@ -258,25 +258,24 @@ impl Session<'_> {
         self.open.connected_at <= moment
     }
 
-    /// Returns the process ID of the backend that holds this outbox's prepared statements, if any.
-    pub(crate) fn plans(&self) -> Option<i32> {
-        self.open.plans.get(&self.pool.schema).copied()
+    /// Returns whether the statement must be prepared, and assumes that the caller then does so.
+    pub(crate) fn prepares(&mut self, name: &str) -> bool {
+        !self.open.prepared.contains(name) && self.open.prepared.insert(name.to_owned())
     }
 
-    /// Records the backend that executed a prepared statement. A change of backend reveals a transaction pooler.
+    /// Records the backend that answered a read. A change of backend reveals a transaction pooler.
     pub(crate) fn met(&mut self, pid: i32) {
-        let before = self.plans();
-        if before != Some(pid) {
-            self.open.plans.insert(self.pool.schema.clone(), pid);
+        if !self.open.schemas.contains(&self.pool.schema) {
+            self.open.schemas.insert(self.pool.schema.clone());
         }
-        if before.is_some_and(|before| before != pid) {
+        if self.open.backend.replace(pid).is_some_and(|before| before != pid) {
             self.found_pooled();
         }
     }
 
-    /// Whether any connection of this pool was found to go through a transaction pooler.
-    pub(crate) fn is_pooled(&self) -> bool {
-        self.pool.server.is_pooled.load(Ordering::Relaxed)
+    /// Whether the connection's backend is known, and no connection of this pool was found to go through a pooler.
+    pub(crate) fn has_own_backend(&self) -> bool {
+        self.open.backend.is_some() && !self.pool.server.is_pooled.load(Ordering::Relaxed)
     }
 
     pub(crate) fn found_pooled(&self) {

@@ -45,8 +45,9 @@
 //!    *started* after `T`; `routes` uses a generation number to disregard earlier reads. A route without
 //!    buckets has nothing to read. If a read finds events, the relay wakes, except in the case of step 6.
 //! 6. **Every later commit notification causes another read.** That read starts after the event is visible (F3). At a
-//!    low commit rate, the relay repeats step 5 and the lock stays held. Otherwise the relay wakes, releases the lock
-//!    if it is the holder, and polls until it returns to step 3.
+//!    low commit rate, the lock stays held, so one read to the end of the table is enough even if it finds events: by
+//!    step 4, any event that it missed notifies. Otherwise the relay wakes, releases the lock if it is the holder, and
+//!    polls until it returns to step 3.
 //! 7. **The relay that holds the lock unlocks first and then notifies the other relays.** Producers stop notifying
 //!    once the lock is free, so relays that sleep under another relay's lock must wake. Each of them saw the lock held
 //!    at its own `T`, so the release notification is sent after it discarded notifications, and wakes it (F3, F4). In
@@ -254,7 +255,8 @@ impl Doorbell {
                 }
                 State::Verifying(holder) => {
                     rate.start_measuring(Instant::now());
-                    let verified = self.routes.read_once_more(std::mem::replace(&mut cause, WakeCause::Check));
+                    let verified =
+                        self.routes.read_once_more(std::mem::replace(&mut cause, WakeCause::Check), commit_pending);
                     tokio::select! {
                         input = verified => Ok(input),
                         notification = listener.recv(holder) => notification.map(Input::from),
@@ -280,10 +282,11 @@ impl Doorbell {
                 Input::CommitNotified => {
                     rate.record_notification(Instant::now(), self.routes.active_count());
                     (cause, commit_pending) = (WakeCause::Doorbell, true);
-                    if rate.is_contention_check_due() && state.holds_lock() {
+                    let started = Instant::now();
+                    if rate.is_contention_check_due(started) && state.holds_lock() {
                         match listener.has_notify_contention().await {
                             Ok(true) => rate.record_contention(),
-                            Ok(false) => {}
+                            Ok(false) => rate.record_check(started, Instant::now()),
                             Err(error) => return error,
                         }
                     }

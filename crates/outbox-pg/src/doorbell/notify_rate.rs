@@ -13,12 +13,17 @@ const LOW_RATE_INTERVAL: Duration = Duration::from_millis(4);
 /// that a few notifications are enough to reveal a burst.
 const MAX_INTERVAL: Duration = Duration::from_millis(16);
 
-/// One in this many notifications triggers a check for commits that wait for the `NOTIFY` lock. Checks run only at a
-/// low commit rate (up to 250 per second), so there are at most about 30 per second.
+/// One in this many notifications triggers a check for commits that wait for the `NOTIFY` lock.
 const CONTENTION_CHECK_PERIOD: u32 = 8;
 
-/// In the moving average, the previous average counts this many times as much as a newly measured interval.
-const HISTORY_WEIGHT: u32 = 3;
+/// A check copies the server's lock table, which can be large. One that finds nothing is followed by a pause of this many
+/// times its duration, up to a limit.
+const CHECK_PAUSE_FACTOR: u32 = 500;
+const MAX_CHECK_PAUSE: Duration = Duration::from_secs(10);
+
+/// In the moving average, the previous average counts this many times as much as a newly measured interval. With a
+/// lower weight, chance clusters among 100 commits a second would look like a burst.
+const HISTORY_WEIGHT: u32 = 7;
 
 /// An exponential moving average of the interval between commit notifications, measured while a relay holds the lock.
 #[derive(Debug, Clone, Copy)]
@@ -28,11 +33,12 @@ pub(super) struct NotifyRate {
     quiet_since: Option<Instant>,
     /// The number of notifications since the relay was last awake.
     notifications: u32,
+    next_check: Option<Instant>,
 }
 
 impl Default for NotifyRate {
     fn default() -> Self {
-        Self { average: MAX_INTERVAL, quiet_since: None, notifications: 0 }
+        Self { average: MAX_INTERVAL, quiet_since: None, notifications: 0, next_check: None }
     }
 }
 
@@ -66,8 +72,13 @@ impl NotifyRate {
     ///
     /// The server serializes those commits. If each is slow, for example with a distant synchronous standby, the
     /// notification rate stays low however many producers are waiting.
-    pub(super) fn is_contention_check_due(self) -> bool {
-        self.is_low() && self.notifications % CONTENTION_CHECK_PERIOD == 1
+    pub(super) fn is_contention_check_due(self, now: Instant) -> bool {
+        self.is_low() && self.notifications % CONTENTION_CHECK_PERIOD == 1 && self.next_check.is_none_or(|at| at <= now)
+    }
+
+    /// Records a check that found no contention.
+    pub(super) fn record_check(&mut self, started: Instant, now: Instant) {
+        self.next_check = Some(now + ((now - started) * CHECK_PAUSE_FACTOR).min(MAX_CHECK_PAUSE));
     }
 
     /// Marks the commit rate as high, regardless of the measured intervals.
@@ -96,9 +107,9 @@ mod tests {
             })
         };
         assert_eq!(until(60_000, true), Some(1));
-        assert_eq!(until(2, false), Some(7));
+        assert_eq!(until(2, false), Some(15));
         assert_eq!(until(20, true), Some(1));
-        assert_eq!(until(3, false), Some(5));
+        assert_eq!(until(3, false), Some(7));
     }
 
     #[test]
@@ -106,7 +117,7 @@ mod tests {
         let after = |gap, routes| {
             let (mut rate, started) = (NotifyRate::default(), Instant::now());
             rate.start_measuring(started);
-            (1..=20).for_each(|number| rate.record_notification(started + Duration::from_millis(gap) * number, routes));
+            (1..=40).for_each(|number| rate.record_notification(started + Duration::from_millis(gap) * number, routes));
             rate.is_low()
         };
         assert_eq!(
@@ -121,13 +132,15 @@ mod tests {
         rate.start_measuring(started);
         let notify = |rate: &mut NotifyRate, number| {
             rate.record_notification(started + Duration::from_millis(5) * number, 1);
-            rate.is_contention_check_due()
+            rate.is_contention_check_due(started + Duration::from_millis(5) * number)
         };
         let checked: Vec<u32> = (0..20).filter(|number| notify(&mut rate, *number)).collect();
         assert_eq!(checked, [0, 8, 16]);
+        rate.record_check(started, started + Duration::from_millis(1));
+        assert_eq!((20..200).find(|number| notify(&mut rate, *number)), Some(104), "a check took 1 ms");
         rate.record_contention();
         assert!(!rate.is_low());
-        assert!(!notify(&mut rate, 20) && !rate.is_low());
+        assert!(!notify(&mut rate, 105) && !rate.is_low());
     }
 
     #[test]
@@ -137,6 +150,6 @@ mod tests {
             rate.record_lock_conflict();
             !rate.is_low()
         });
-        assert_eq!(tries, Some(5));
+        assert_eq!(tries, Some(11));
     }
 }

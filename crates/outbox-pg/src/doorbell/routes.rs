@@ -23,6 +23,8 @@ struct Signal {
     awake: bool,
     /// The reason for the latest increment of `generation`.
     cause: WakeCause,
+    /// The read was requested for a commit notification, and later commits will notify too.
+    is_notified: bool,
 }
 
 /// The activity of one route.
@@ -32,7 +34,7 @@ enum RouteState {
     Resting,
     /// The route is reading, has found events or has no room for more.
     Working,
-    /// The route is waiting. Its last read found nothing, and started when the signal's `generation` had this value.
+    /// The route is waiting. Its last read left nothing, and started when the signal's `generation` had this value.
     Idle(u64),
 }
 
@@ -55,7 +57,8 @@ pub(super) struct Routes {
 
 impl Routes {
     pub(super) fn new() -> Arc<Self> {
-        let signal = watch::Sender::new(Signal { generation: 0, awake: true, cause: WakeCause::Doorbell });
+        let signal =
+            watch::Sender::new(Signal { generation: 0, awake: true, cause: WakeCause::Doorbell, is_notified: false });
         let (changes, listening) = (watch::Sender::new(()), AtomicBool::new(false));
         Arc::new(Self { signal, statuses: Mutex::default(), changes, listening })
     }
@@ -74,7 +77,9 @@ impl Routes {
 
     /// Makes all routes read now and poll afterwards.
     pub(super) fn wake(&self, cause: WakeCause) {
-        self.signal.send_modify(|signal| *signal = Signal { generation: signal.generation + 1, awake: true, cause });
+        self.signal.send_modify(|signal| {
+            *signal = Signal { generation: signal.generation + 1, awake: true, cause, is_notified: false };
+        });
     }
 
     pub(super) fn set_listening(&self, listening: bool) {
@@ -114,11 +119,13 @@ impl Routes {
     }
 
     /// Makes every route start a new read, and waits until one finds events or all are idle. This is step 5 of the
-    /// [doorbell argument](crate::doorbell).
-    pub(super) async fn read_once_more(&self, cause: WakeCause) -> Input {
+    /// [doorbell argument](crate::doorbell). With `is_notified`, a complete read counts as idle even if it has events.
+    pub(super) async fn read_once_more(&self, cause: WakeCause, is_notified: bool) -> Input {
         let mut changes = self.changes.subscribe();
         let found = self.found_count();
-        self.signal.send_modify(|signal| (signal.generation, signal.cause) = (signal.generation + 1, cause));
+        self.signal.send_modify(|signal| {
+            *signal = Signal { generation: signal.generation + 1, cause, is_notified, ..*signal };
+        });
         loop {
             changes.mark_unchanged();
             if self.found_count() != found {
@@ -207,7 +214,7 @@ impl Wakeup for RouteWakeup {
         let read_generation = self.read_generation;
         self.routes.update(self.index, |status| status.state = RouteState::Idle(read_generation));
         let cause = loop {
-            let Signal { generation, awake, cause } = *self.signal.borrow_and_update();
+            let Signal { generation, awake, cause, .. } = *self.signal.borrow_and_update();
             if generation > self.read_generation {
                 self.attempt = 1;
                 break cause;
@@ -238,6 +245,10 @@ impl Wakeup for RouteWakeup {
 
     fn is_listening(&self) -> Option<bool> {
         Some(self.routes.is_listening())
+    }
+
+    fn is_notified(&self) -> bool {
+        self.signal.borrow().is_notified
     }
 
     fn note(&mut self, activity: Activity) {

@@ -1,6 +1,6 @@
 //! The state that a lane keeps between reads: the cursor, the low watermark and the IDs that it has returned.
 //!
-//! This implements steps 4 and 8 of the [watermark argument](crate::reader). It does no I/O, so the model tests run the
+//! This implements steps 4, 8 and 9 of the [watermark argument](crate::reader). It does no I/O, so the model tests run the
 //! same code as the lane.
 
 use std::collections::BTreeSet;
@@ -17,9 +17,11 @@ use crate::reader::watermark::{LockHolder, Snapshot, Watermark};
 /// transaction holds back the watermark.
 const MAX_EXCLUDED: usize = 100_000;
 
-/// The maximum number of consecutive skipped reads. An event with a manually assigned ID does not advance the sequence,
-/// so only an actual read finds it.
-const MAX_SKIPPED_READS: u32 = 4;
+/// The number of IDs that may be allocated after a sample before the next one is needed. Every quick read scans them.
+const MAX_UNSAMPLED_IDS: i64 = 1_000;
+
+/// The maximum number of IDs that a quick read excludes. They are sent as text.
+const MAX_QUICK_EXCLUDED: usize = 1_000;
 
 /// The read state of one lane.
 #[derive(Debug, Default)]
@@ -34,8 +36,8 @@ pub(crate) struct Cursor {
     /// IDs that the relay dropped from memory and that are still within the range of forward reads. Those reads must
     /// exclude them, because the relay reloads them by key.
     dropped: BTreeSet<i64>,
-    /// The number of forward reads that may still be skipped. It is zero unless the last read was complete and empty.
-    skips_left: u32,
+    /// The last read scanned to the end of the table.
+    is_caught_up: bool,
 }
 
 /// The ID range of a read, `after < id <= through`, and the IDs to exclude from it.
@@ -48,6 +50,18 @@ pub(crate) struct Bounds {
     pub(crate) through: i64,
     /// The read ends at the cursor, because more than [`MAX_EXCLUDED`] IDs are excluded.
     pub(crate) look_back_only: bool,
+}
+
+/// The bounds of a quick read, which scans from `after` to the end of the table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+pub(crate) struct QuickBounds {
+    pub(crate) after: i64,
+    pub(crate) excluded: Vec<i64>,
+    /// If the sequence is above this value, the read scans nothing and a sampled read must follow.
+    pub(crate) max_sequence: i64,
+    /// There are long writers, whose end only the read's snapshot shows.
+    pub(crate) needs_snapshot: bool,
 }
 
 /// The reason that a read ended.
@@ -84,22 +98,33 @@ impl Cursor {
     pub(crate) fn rewind(&mut self) {
         self.position = 0;
         self.dropped.clear();
-        self.skips_left = 0;
+        self.is_caught_up = false;
     }
 
-    /// Whether a forward read would find nothing, given the current sequence value. See step 9 of the [watermark
+    /// Returns the bounds of a quick read, unless the next read must be sampled. See step 9 of the [watermark
     /// argument](crate::reader).
-    pub(crate) fn can_skip_read(&self, sequence: i64) -> bool {
-        self.skips_left > 0 && self.watermark.final_through() == sequence
+    pub(crate) fn quick_bounds(&self) -> Option<QuickBounds> {
+        let Bounds { after, excluded, .. } = self.is_caught_up.then(|| self.bounds(self.watermark.low(), None))?;
+        (excluded.len() <= MAX_QUICK_EXCLUDED).then(|| QuickBounds {
+            after,
+            excluded,
+            max_sequence: self.watermark.sampled_sequence().saturating_add(MAX_UNSAMPLED_IDS),
+            needs_snapshot: self.watermark.long_writers() > 0,
+        })
     }
 
-    pub(crate) fn record_skipped_read(&mut self) {
-        self.skips_left = self.skips_left.saturating_sub(1);
+    /// Whether a long writer has ended in the snapshot of a quick read, which then started too high.
+    pub(crate) fn missed_long_writer(&self, snapshot: &Snapshot) -> bool {
+        self.watermark.has_ended_long_writer(snapshot)
     }
 
-    /// Whether the next forward read can be skipped if the sequence has not advanced since the latest sample.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.can_skip_read(self.watermark.sampled_sequence())
+    /// Records the `ids` of a quick read that reached the end of the table, in ascending order. Returns the number of
+    /// late commits among them. The watermark stays, because the read had no sample.
+    pub(crate) fn advance_quickly(&mut self, ids: &[i64]) -> usize {
+        let late = ids.iter().take_while(|id| **id <= self.position).count();
+        self.position = self.position.max(ids.last().copied().unwrap_or(0));
+        self.mark_returned(ids);
+        late
     }
 
     /// Records the sequence value and the holders of the write lock on `events`, sampled for the next forward read.
@@ -113,12 +138,6 @@ impl Cursor {
     /// table.
     pub(crate) fn forward_bounds(&self, snapshot: &Snapshot, range: Option<i64>) -> Bounds {
         self.bounds(self.watermark.look_back_start(snapshot), range)
-    }
-
-    /// Returns the bounds that the next unfiltered read is expected to have. They are wrong if that read's snapshot
-    /// shows that a long-running writer has ended, because the read must then start lower.
-    pub(crate) fn predicted_bounds(&self) -> Bounds {
-        self.bounds(self.watermark.low(), None)
     }
 
     fn bounds(&self, look_back: i64, range: Option<i64>) -> Bounds {
@@ -156,17 +175,12 @@ impl Cursor {
         }
     }
 
-    /// Advances the cursor and the watermark after a forward read has returned `ids`, in ascending order. Returns the
+    /// Advances the cursor and the watermark after a sampled read has returned `ids`, in ascending order. Returns the
     /// number of late commits among them.
     pub(crate) fn advance(&mut self, snapshot: &Snapshot, ids: &[i64], end: ReadEnd) -> usize {
         let late = ids.iter().take_while(|id| **id <= self.position).count();
         let last = ids.last().copied().unwrap_or(self.position);
-        // With more than `MAX_EXCLUDED` excluded IDs, the read may have ended at the cursor, so an empty result does
-        // not show that the lane is idle.
-        let was_over_limit = self.known.len() + self.dropped.len() > MAX_EXCLUDED;
-        let found_nothing =
-            ids.is_empty() && !was_over_limit && matches!(end, ReadEnd::NoMoreRows | ReadEnd::EndOfTable);
-        self.skips_left = if found_nothing { MAX_SKIPPED_READS } else { 0 };
+        self.is_caught_up = end == ReadEnd::EndOfTable;
         // A read that hit a limit may move the cursor backwards, so that the next read continues where it stopped.
         self.position = match end {
             ReadEnd::PageLimit => last,

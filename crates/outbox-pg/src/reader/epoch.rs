@@ -8,20 +8,28 @@ use tokio::time::Instant;
 use crate::SchemaName;
 use crate::db::error::replica;
 use crate::db::sequence;
-use crate::db::session::CallError;
+use crate::db::session::{CallError, Session};
 
 #[derive(Default)]
 pub(super) struct Epoch {
     identity: Option<Identity>,
     verified_at: Option<Instant>,
+    /// The file nodes of `events` and `retries` when the lane last saw them.
+    table_files: String,
     highest_id: i64,
     lag_logged: bool,
 }
 
 impl Epoch {
-    /// When the lane last sent a sample that listed the server's background processes, which would reveal a crash.
-    pub(super) fn verified_at(&self) -> Option<Instant> {
-        self.verified_at
+    /// Whether the connection predates the lane's last check of the server's process list. A crash ends all sessions, so
+    /// such a connection proves that none has happened since. Another route may have opened a newer one after a crash.
+    pub(super) fn has_verified(&self, session: &Session<'_>) -> bool {
+        self.verified_at.is_some_and(|verified_at| session.is_older_than(verified_at))
+    }
+
+    /// Returns the latest sequence value that the lane has seen.
+    pub(super) fn sequence(&self) -> i64 {
+        self.identity.as_ref().map_or(0, |identity| identity.value)
     }
 
     /// Records an ID that was read, to detect a sequence that lags behind the table.
@@ -29,7 +37,13 @@ impl Epoch {
         self.highest_id = self.highest_id.max(id);
     }
 
-    /// Returns the sequence value in a row of `sample.sql`. Fails if the row comes from a replica, or shows a server
+    /// Whether a row of `identity.sql` shows that a table was rewritten since the previous one. A snapshot from before a
+    /// rewrite sees an empty table.
+    pub(super) fn is_rewritten(&self, row: &PgRow) -> Result<bool, sqlx::Error> {
+        Ok(row.try_get::<&str, _>("table_files")? != self.table_files)
+    }
+
+    /// Returns the sequence value in a row of `identity.sql`. Fails if the row comes from a replica, or shows a server
     /// restart or a sequence reset since the previous one.
     pub(super) fn verify(&mut self, schema: &SchemaName, sample: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
         if sample.try_get("is_replica")? {
@@ -45,6 +59,7 @@ impl Epoch {
             return Err(StoreError::new(StoreErrorKind::Restarted, detail).into());
         }
         let value = identity.value;
+        self.table_files = sample.try_get("table_files")?;
         if self.highest_id > value && !std::mem::replace(&mut self.lag_logged, true) {
             tracing::error!(error = sequence::problem(schema, "events"), "the id sequence is behind");
         }
@@ -62,7 +77,7 @@ impl Epoch {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Identity {
     /// The postmaster's start time.
-    started: String,
+    started: Vec<u8>,
     /// The PIDs of the server's background processes, or empty if they were not listed.
     ///
     /// A backend crash replaces all of them without changing `started`. After such a crash, virtual transaction IDs

@@ -16,12 +16,12 @@ use tokio::time::Instant;
 use crate::db::error::{replica, server_error};
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
-use crate::reader::cursor::{Bounds, Cursor, ReadEnd};
+use crate::reader::cursor::{Bounds, Cursor, QuickBounds, ReadEnd};
 use crate::reader::epoch::Epoch;
 use crate::reader::limits::{BASE_TIMEOUT, ReadLimit, ScanRange};
 use crate::reader::matching::Matching;
 use crate::reader::page::Page;
-use crate::reader::plans::{Request, Response, SpeculativeRead};
+use crate::reader::plans::QuickLimits;
 use crate::reader::statements::{ReadSql, Reads};
 use crate::reader::watermark::{LockHolder, Snapshot};
 
@@ -37,6 +37,13 @@ const NEVER_COMPRESSED_BYTES: usize = 2000;
 
 /// The event rate counts as low after a read that catches up and returns fewer events than this.
 const LOW_RATE_EVENTS: usize = 50;
+
+/// The row and byte limits of a quick read. They are low because the server buffers the whole result of `EXECUTE`.
+const QUICK_EVENTS: usize = 64;
+const QUICK_BYTES: usize = 4 * 1024 * 1024;
+
+/// While the watermark is behind the sequence, a read is sampled at least this often.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum number of rows in one page of a full sweep.
 const SWEEP_PAGE: i64 = 10_000;
@@ -57,17 +64,6 @@ struct Scan {
     page: Page,
     /// For each ordering key that the relay asked the read to skip, the highest skipped ID.
     passed_over: Vec<(u64, i64)>,
-}
-
-/// The outcome of a forward read's first round trip, which samples the sequence and lock holders and opens a snapshot.
-enum Opening {
-    /// The sample shows that the read would find nothing, so no snapshot was opened.
-    Skipped,
-    /// A transaction is open with this snapshot.
-    Snapshot(Snapshot),
-    /// The query was sent together with the sample, using predicted bounds. It returned this page from this snapshot,
-    /// and its transaction has ended.
-    Speculated(Snapshot, Page),
 }
 
 pub(crate) struct PgLane {
@@ -93,9 +89,7 @@ pub(crate) struct PgLane {
     large_rows: bool,
     /// The last read caught up, so the next one probably returns few events.
     is_low_rate: bool,
-    /// Disables the extra round trip in which an idle lane checks whether it can skip a read. Set if the last such read
-    /// could not be skipped, because the next check would probably be wasted too.
-    bypass_idle_check: bool,
+    sampled_at: Instant,
     epoch: Epoch,
 }
 
@@ -126,7 +120,7 @@ impl PgLane {
             read_limit: ReadLimit::default(),
             large_rows: false,
             is_low_rate: false,
-            bypass_idle_check: false,
+            sampled_at: Instant::now(),
             max_payload: i64::MAX,
             epoch: Epoch::default(),
         }
@@ -143,7 +137,7 @@ impl PgLane {
 
     /// Reads the next page of events, in ID order, that the lane has not returned yet.
     ///
-    /// Cancel safe: the cursor and the watermark move only in [`Self::advance`], after the last `.await`.
+    /// Cancel safe: the cursor and the watermark move only after the last `.await`.
     async fn forward(
         &mut self,
         max_events: usize,
@@ -151,6 +145,20 @@ impl PgLane {
         unwanted: &Unwanted,
     ) -> Result<ReadBatch, StoreError> {
         let sessions = Arc::clone(&self.sessions);
+        if let Some(bounds) = self.quick_bounds() {
+            // Until this read has succeeded, the next one is sampled.
+            self.is_low_rate = false;
+            let events = max_events.clamp(1, QUICK_EVENTS);
+            let limits = QuickLimits { events, row_bytes: max_bytes.min(QUICK_BYTES) / events };
+            let read = self.read_quickly(&sessions, &bounds, limits);
+            if let Some(events) = sessions.within("reading events", BASE_TIMEOUT, read).await? {
+                self.epoch.record_id(events.last().map_or(0, |last| last.envelope.id));
+                let late = self.cursor.advance_quickly(&ids(&events));
+                self.is_low_rate = events.len() < LOW_RATE_EVENTS;
+                let covered_through = self.cursor.position();
+                return Ok(ReadBatch { events, complete: true, late, covered_through, passed_over: Vec::new() });
+            }
+        }
         let (max_bytes, timeout, started) =
             (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
         // At a low event rate, reading the events that the relay asked to skip costs less than filtering them out.
@@ -161,57 +169,52 @@ impl PgLane {
         let scan = sessions.within("reading events", timeout, self.scan(&sessions, params)).await;
         self.is_low_rate = false;
         self.adapt_forward_range(&scan, params, started);
-        let Some(scan) = self.record_outcome(scan, started)? else {
-            self.is_low_rate = true;
-            return Ok(ReadBatch { complete: true, covered_through: self.cursor.position(), ..ReadBatch::default() });
-        };
+        let scan = self.record_outcome(scan, started)?;
         Ok(self.advance(scan))
     }
 
-    /// Makes the database calls of a forward read: the sample, then the snapshot, then the rows. Returns `None` if the
-    /// read was skipped.
-    async fn scan(&mut self, sessions: &Sessions, params: ForwardParams<'_>) -> Result<Option<Scan>, CallError> {
+    /// Returns the bounds of the next read if it can be a quick one.
+    fn quick_bounds(&self) -> Option<QuickBounds> {
+        let is_behind = self.cursor.watermark().final_through() < self.epoch.sequence();
+        let is_sample_due = is_behind && self.sampled_at.elapsed() >= SAMPLE_INTERVAL;
+        (self.is_low_rate && !self.read_limit.is_slow() && !is_sample_due).then(|| self.cursor.quick_bounds())?
+    }
+
+    /// Reads without a sample, in one round trip. Returns `None` if a sampled read must follow instead.
+    async fn read_quickly(
+        &mut self,
+        sessions: &Sessions,
+        bounds: &QuickBounds,
+        limits: QuickLimits,
+    ) -> Result<Option<Vec<Claimed>>, CallError> {
         let mut session = sessions.open().await?;
-        let is_filtered = params.filter.is_some();
-        let speculative = if is_filtered { None } else { self.speculative_read(params.max_events, params.max_bytes) };
+        let (is_verified, sent_at) = (self.epoch.has_verified(&session), Instant::now());
+        let rows =
+            self.sql.plans.read(&mut session, is_verified, bounds, limits, (&self.matching, self.buckets)).await?;
+        let head = rows.first().ok_or(sqlx::Error::RowNotFound)?;
+        let is_rewritten = self.epoch.is_rewritten(head)?;
+        let sequence = self.epoch.verify(&self.sql.schema, head, sent_at)?;
+        session.keep();
+        let snapshot = head.try_get::<Option<&str>, _>("snapshot")?.map(parse_snapshot).transpose()?;
+        let page = Page::from_rows(&rows, limits.events)?;
+        let is_complete = page.end == ReadEnd::NoMoreRows && sequence <= bounds.max_sequence && !is_rewritten;
+        let is_usable = is_complete && !snapshot.is_some_and(|snapshot| self.cursor.missed_long_writer(&snapshot));
+        Ok(is_usable.then_some(page.events))
+    }
+
+    /// Makes the database calls of a sampled read: the sample, then the snapshot, then the rows.
+    async fn scan(&mut self, sessions: &Sessions, params: ForwardParams<'_>) -> Result<Scan, CallError> {
+        let mut session = sessions.open().await?;
         // Taking the sample and opening the snapshot transfer little data, so they keep the base timeout even when slow
         // reads have extended the overall one.
-        let opened = sessions
-            .within("reading events", BASE_TIMEOUT, self.sample_and_begin(&mut session, speculative.as_ref()))
-            .await?;
+        let snapshot = sessions.within("reading events", BASE_TIMEOUT, self.sample_and_begin(&mut session)).await?;
         self.read_limit.responded();
-        let snapshot = match opened {
-            Opening::Skipped => {
-                session.keep();
-                return Ok(None);
-            }
-            Opening::Snapshot(snapshot) => snapshot,
-            Opening::Speculated(snapshot, page) => {
-                if speculative.is_some_and(|speculative| self.is_confirmed(&speculative, &snapshot, &page)) {
-                    session.keep();
-                    return Ok(Some(Scan { snapshot, page, passed_over: Vec::new() }));
-                }
-                // The speculative page cannot be used. Repeat the read in a new snapshot. The sample remains valid for
-                // it, because a snapshot only has to be taken after its sample.
-                self.large_rows |= page.is_truncated();
-                self.begin(session.connection()).await?
-            }
-        };
-        let range = (is_filtered || self.is_recovering).then_some(self.range_of(params).ids());
+        let range = (params.filter.is_some() || self.is_recovering).then_some(self.range_of(params).ids());
         let bounds = self.cursor.forward_bounds(&snapshot, range);
         let page = self.fetch_page(session.connection(), &bounds, params).await?;
         let passed_over = self.passed_over(session.connection(), &bounds, &page, params.filter).await?;
         session.commit().await?;
-        Ok(Some(Scan { snapshot, page, passed_over }))
-    }
-
-    /// Whether the page of a speculative read can be used.
-    ///
-    /// It cannot if the page is full, because a burst of events should be returned as one larger page. Nor can it if
-    /// the snapshot shows that a long-running writer has ended, because the read must then start below that writer's
-    /// IDs.
-    fn is_confirmed(&self, speculative: &SpeculativeRead, snapshot: &Snapshot, page: &Page) -> bool {
-        page.end == ReadEnd::NoMoreRows && speculative.bounds == self.cursor.forward_bounds(snapshot, None)
+        Ok(Scan { snapshot, page, passed_over })
     }
 
     /// Fetches the rows within `bounds` in the open transaction. Tries the cheaper statement, which limits the size of
@@ -255,22 +258,14 @@ impl PgLane {
     }
 
     /// Adapts the ID range of later forward reads to the outcome of this one.
-    fn adapt_forward_range(
-        &mut self,
-        scan: &Result<Option<Scan>, StoreError>,
-        params: ForwardParams<'_>,
-        started: Instant,
-    ) {
-        let end = match scan {
-            Ok(Some(scan)) => Some(scan.page.end),
-            Ok(None) | Err(_) => None,
-        };
+    fn adapt_forward_range(&mut self, scan: &Result<Scan, StoreError>, params: ForwardParams<'_>, started: Instant) {
+        let end = scan.as_ref().ok().map(|scan| scan.page.end);
         match end {
             Some(ReadEnd::RangeLimit(_)) => self.range_of(params).adapt(started.elapsed()),
             Some(ReadEnd::PageLimit) => {}
             _ => self.reset_forward_ranges(),
         }
-        let has_skipped = matches!(scan, Ok(Some(scan)) if !scan.passed_over.is_empty());
+        let has_skipped = matches!(scan, Ok(scan) if !scan.passed_over.is_empty());
         self.is_in_gap = matches!(end, Some(ReadEnd::RangeLimit(_))) && !has_skipped;
         let caught_up = matches!(end, Some(ReadEnd::NoMoreRows | ReadEnd::EndOfTable));
         self.is_recovering = scan.is_err() || (self.is_recovering && !caught_up);
@@ -286,45 +281,17 @@ impl PgLane {
         ReadBatch { events, complete, late, covered_through: self.cursor.position(), passed_over }
     }
 
-    /// Samples the sequence and the lock holders, then opens the snapshot or runs the speculative read. An idle lane
-    /// first takes the sample alone, at a third of the cost, to see whether it can skip the read.
-    async fn sample_and_begin(
-        &mut self,
-        session: &mut Session<'_>,
-        speculative: Option<&SpeculativeRead>,
-    ) -> Result<Opening, CallError> {
-        let was_idle = self.cursor.is_idle();
-        // A crash ends all sessions, so a working connection that predates this lane's last check of the server's
-        // process list proves that no crash has happened since. A newer connection proves nothing: another route may
-        // have opened it after a crash.
-        let server_verified = self.epoch.verified_at().is_some_and(|verified_at| session.is_older_than(verified_at));
-        let sent_at = Instant::now();
-        if was_idle && !self.bypass_idle_check {
-            let Response { rows, .. } = self.sql.plans.sample(session, server_verified, Request::Sample).await?;
-            let sequence = self.epoch.verify(&self.sql.schema, &required_row(rows.into_iter().next())?, sent_at)?;
-            if self.cursor.can_skip_read(sequence) {
-                self.cursor.record_skipped_read();
-                return Ok(Opening::Skipped);
-            }
-        }
-        let request = speculative.map_or(Request::Begin, Request::Read);
-        let Response { rows, has_read } = self.sql.plans.sample(session, server_verified, request).await?;
-        let mut rows = rows.into_iter();
-        let (sample, snapshot) = (required_row(rows.next())?, required_row(rows.next())?);
-        let sequence = self.epoch.verify(&self.sql.schema, &sample, sent_at)?;
-        if was_idle {
-            self.bypass_idle_check = !self.cursor.can_skip_read(sequence);
-        }
+    /// Samples the sequence and the lock holders, then opens the snapshot.
+    async fn sample_and_begin(&mut self, session: &mut Session<'_>) -> Result<Snapshot, CallError> {
+        let (is_verified, sent_at) = (self.epoch.has_verified(session), Instant::now());
+        let rows = self.sql.plans.sample(session, is_verified, &self.sql.begin).await?;
+        let [sample, snapshot] = rows.as_slice() else { return Err(sqlx::Error::RowNotFound.into()) };
+        let sequence = self.epoch.verify(&self.sql.schema, sample, sent_at)?;
         let holders: Vec<String> = sample.try_get("holders")?;
         let xids: Vec<String> = sample.try_get("xids")?;
-        self.cursor.add_sample(sequence, with_xids(holders, &xids), Instant::now());
-        Ok(match speculative {
-            Some(speculative) if has_read => Opening::Speculated(
-                parse_snapshot(&snapshot)?,
-                Page::from_rows(rows.as_slice(), speculative.max_events)?,
-            ),
-            _ => Opening::Snapshot(self.finish_begin(session.connection(), &snapshot).await?),
-        })
+        self.sampled_at = Instant::now();
+        self.cursor.add_sample(sequence, with_xids(holders, &xids), self.sampled_at);
+        self.finish_begin(session.connection(), snapshot).await
     }
 
     async fn begin(&self, connection: &mut PgConnection) -> Result<Snapshot, CallError> {
@@ -339,16 +306,10 @@ impl PgLane {
             let set_timeout = sqlx::query(AssertSqlSafe(&*self.sql.set_timeout)).persistent(false).bind(milliseconds);
             connection.execute(set_timeout).await?;
         }
-        parse_snapshot(snapshot)
-    }
-
-    /// Builds a speculative read, which is sent together with the sample to save round trips, if the next read is
-    /// likely to return few events.
-    fn speculative_read(&self, max_events: usize, max_bytes: usize) -> Option<SpeculativeRead> {
-        let may_speculate = self.is_low_rate && !self.read_limit.is_slow();
-        may_speculate
-            .then(|| self.sql.plans.speculative_read(self.cursor.predicted_bounds(), max_events, max_bytes))
-            .flatten()
+        if snapshot.try_get(1)? {
+            return Err(replica().into());
+        }
+        parse_snapshot(snapshot.try_get(0)?)
     }
 
     /// Binds the parameters of a forward read. `filter` must be `Some` exactly for the `*_matching.sql` statements.
@@ -532,17 +493,9 @@ fn ids(events: &[Claimed]) -> Vec<i64> {
     events.iter().map(|claimed| claimed.envelope.id).collect()
 }
 
-fn required_row(row: Option<PgRow>) -> Result<PgRow, StoreError> {
-    row.ok_or_else(|| StoreError::new(StoreErrorKind::Failed, "the read returned no watermark or snapshot row"))
-}
-
-fn parse_snapshot(snapshot: &PgRow) -> Result<Snapshot, CallError> {
-    if snapshot.try_get(1)? {
-        return Err(replica().into());
-    }
-    let text: String = snapshot.try_get(0)?;
+fn parse_snapshot(text: &str) -> Result<Snapshot, CallError> {
     let unreadable = || StoreError::new(StoreErrorKind::Failed, format!("unreadable snapshot `{text}`"));
-    Ok(Snapshot::parse(&text).ok_or_else(unreadable)?)
+    Ok(Snapshot::parse(text).ok_or_else(unreadable)?)
 }
 
 /// Pairs each lock holder with its top-level transaction ID. A transaction with savepoints has several IDs, of which

@@ -1,4 +1,4 @@
-//! Translates a route's filter into `LIKE` patterns, which are always bound as parameters. No I/O.
+//! Translates a route's filter into `LIKE` patterns, which are passed as parameters. No I/O.
 
 use outbox_core::{Buckets, Filter, Pattern, Routes, Selection};
 use sqlx::Postgres;
@@ -79,6 +79,13 @@ impl Matching {
             &self.excluded_pairs.0,
             &self.excluded_pairs.1,
         ]
+    }
+
+    /// The pattern arrays as SQL literals, for `EXECUTE`, whose arguments cannot be bound.
+    pub(crate) fn literals(&self) -> [String; 6] {
+        let literal = |pattern: &String| format!("E'{}'", pattern.replace('\\', r"\\").replace('\'', "''"));
+        let array = |patterns: &Vec<String>| patterns.iter().map(literal).collect::<Vec<_>>().join(", ");
+        self.patterns().map(|patterns| format!("ARRAY[{}]::text[]", array(patterns)))
     }
 
     /// Binds the filter parameters of the `*_matching.sql` statements: six pattern arrays and a 64-bit bucket mask.

@@ -8,7 +8,8 @@
 //! - The *low watermark* is the ID at or below which no new event can appear, except from a long writer (step 7).
 //!
 //! A *forward read* returns one page of events in ID order, starting above the lower of the two. The part of it at or
-//! below the cursor is the *look-back*.
+//! below the cursor is the *look-back*. A *sampled read* lists the server's locks, which is slow, and can advance the
+//! watermark (steps 1 to 8). A lane that has caught up mostly uses *quick reads*, which do neither (step 9).
 //!
 //! A *route* selects the events for one destination. A *key* identifies an aggregate, whose events stay in order, and a
 //! *bucket* is a group of keys that one relay process owns. The *full sweep* periodically rescans the whole table.
@@ -32,7 +33,7 @@
 //!
 //! ## Steps
 //!
-//! 1. **A forward read observes the sequence, then the lock holders, then the rows.** The sequence value `V` and the
+//! 1. **A sampled read observes the sequence, then the lock holders, then the rows.** The sequence value `V` and the
 //!    set of lock holders `H` form a *sample* (`sql/sample.sql`). The rows come from one snapshot, which a separate
 //!    transaction takes afterwards (`sql/read_begin.sql`).
 //! 2. **A sample accounts for every ID up to `V`.** The writer of such an ID acquired the lock before `V` was read (F1,
@@ -77,25 +78,29 @@
 //!      trivially, and the watermark remains valid.
 //!    - A read may skip events that the relay has declared unwanted. It reports the highest skipped ID of each key from
 //!      the same snapshot, and the relay reloads those events by key.
-//! 9. **Two shortcuts return the same events as an ordinary read.**
-//!    - A read is *skipped* if the previous one reached the end and found nothing, and the sequence still equals the
-//!      watermark and every floor. No ID has been allocated since, and no writer can commit an earlier one.
-//!    - A *speculative read* is sent together with its sample, so its bounds are predicted. Its result is used only if
-//!      it reached the end and the actual snapshot gives the same bounds.
+//! 9. **A quick read needs no sample, because it leaves the watermark where it is.** Step 3 established the watermark
+//!    for an earlier snapshot, so it holds for every later one (F5). The read starts at the same ID as a sampled read,
+//!    excludes the same IDs and scans one snapshot in ID order, so steps 4 and 5 apply unchanged. Only the look-back
+//!    grows. The sequence value that the read sees proves nothing about writers and only bounds the look-back: after
+//!    1,000 IDs or 5 s, the next read is sampled.
+//!    - Its start is chosen before its snapshot exists. If the snapshot shows that a long writer has ended, the rows
+//!      are discarded, and a sampled read applies step 7.
+//!    - The rows are also discarded if the page is full or a table was rewritten.
 //!
 //! ## Failures and assumptions
 //!
 //! - A failed or cancelled read may add a sample, but moves neither position.
 //! - A server restart or a sequence reset can reuse event IDs and virtual transaction IDs. `epoch` detects a restart,
-//!   and a reset if a sample sees a lower value than the previous one. The relay then opens a new lane.
-//! - A replica does not list the primary's lock holders, so samples and snapshots from a replica are rejected.
-//! - A table rewrite would make `events` appear empty to an older snapshot, so a read locks the table first.
+//!   and a reset if a read sees a lower value than the previous one. The relay then opens a new lane.
+//! - A replica does not list the primary's lock holders, so reads from a replica are rejected.
+//! - A table rewrite would make `events` appear empty to an older snapshot, so a sampled read locks the table first,
+//!   and a quick read compares the tables' file nodes.
 //! - The argument covers only IDs that the `INSERT` itself takes from the sequence. An ID that was assigned manually, or
-//!   fetched beforehand, is found by the full sweep, or by a forward read if it is above that read's start. It does not
-//!   move the sequence, so at most four reads in a row are skipped.
+//!   fetched beforehand, is found by the full sweep, or by a forward read if it is above that read's start.
 //!
-//! `watermark` implements steps 3 and 7, `cursor` steps 4 and 8, and `lane` makes the database calls. `cursor::tests`
-//! checks the invariant against a model of the server, and shows that each order in step 6 loses events.
+//! `watermark` implements steps 3 and 7, `cursor` steps 4, 8 and 9, and `lane` makes the database calls. `cursor::tests`
+//! checks the invariant against a model of the server, and shows that each order in step 6 loses events, as does a
+//! quick read that moves the watermark or ignores a long writer.
 
 mod cursor;
 mod epoch;

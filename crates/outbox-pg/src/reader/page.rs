@@ -33,10 +33,15 @@ impl Default for Page {
 }
 
 impl Page {
-    /// Decodes rows that have already been received.
+    /// Decodes the rows of `read_quick.sql`.
     pub(crate) fn from_rows(rows: &[PgRow], max_events: usize) -> Result<Self, sqlx::Error> {
         let mut page = Self::default();
-        rows.iter().try_for_each(|row| page.push(row, max_events))?;
+        for row in rows {
+            if row.try_get::<Option<i64>, _>(0)?.is_some() {
+                page.push(row, max_events)?;
+            }
+        }
+        page.events.sort_unstable_by_key(|event| event.envelope.id);
         Ok(page)
     }
 

@@ -31,7 +31,6 @@ pub(crate) struct Reads {
 
 impl ReadSql {
     pub(crate) fn new(schema: &SchemaName) -> Self {
-        let begin = schema.sql(include_str!("sql/read_begin.sql"));
         let all = Reads {
             forward: schema.sql(include_str!("sql/read_forward.sql")),
             forward_sized: schema.sql(include_str!("sql/read_forward_sized.sql")),
@@ -46,8 +45,8 @@ impl ReadSql {
         };
         Self {
             schema: schema.clone(),
-            plans: Plans::new(schema, &begin, &all.forward_sized),
-            begin,
+            plans: Plans::new(schema),
+            begin: schema.sql(include_str!("sql/read_begin.sql")),
             set_timeout: schema.sql(include_str!("sql/read_timeout.sql")),
             large: schema.sql(include_str!("sql/read_large.sql")),
             span: schema.sql(include_str!("sql/read_span.sql")),

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// The watermark therefore normally lags by at most this long.
 const LONG_WRITER_AGE: Duration = Duration::from_secs(2);
 
-/// The maximum number of samples that wait for their lock holders to end. Each read adds one, which is normally removed
+/// The maximum number of samples that wait for their lock holders to end. Each sampled read adds one, which is normally removed
 /// within [`LONG_WRITER_AGE`]. Dropping the oldest is safe: the watermark then waits for a later sample.
 const MAX_SAMPLES: usize = 4_096;
 
@@ -88,7 +88,7 @@ struct Sample {
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 pub(crate) struct Watermark {
     low: i64,
-    /// Samples that wait for their lock holders to end, oldest first. The last one belongs to the latest read.
+    /// Samples that wait for their lock holders to end, oldest first. The last one belongs to the latest sampled read.
     samples: VecDeque<Sample>,
     writers: BTreeMap<Vxid, Writer>,
 }
@@ -117,8 +117,15 @@ impl Watermark {
     /// Returns the ID above which a read in this snapshot must look for late commits. This is the watermark, unless
     /// long-running writers have ended; it is then the lowest of their `floor` values.
     pub(crate) fn look_back_start(&self, snapshot: &Snapshot) -> i64 {
-        let ended = self.writers.values().filter(|writer| writer.is_long && writer.ended_in(snapshot));
-        ended.map(|writer| writer.floor).fold(self.low, i64::min)
+        self.ended_long_writers(snapshot).map(|writer| writer.floor).fold(self.low, i64::min)
+    }
+
+    pub(crate) fn has_ended_long_writer(&self, snapshot: &Snapshot) -> bool {
+        self.ended_long_writers(snapshot).next().is_some()
+    }
+
+    fn ended_long_writers(&self, snapshot: &Snapshot) -> impl Iterator<Item = &Writer> {
+        self.writers.values().filter(|writer| writer.is_long && writer.ended_in(snapshot))
     }
 
     /// Returns the ID at or below which no new event can appear, not even from a long writer.

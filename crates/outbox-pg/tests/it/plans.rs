@@ -206,8 +206,7 @@ async fn reads_and_settles_use_expected_number_of_round_trips() {
     // A read takes three messages: the watermark sample together with `BEGIN`, the query, and `COMMIT`.
     assert_eq!((after_read - before, after_settle - after_read), (3, 1));
 
-    // Events now arrive one at a time, and each read takes one message. The exception is the first read after an empty
-    // one, which spends an extra message on checking whether it can be skipped.
+    // Events now arrive one at a time, and each read takes one message.
     let mut trickle = Vec::new();
     for _ in 0..4 {
         insert(&mut conn, "a").await;
@@ -217,7 +216,7 @@ async fn reads_and_settles_use_expected_number_of_round_trips() {
         assert!(reader.read(100).await.events.is_empty());
         trickle.push((found - before, messages() - found));
     }
-    assert_eq!(trickle, [(1, 1), (2, 1), (1, 1), (1, 1)]);
+    assert_eq!(trickle, [(1, 1); 4]);
 
     // Writing history needs no extra round trip.
     let history_store = PgStore::new(&PgConfig::new(server.url()), "keeping").unwrap().with_history();

@@ -28,7 +28,7 @@ pub(super) struct Pipeline<'a> {
 impl<'a> Pipeline<'a> {
     pub(super) fn new(cx: Context<'a>, lease: Lease, lane: Box<dyn Lane>, dispatch: Dispatch<'a>) -> Self {
         let fetch = Fetch::new(&cx, lane, lease.grant(&cx, false));
-        let (refresh, completion) = (Refresh::new(cx.now), Completion::new(cx.now));
+        let (refresh, completion) = (Refresh::new(cx.now), Completion::new());
         Self { cx, lease, fetch, refresh, dispatch, completion, stop: None, grace_ends: None }
     }
 
@@ -48,7 +48,7 @@ impl<'a> Pipeline<'a> {
         }
         if is_store_ready {
             let is_urgent = stop.is_some() || !lease.draining().is_empty() || dispatch.is_testing_crash();
-            commands.extend(completion.poll_settle(cx, dispatch.is_publishing() || cx.queue.has_ready(), is_urgent));
+            commands.extend(completion.poll_settle(cx, is_urgent));
         }
         if is_store_ready && stop.is_none() {
             commands.extend(lease.poll_rebalance(cx));
@@ -178,11 +178,17 @@ impl<'a> Pipeline<'a> {
         self.stop.is_none() && self.fetch.is_asleep() && !self.buckets().is_empty()
     }
 
+    /// Waits for a wakeup before the next forward read.
+    pub(super) fn sleep(&mut self) {
+        self.fetch.sleep();
+    }
+
     pub(super) fn wake(&mut self, now: Instant) {
         self.fetch.wake(now);
     }
 
-    /// Whether every event committed before the last read is published, or waits for a retry or an operator.
+    /// Whether every event committed before the last read is published, or waits for a retry or an operator. If only
+    /// deletions remain, they start without their usual delay.
     pub(super) fn is_idle(&mut self, now: Instant) -> bool {
         self.cx.queue.advance(now);
         let is_caught_up = self.fetch.is_asleep() && self.fetch.is_current(self.grant());
@@ -190,6 +196,9 @@ impl<'a> Pipeline<'a> {
             && self.fetch.reading_since().is_none()
             && self.dispatch.is_idle()
             && self.cx.queue.is_idle();
+        if is_drained {
+            self.completion.flush();
+        }
         self.stop.is_none()
             && (is_drained || self.is_paused())
             && self.lease.is_stable()

@@ -204,14 +204,21 @@ impl Route {
             // events.
             while let Some(joined) = first.take().or_else(|| tasks.try_join_next()) {
                 let response = joined.map_err(|error| RunError::new(config.name.clone(), "a store task", error))?;
+                let mut is_caught_up = false;
                 match &response {
                     Response::Published(..) => idle.iter().for_each(IdleTracker::published),
-                    Response::Read(_, None, Ok(read)) if is_reading && !(read.complete && read.events.is_empty()) => {
-                        wakeup.note(Activity::Found)
+                    Response::Read(_, None, Ok(read)) if is_reading => {
+                        is_caught_up = read.complete && (read.events.is_empty() || wakeup.is_notified());
+                        if !is_caught_up {
+                            wakeup.note(Activity::Found);
+                        }
                     }
                     _ => {}
                 }
                 pipeline.handle(response, Instant::now());
+                if is_caught_up {
+                    pipeline.sleep();
+                }
             }
         };
         // If an isolated publish is still running, undo the crash that was counted against its event in advance. Abort

@@ -169,10 +169,12 @@ impl World {
         let own = own.fold(0_u8, |bits, event| bits | 1 << event);
         // A read takes two steps. This is the second, which returns the relay's own events from the snapshot.
         if let Some(snapshot) = relay.snapshot {
-            for is_low_rate in [false, true] {
+            // After a notification, a read counts as idle even if it found events (step 6).
+            for (is_low_rate, is_notified) in [(false, false), (true, false), (true, true)] {
                 step(&|world| {
                     let found = snapshot & !world.read & own;
                     world.read |= found;
+                    let found = if is_notified { 0 } else { found };
                     let relay = &mut world.relays[index];
                     relay.snapshot = None;
                     relay.state = relay

@@ -34,8 +34,10 @@ enum Variant {
     RangeLimitAsEndOfTable,
     /// Does not move the cursor back when a read's ID range ends below the cursor.
     KeepsCursorOnPartialLookBack,
-    /// Skips a read whenever the sequence is unchanged since an empty read, even if writers are still open.
-    SkipsWithOpenWriters,
+    /// Moves the watermark to the sequence value that a quick read saw.
+    QuickReadMovesWatermark,
+    /// Uses the rows of a quick read although a long writer has ended in its snapshot.
+    QuickReadIgnoresLongWriters,
     /// Does not rewind the cursor after gaining buckets.
     GainsWithoutRewind,
     /// Releases a bucket while its events are in flight.
@@ -63,6 +65,7 @@ enum Phase {
     SequenceRead(i64),
     Sampled,
     Snapshot(Snapshot, BTreeMap<i64, u64>),
+    Quick(QuickBounds),
     Keys { table: BTreeMap<i64, u64>, after: i64 },
 }
 
@@ -155,11 +158,11 @@ impl Schedule {
 
     fn run(mut self) -> Violations {
         for _ in 0..60 + self.random.below(140) {
-            match self.random.below(20) {
+            match self.random.below(22) {
                 0..=10 => self.produce(),
                 11..=15 => self.relay(),
-                16 => self.change_owner(),
-                17 => self.sweep(),
+                16..=18 => self.change_owner(),
+                19 => self.sweep(),
                 _ => self.settle(),
             }
             let milliseconds = self.random.pick(&[1, 20, 20, 700]);
@@ -272,10 +275,12 @@ impl Schedule {
         self.phase = match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Idle => match self.reread_from.filter(|_| self.random.one_in(2)) {
                 Some(after) => Phase::Keys { table: self.server.table.clone(), after },
-                // Skip the read if the sequence value alone shows that it would find nothing.
-                None if self.skips_read() => Phase::Idle,
-                None => Phase::SequenceRead(self.server.sequence),
+                None => match self.cursor.quick_bounds().filter(|_| !self.random.one_in(3)) {
+                    Some(bounds) => Phase::Quick(bounds),
+                    None => Phase::SequenceRead(self.server.sequence),
+                },
             },
+            Phase::Quick(bounds) => self.read_quickly(bounds),
             Phase::SequenceRead(mut sequence) => {
                 if self.variant == Variant::HoldersFirst {
                     sequence = self.server.sequence;
@@ -301,10 +306,21 @@ impl Schedule {
         };
     }
 
-    fn skips_read(&self) -> bool {
-        let ignores_writers = self.variant == Variant::SkipsWithOpenWriters && self.cursor.skips_left > 0;
-        let sequence = self.server.sequence;
-        self.cursor.can_skip_read(sequence) || ignores_writers && self.cursor.watermark.sampled_sequence() == sequence
+    fn read_quickly(&mut self, QuickBounds { after, excluded, needs_snapshot, .. }: QuickBounds) -> Phase {
+        let ((snapshot, table), lane_buckets) = (self.server.view(), self.lane_buckets.clone());
+        let bounds = Bounds { after, excluded, through: i64::MAX, look_back_only: false };
+        let (ids, end) = self.page(&table, &bounds, |_, aggregate| lane_buckets.contains(&aggregate));
+        let checks_writers = needs_snapshot && self.variant != Variant::QuickReadIgnoresLongWriters;
+        if end == ReadEnd::PageLimit || checks_writers && self.cursor.missed_long_writer(&snapshot) {
+            return Phase::SequenceRead(self.server.sequence);
+        }
+        self.cursor.advance_quickly(&ids);
+        if self.variant == Variant::QuickReadMovesWatermark {
+            self.cursor.add_sample(self.server.sequence, Vec::new(), self.now);
+            self.cursor.watermark.advance(&snapshot);
+        }
+        self.admit(ids, &table);
+        Phase::Idle
     }
 
     fn page(
@@ -335,7 +351,7 @@ impl Schedule {
         };
         let lane_buckets = self.lane_buckets.clone();
         let (ids, mut end) = self.page(table, &bounds, |_, aggregate| lane_buckets.contains(&aggregate));
-        if range.is_some() && end == ReadEnd::NoMoreRows {
+        if end == ReadEnd::NoMoreRows {
             end = self.cursor.classify_end(&bounds);
         }
         let reported = match (self.variant, end) {
@@ -347,6 +363,10 @@ impl Schedule {
             (_, end) => end,
         };
         self.cursor.advance(snapshot, &ids, reported);
+        self.admit(ids, table);
+    }
+
+    fn admit(&mut self, ids: Vec<i64>, table: &BTreeMap<i64, u64>) {
         for id in ids {
             let aggregate = table[&id];
             if !self.is_current(aggregate) {
@@ -432,7 +452,8 @@ fn random_schedules_detect_each_injected_reader_defect() {
     assert!(runs(Variant::ForgetsOnSettle).any(|violations| violations.duplicated > 0));
     assert!(runs(Variant::RangeLimitAsEndOfTable).any(|violations| violations.lost > 0));
     assert!(runs(Variant::KeepsCursorOnPartialLookBack).any(|violations| violations.lost > 0));
-    assert!(runs(Variant::SkipsWithOpenWriters).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::QuickReadMovesWatermark).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::QuickReadIgnoresLongWriters).any(|violations| violations.reordered > 0));
     assert!(runs(Variant::GainsWithoutRewind).any(|violations| violations.lost > 0));
     assert!(runs(Variant::ReleasesUndrained).any(|violations| violations.duplicated > 0));
     assert!(runs(Variant::AcceptsStaleRows).any(|violations| violations.duplicated > 0));

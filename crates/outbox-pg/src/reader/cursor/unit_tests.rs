@@ -1,4 +1,4 @@
-//! Example-based tests of the cursor: the limit on the row IDs that a read excludes, skipped reads and filtered scans.
+//! Example-based tests of the cursor: the limit on the row IDs that a read excludes, quick reads and filtered scans.
 
 use super::*;
 
@@ -45,32 +45,21 @@ fn cursor_scans_the_backlog_of_another_route_only_once() {
 }
 
 #[test]
-fn read_is_skipped_only_when_no_new_event_can_exist() {
+fn quick_read_follows_only_a_read_to_the_end_and_starts_at_the_watermark() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
-    let read = |cursor: &mut Cursor, sequence, holders, ids: &[i64], end| {
-        cursor.add_sample(sequence, holders, Instant::now());
-        cursor.advance(&snapshot, ids, end);
-    };
-    assert!(!cursor.can_skip_read(0), "no read has run yet");
-    read(&mut cursor, 3, Vec::new(), &[1, 2], ReadEnd::PageLimit);
-    assert!(!cursor.can_skip_read(3), "the last page was full");
-    read(&mut cursor, 3, Vec::new(), &[3], ReadEnd::NoMoreRows);
-    assert!(!cursor.is_idle(), "the last read found an event");
-    read(&mut cursor, 3, Vec::new(), &[], ReadEnd::NoMoreRows);
-    assert!(cursor.is_idle() && cursor.can_skip_read(3) && !cursor.can_skip_read(4));
-    read(&mut cursor, 5, holder_without_xid(), &[5], ReadEnd::NoMoreRows);
-    read(&mut cursor, 5, holder_without_xid(), &[], ReadEnd::NoMoreRows);
-    assert!(!cursor.is_idle() && !cursor.can_skip_read(5), "ID 4 can still commit");
-    read(&mut cursor, 5, Vec::new(), &[], ReadEnd::NoMoreRows);
-    for _ in 0..MAX_SKIPPED_READS {
-        assert!(cursor.can_skip_read(5));
-        cursor.record_skipped_read();
-    }
-    assert!(!cursor.can_skip_read(5), "an event may have a manually assigned ID");
-    read(&mut cursor, 5, Vec::new(), &[], ReadEnd::NoMoreRows);
-    assert!(cursor.can_skip_read(5));
+    assert_eq!(cursor.quick_bounds(), None, "no read has run yet");
+    cursor.add_sample(3, Vec::new(), Instant::now());
+    cursor.advance(&snapshot, &[1, 2], ReadEnd::PageLimit);
+    assert_eq!(cursor.quick_bounds(), None, "the last page was full");
+    cursor.add_sample(3, Vec::new(), Instant::now());
+    cursor.advance(&snapshot, &[3], ReadEnd::EndOfTable);
+    assert_eq!(cursor.advance_quickly(&[5]), 0);
+    let bounds = cursor.quick_bounds().unwrap();
+    assert_eq!((bounds.after, bounds.excluded, bounds.max_sequence), (3, vec![5], 3 + MAX_UNSAMPLED_IDS));
+    assert_eq!(cursor.advance_quickly(&[4, 6]), 1, "ID 4 committed late");
+    assert_eq!(cursor.sweep_limit(), 3);
     cursor.rewind();
-    assert!(!cursor.can_skip_read(5), "buckets were gained");
+    assert_eq!(cursor.quick_bounds(), None, "buckets were gained");
 }
 
 #[test]

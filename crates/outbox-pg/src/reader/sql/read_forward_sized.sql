@@ -1,7 +1,6 @@
 -- Called by: Lane::read, for an unfiltered forward read when rows are too large for read_forward.sql.
 -- $1 lower bound (exclusive), $2 excluded IDs, $3 row limit, $4 byte limit for the page, $5 upper bound (inclusive).
 -- Index: events_pkey and retries_pkey from $1, in a merge join. Locks: AccessShareLock.
--- `Plans::new` derives the speculative read from this statement by replacing the text `e.created_at`.
 --
 -- The excluded IDs are tested with `IS NOT TRUE` instead of NOT, so that PostgreSQL 14 also uses a hash lookup. The
 -- size of an uncompressed value is known without fetching it, whereas a compressed value must be decompressed.

@@ -79,7 +79,7 @@ impl Fetch {
         [self.next_read, self.shed_at, Some(self.next_sweep)]
     }
 
-    /// Whether the last forward read found nothing.
+    /// Whether the next forward read waits for a wakeup.
     pub(super) fn is_asleep(&self) -> bool {
         self.next_read.is_none()
     }
@@ -91,6 +91,10 @@ impl Fetch {
 
     pub(super) fn reading_since(&self) -> Option<Instant> {
         (self.lane.is_none() && !self.swept_last).then_some(self.read_started)
+    }
+
+    pub(super) fn sleep(&mut self) {
+        self.next_read = None;
     }
 
     pub(super) fn wake(&mut self, now: Instant) {

@@ -36,7 +36,7 @@ struct State {
     producers: Vec<Option<Transaction>>,
     cursor: Cursor,
     read: Read,
-    /// The number of reads that may still run while producers are active.
+    /// The number of sampled reads that may still run while producers are active. Quick reads are unlimited.
     reads: usize,
     /// The number of faults left to inject. A fault cancels the current read, or advances time until the open writers
     /// count as long-running.
@@ -49,6 +49,8 @@ struct State {
 
 struct Search {
     order: [Observation; 3],
+    /// The behaviour of quick reads.
+    variant: Variant,
     /// The maximum number of rows in a page.
     limit: usize,
     /// The hashes of visited states. With a million states, a collision occurs about once in ten million runs.
@@ -82,10 +84,6 @@ impl State {
             self.cursor.update_known(&std::mem::take(&mut self.forget), &[]);
         }
         if let Some(observation) = order.get(self.read.observed) {
-            // Skip the read if the sequence value alone shows that it would find nothing.
-            if self.read.observed == 0 && *observation == Sequence && self.cursor.can_skip_read(self.server.sequence) {
-                return true;
-            }
             self.read.observed += 1;
             match observation {
                 Sequence => self.read.sequence = self.server.sequence,
@@ -101,11 +99,32 @@ impl State {
         let rows = table.range(bounds.after + 1..).filter(|(id, _)| !bounds.excluded.contains(id));
         let rows: Vec<(i64, u64)> = rows.take(limit).map(|(id, aggregate)| (*id, *aggregate)).collect();
         let ids: Vec<i64> = rows.iter().map(|(id, _)| *id).collect();
-        let end = if ids.len() == limit { ReadEnd::PageLimit } else { ReadEnd::NoMoreRows };
+        let end = if ids.len() == limit { ReadEnd::PageLimit } else { ReadEnd::EndOfTable };
         self.cursor.advance(&snapshot, &ids, end);
         self.unsettled.extend(&ids);
         self.delivered.extend(rows);
         true
+    }
+
+    /// Runs a quick read, which observes the server only once. Does nothing if its rows must be discarded.
+    fn read_quickly(&mut self, variant: Variant, limit: usize) {
+        self.cursor.update_known(&std::mem::take(&mut self.forget), &[]);
+        let Some(bounds) = self.cursor.quick_bounds() else { return };
+        let (snapshot, table) = self.server.view();
+        let rows = table.range(bounds.after + 1..).filter(|(id, _)| !bounds.excluded.contains(id));
+        let rows: Vec<(i64, u64)> = rows.map(|(id, aggregate)| (*id, *aggregate)).collect();
+        let checks_writers = bounds.needs_snapshot && variant != Variant::QuickReadIgnoresLongWriters;
+        if rows.len() > limit || checks_writers && self.cursor.missed_long_writer(&snapshot) {
+            return;
+        }
+        let ids: Vec<i64> = rows.iter().map(|(id, _)| *id).collect();
+        self.cursor.advance_quickly(&ids);
+        if variant == Variant::QuickReadMovesWatermark {
+            self.cursor.add_sample(self.server.sequence, Vec::new(), self.now);
+            self.cursor.watermark.advance(&snapshot);
+        }
+        self.unsettled.extend(&ids);
+        self.delivered.extend(rows);
     }
 
     /// Deletes all delivered events.
@@ -118,6 +137,9 @@ impl State {
 
     /// Drains the outbox after all producers have ended, and checks that each event was delivered once and in order.
     fn delivers_correctly(mut self, search: &Search) -> bool {
+        if self.read.observed == 0 {
+            self.read_quickly(search.variant, search.limit);
+        }
         let quiet = 3 + self.server.committed.len();
         for _ in 0..quiet {
             while !self.read(search.order, search.limit) {}
@@ -155,6 +177,10 @@ impl Search {
                 let (order, limit) = (self.order, self.limit);
                 then(&|state| state.reads -= usize::from(state.read(order, limit)));
             }
+            if state.read.observed == 0 {
+                let (variant, limit) = (self.variant, self.limit);
+                then(&|state| state.read_quickly(variant, limit));
+            }
             if !state.unsettled.is_empty() {
                 then(&|state| state.settle());
             }
@@ -182,7 +208,8 @@ fn writes(aggregates: &[u64], row_first: bool, commits: bool) -> Vec<Step> {
 
 /// Returns the number of visited states and the first violation.
 fn search(order: [Observation; 3], limit: usize, faults: usize, transactions: &[Vec<Step>]) -> (usize, Option<State>) {
-    let mut search = Search { order, limit, seen: HashSet::new(), hasher: RandomState::new() };
+    let mut search =
+        Search { order, variant: Variant::Correct, limit, seen: HashSet::new(), hasher: RandomState::new() };
     let violation = search.find_violation(State::new(transactions, 2, faults, Instant::now()));
     (search.seen.len(), violation)
 }
@@ -221,4 +248,32 @@ fn reading_sequence_lock_holders_and_rows_in_any_other_order_is_unsafe() {
     ] {
         assert!(search(order, 9, 0, &transactions).1.is_some(), "{order:?}");
     }
+}
+
+/// Checks step 9 of the [watermark argument](crate::reader).
+#[test]
+fn quick_read_must_leave_the_watermark_and_notice_the_end_of_a_long_writer() {
+    let finds_violation = |variant, start: &State| {
+        let mut search =
+            Search { order: CORRECT_ORDER, variant, limit: 9, seen: HashSet::new(), hasher: RandomState::new() };
+        search.find_violation(start.clone()).is_some()
+    };
+    // Start after the first writer has taken its ID, and two reads have made it a long writer.
+    let mut start = State::new(&[writes(&[0], true, true), writes(&[0], true, true)], 1, 0, Instant::now());
+    start.produce(0);
+    start.produce(0);
+    start.produce(0);
+    let mut other = start.server.begin(writes(&[1], true, true));
+    while let Some(next) = start.server.step(other) {
+        other = next;
+    }
+    for _ in 0..2 {
+        while !start.read(CORRECT_ORDER, 9) {}
+        start.now += Duration::from_secs(3);
+    }
+    assert_eq!((start.cursor.watermark().long_writers(), start.cursor.watermark().low()), (1, 2));
+    assert!(!finds_violation(Variant::Correct, &start));
+    assert!(finds_violation(Variant::QuickReadIgnoresLongWriters, &start));
+    let start = State::new(&[writes(&[0], true, true), writes(&[1], true, true)], 1, 0, Instant::now());
+    assert!(finds_violation(Variant::QuickReadMovesWatermark, &start));
 }
