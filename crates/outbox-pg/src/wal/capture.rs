@@ -144,11 +144,12 @@ impl Capture {
         }
         self.warnings = warnings;
 
+        let is_direct = self.endpoints.is_direct(conn).await?;
         let start = Checkpoint { position: observed.stored.position, barrier: observed.flushed };
         if !source.start(&config.slot, start.position.lsn).await? {
             return Ok(());
         }
-        let mut writer = Writer::new(conn, schema, config, &source.sender, health, start);
+        let mut writer = Writer::new(conn, schema, config, &source.sender, health, start, is_direct);
         // Another relay could have advanced the stored position or the slot before this one acquired the slot, so
         // verify both again before copying anything.
         writer.check_if_due().await?;

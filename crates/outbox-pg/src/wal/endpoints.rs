@@ -7,10 +7,11 @@ use outbox_core::ConfigError;
 use sqlx::PgConnection;
 
 use super::config::CaptureConfig;
-use super::error::{CaptureError, Result};
+use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
 use super::source::Source;
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
+use crate::db::dedicated;
 
 #[derive(Debug)]
 pub(super) struct Endpoints {
@@ -32,6 +33,11 @@ impl Endpoints {
 
     pub(super) async fn database(&self) -> Result<PgConnection> {
         Ok(Box::pin(self.database.connect()).await?)
+    }
+
+    /// Whether a connection from [`Self::database`] bypasses any transaction pooler.
+    pub(super) async fn is_direct(&self, conn: &mut PgConnection) -> Result<bool> {
+        within(CALL_TIMEOUT, async { Ok(dedicated::is_direct(conn, &self.database).await?) }).await
     }
 
     pub(super) async fn source(&self) -> Result<Source> {

@@ -40,6 +40,8 @@ pub(super) struct Writer<'a> {
     health: &'a CaptureHealth,
     cleanup: Cleanup<'a>,
     copy_sql: Arc<str>,
+    /// No pooler is in the way, so `copy_sql` is prepared once. Planning it takes longer than inserting a few events.
+    is_direct: bool,
     stored: Checkpoint,
     next_check: Instant,
 }
@@ -52,10 +54,11 @@ impl<'a> Writer<'a> {
         sender: &'a Sender,
         health: &'a CaptureHealth,
         stored: Checkpoint,
+        is_direct: bool,
     ) -> Self {
         let copy_sql = insert_sql(schema, config, include_str!("sql/advance.sql"));
         let cleanup = Cleanup::new(schema, config, health);
-        Self { conn, schema, config, sender, health, cleanup, copy_sql, stored, next_check: Instant::now() }
+        Self { conn, schema, config, sender, health, cleanup, copy_sql, is_direct, stored, next_check: Instant::now() }
     }
 
     pub(super) fn position(&self) -> Position {
@@ -171,7 +174,7 @@ impl<'a> Writer<'a> {
             range.len() >= bulk::MIN_EVENTS && batch.binary_bytes() <= batch.bytes() / 8 && !batch.has_due_times();
         let inserted = if is_bulk { 0..0 } else { range.clone() };
         let query = batch
-            .bind(inserted, sqlx::query(AssertSqlSafe(Arc::clone(&self.copy_sql))).persistent(false))
+            .bind(inserted, sqlx::query(AssertSqlSafe(Arc::clone(&self.copy_sql))).persistent(self.is_direct))
             .bind(from.lsn.to_string())
             .bind(from.done)
             .bind(to.lsn.to_string())
