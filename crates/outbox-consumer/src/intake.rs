@@ -42,9 +42,11 @@ pub(crate) struct Intake {
 /// The local queue and a connection to it.
 #[derive(Debug)]
 pub(crate) struct Store {
-    pub(crate) pool: Arc<HandlerPool>,
-    pub(crate) queue: LocalQueue,
-    pub(crate) connection: Option<PgConnection>,
+    pool: Arc<HandlerPool>,
+    queue: LocalQueue,
+    connection: Option<PgConnection>,
+    /// Nothing has been inserted through `connection` yet.
+    is_new: bool,
 }
 
 impl Intake {
@@ -134,6 +136,10 @@ async fn back_off(health: &ConsumerHealth, failures: &mut u32, problem: String) 
 
 /// Each call keeps the connection only if it succeeds.
 impl Store {
+    pub(crate) const fn new(pool: Arc<HandlerPool>, queue: LocalQueue) -> Self {
+        Self { pool, queue, connection: None, is_new: true }
+    }
+
     async fn count(&mut self, limit: u64) -> Result<u64, String> {
         let mut connection = self.take_connection().await?;
         bounded(self.queue.count(&mut connection, limit)).await.inspect(|_| self.connection = Some(connection))
@@ -146,14 +152,23 @@ impl Store {
 
     async fn insert(&mut self, batch: &[Delivery]) -> Result<u64, String> {
         let mut connection = self.take_connection().await?;
-        bounded(self.queue.store(&mut connection, batch)).await.inspect(|_| self.connection = Some(connection))
+        let stored = bounded(self.queue.store(&mut connection, batch)).await?;
+        // The first insert of a connection has a lock timeout, so that retries cannot pile up behind a locked table.
+        if std::mem::take(&mut self.is_new) {
+            let Ok(is_direct) = bounded(self.pool.is_direct(&mut connection)).await else { return Ok(stored) };
+            self.queue.set_direct(is_direct);
+        }
+        self.connection = Some(connection);
+        Ok(stored)
     }
 
     async fn take_connection(&mut self) -> Result<PgConnection, String> {
-        match self.connection.take() {
-            Some(connection) => Ok(connection),
-            None => bounded(self.pool.connect()).await,
+        if let Some(connection) = self.connection.take() {
+            return Ok(connection);
         }
+        self.is_new = true;
+        self.queue.set_direct(false);
+        bounded(self.pool.connect()).await
     }
 }
 

@@ -13,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
+use crate::fixtures::tap::Tap;
 
 /// `step` says what the handler does after it has written the ledger.
 #[derive(serde::Serialize, serde::Deserialize, outbox_core::Event)]
@@ -186,4 +187,24 @@ async fn invalid_settings_and_ambiguous_handlers_are_refused() {
     );
     let errors = builder.on(handle).on(handle).with_concurrency(0).build().unwrap_err();
     assert_eq!(errors.iter().map(|error| &*error.field).collect::<Vec<_>>(), ["name", "concurrency", "on"]);
+}
+
+/// One each to store, read and settle the event, four for the handler's transaction, and one when the pool takes its
+/// connection back. Lease renewals and other timers add to some events, so the limit applies to the lower quartile.
+#[tokio::test(flavor = "multi_thread")]
+async fn single_event_costs_eight_round_trips() {
+    let case = Case::new("consumer_trips").await;
+    let tap = Tap::start(&case.db.url()).await;
+    let _consumer = case.start(&tap.url(&case.db.url()), |builder| builder);
+    let mut trips = Vec::new();
+    for order in 1..=20 {
+        case.queue.send(&changed(order, "ok"));
+        case.wait_ledger(order.into()).await;
+        pass(Duration::from_millis(150)).await;
+        trips.push(tap.take());
+    }
+    trips.sort_by_key(Vec::len);
+    let quartile = &trips[trips.len() / 4];
+    println!("{} round trips", quartile.len());
+    assert!(quartile.len() <= 8, "{quartile:#?}");
 }

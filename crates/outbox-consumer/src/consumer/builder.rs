@@ -205,7 +205,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             .with_publish_timeout(self.timeout + TRANSACTION_MARGIN);
         let relay = PgRelay::builder(database).with_name(&self.name).route(route, Arc::new(dispatcher)).build()?;
         let health = ConsumerHealth::new(&self.name, relay.health(), admission.skipped.clone());
-        let store = Store { pool: Arc::clone(&pool), queue, connection: None };
+        let store = Store::new(Arc::clone(&pool), queue);
         let intake = Intake::new(self.subscriber, Arc::clone(&admission), self.max_backlog, store, health.clone());
         let upkeep = Upkeep {
             name: self.name,

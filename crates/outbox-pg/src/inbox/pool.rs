@@ -77,6 +77,15 @@ impl HandlerPool {
         self.connector.connect().await
     }
 
+    /// Whether a connection from [`Self::connect`] bypasses any transaction pooler.
+    ///
+    /// # Errors
+    /// Returns the connection's error.
+    pub async fn is_direct(&self, connection: &mut PgConnection) -> Result<bool, StoreError> {
+        let is_direct = dedicated::is_direct(connection, &self.connector).await;
+        is_direct.map_err(|error| store_error("checking for a pooler", error))
+    }
+
     /// Begins a transaction within 30 s. Cancel safe.
     ///
     /// # Errors

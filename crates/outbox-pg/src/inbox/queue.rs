@@ -6,7 +6,7 @@ use std::sync::Arc;
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, StoreError, Undecodable};
 use serde_json::{Value, json};
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction};
 use uuid::Uuid;
 
 use super::{Inbox, undecodable};
@@ -30,6 +30,7 @@ pub struct LocalQueue {
     count: Arc<str>,
     complete: Arc<str>,
     named: bool,
+    is_direct: bool,
 }
 
 /// An event as the columns of `events`.
@@ -45,10 +46,20 @@ impl LocalQueue {
     /// Creates a handle to the queue in `schema`. `inbox` records the received event IDs under the name `consumer`.
     #[must_use]
     pub fn new(inbox: &Inbox, consumer: &str, schema: SchemaName) -> Self {
-        let store = filled(&schema.sql(include_str!("sql/queue_store.sql")), &[("{inbox}", inbox.schema.quoted())]);
+        let lock = schema.sql(include_str!("sql/queue_lock.sql"));
+        let parts = [("{inbox}", inbox.schema.quoted()), ("{lock}", &*lock)];
+        let store = filled(&schema.sql(include_str!("sql/queue_store.sql")), &parts);
         let (count, complete) = (include_str!("sql/queue_count.sql"), include_str!("sql/queue_complete.sql"));
         let (count, complete) = (schema.sql(count), schema.sql(complete));
-        Self { consumer: consumer.to_owned(), store: store.into(), count, complete, schema, named: true }
+        Self {
+            consumer: consumer.to_owned(),
+            store: store.into(),
+            count,
+            complete,
+            schema,
+            named: true,
+            is_direct: false,
+        }
     }
 
     /// Disables named prepared statements. See
@@ -57,6 +68,12 @@ impl LocalQueue {
     pub const fn without_named_statements(mut self) -> Self {
         self.named = false;
         self
+    }
+
+    /// Makes [`Self::store`] take one round trip, with a named statement and no explicit transaction. That is unsafe
+    /// behind a transaction pooler, and the server waits without limit for a lock on a whole table.
+    pub const fn set_direct(&mut self, is_direct: bool) {
+        self.is_direct = is_direct;
     }
 
     /// Stores the messages that have not been received before, and returns their number. A message that is undecodable,
@@ -153,10 +170,10 @@ impl LocalQueue {
 
     async fn insert(&self, conn: &mut PgConnection, rows: &[Row<'_>], is_redriven: bool) -> Result<u64, sqlx::Error> {
         let text = |name: &str| -> Vec<Option<&str>> { rows.iter().map(|row| row.fields[name].as_str()).collect() };
-        let mut tx = lock(conn, &self.schema).await?;
+        let is_direct = self.is_direct && !conn.is_in_transaction();
         let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.store)))
-            .persistent(false)
-            .bind(&self.consumer)
+            .persistent(is_direct)
+            .bind(self.schema.as_str())
             .bind(rows.iter().map(|row| row.event_id).collect::<Vec<_>>())
             .bind(text("aggregate_type"))
             .bind(text("aggregate_id"))
@@ -166,7 +183,12 @@ impl LocalQueue {
             .bind(rows.iter().map(|row| row.fields["created_at"].as_i64()).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.is_json).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.payload).collect::<Vec<_>>())
-            .bind(is_redriven);
+            .bind(is_redriven)
+            .bind(&self.consumer);
+        if is_direct {
+            return Ok(conn.execute(query).await?.rows_affected());
+        }
+        let mut tx = lock(conn, &self.schema).await?;
         let stored = tx.execute(query).await?.rows_affected();
         tx.commit().await?;
         Ok(stored)

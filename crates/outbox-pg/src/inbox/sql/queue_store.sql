@@ -1,9 +1,10 @@
 -- Called by: LocalQueue::store. Records the event IDs in the inbox, and queues the events that were not there yet.
--- $1 consumer; $2 to $10 one array per column, without repeated event IDs. ORDER BY assigns row IDs in input order.
+-- $1 as in queue_lock.sql; $2 to $10 one array per column, without repeated event IDs. ORDER BY assigns row IDs in input order.
 -- $11 whether the messages were redriven. One that is still undecodable is then queued although its ID is recorded.
--- Index: the inbox's primary key. Locks: the new rows.
-WITH first AS (
-  INSERT INTO {inbox}.processed_events (consumer, event_id) SELECT $1, unnest($2::uuid[])
+-- $12 the consumer. Both inserts read from `locked`, so neither writes a row or allocates an ID before the lock is held.
+-- Index: the inbox's primary key. Locks: that of queue_lock.sql, then the new rows.
+WITH locked AS MATERIALIZED ({lock}), first AS (
+  INSERT INTO {inbox}.processed_events (consumer, event_id) SELECT $12, unnest($2::uuid[]) FROM locked
       ON CONFLICT DO NOTHING
   RETURNING event_id
 )
@@ -12,7 +13,8 @@ INSERT INTO {schema}.events
 SELECT n.event_id, n.aggregate_type, n.aggregate_id, n.event_type, CASE WHEN NOT n.is_json THEN n.content_type END,
        n.headers::json, coalesce('epoch'::timestamptz + n.created_at * interval '1 microsecond', now()),
        CASE WHEN n.is_json THEN convert_from(n.payload, 'UTF8')::json END, CASE WHEN NOT n.is_json THEN n.payload END
-  FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::boolean[], $10::bytea[])
+  FROM locked,
+       unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::boolean[], $10::bytea[])
        WITH ORDINALITY
        AS n (event_id, aggregate_type, aggregate_id, event_type, content_type, headers, created_at, is_json, payload, place)
  WHERE n.event_id IN (SELECT event_id FROM first) OR ($11 AND n.aggregate_type = 'undecodable')
