@@ -1,4 +1,4 @@
-# Alerts for outbox-relay. docs/metrics.md describes the metrics, and docs/operations has a runbook per alert.
+# Alerts for outbox-relay. docs/reference/metrics.md describes the metrics, and docs/operations has a runbook per alert.
 # Every relay reports the same outbox-wide gauges (route="*"), so they are aggregated with max.
 groups:
   - name: outbox

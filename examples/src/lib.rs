@@ -18,19 +18,19 @@
 mod readme {}
 
 #[cfg(all(doctest, feature = "saga", feature = "idempotent-consumer"))]
-#[doc = include_str!("../../docs/consuming.md")]
+#[doc = include_str!("../../docs/guides/consuming.md")]
 mod consuming {}
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/testing.md")]
+#[doc = include_str!("../../docs/guides/testing.md")]
 mod testing {}
 
 #[cfg(all(doctest, feature = "rabbitmq"))]
-#[doc = include_str!("../../docs/embedding.md")]
+#[doc = include_str!("../../docs/guides/embedding.md")]
 mod embedding {}
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/writing-events.md")]
+#[doc = include_str!("../../docs/guides/writing-events.md")]
 mod writing_events {}
 
 #[cfg(feature = "saga")]

@@ -50,7 +50,7 @@ impl Admission {
         } else {
             tracing::warn!(
                 "the table handled_types is missing from the consumer's schema or not writable, so a rolling deploy \
-                 that adds a handler loses events; create it as docs/consuming.md shows"
+                 that adds a handler loses events; create it as docs/guides/consuming.md shows"
             );
         }
         Ok(())

@@ -41,7 +41,7 @@
 //! # Where to go next
 //!
 //! [`Context`] describes what a handler can do and how it fails, and [`ConsumerBuilder`] lists the settings. The manual's
-//! page is `docs/consuming.md`.
+//! page is `docs/guides/consuming.md`.
 
 mod admission;
 mod consumer;

@@ -71,8 +71,8 @@
 //! | Use a custom store, or publish the backlog and exit | [`Relay`], [`Relay::run_until_idle`] |
 //! | Support another broker | [`outbox_core::Publisher`] |
 //!
-//! The manual is in the repository's `docs` directory. Start with `embedding.md`, and see `guarantees.md` for the exact
-//! delivery guarantees.
+//! The manual is in the repository's `docs` directory. Start with `guides/embedding.md`, and see
+//! `concepts/guarantees.md` for the exact delivery guarantees.
 
 mod config;
 mod engine;

@@ -1,4 +1,4 @@
--- The cut-over functions and recipes that docs/migrating.md once contained. Databases still have them installed, so
+-- The cut-over functions and recipes that docs/guides/migrating.md once contained. Databases still have them installed, so
 -- never edit this file.
 
 BEGIN;

@@ -21,7 +21,7 @@ fn store(db: &Database) -> Arc<PgStore> {
     Arc::new(PgStore::new(&PgConfig::new(db.url()), "idle").unwrap())
 }
 
-/// Follows the example in `docs/testing.md`.
+/// Follows the example in `docs/guides/testing.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn memory_publisher_records_committed_and_due_events() {
     let db = Database::shared("idle_service").await;

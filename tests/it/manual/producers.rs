@@ -19,7 +19,8 @@ use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
 /// The pages that embed the example programs.
-const PAGES: [&str; 2] = [include_str!("../../../docs/producers.md"), include_str!("../../../docs/writing-events.md")];
+const PAGES: [&str; 2] =
+    [include_str!("../../../docs/guides/producers.md"), include_str!("../../../docs/guides/writing-events.md")];
 
 /// Selects the rows without their generated columns. JSON is normalized, because whitespace differs between languages.
 const EVENTS: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at}'::text[])::text FROM outbox.events AS e";

@@ -1,4 +1,4 @@
-//! Runs `docs/operations/walkthrough.md` and `docs/getting-started.md` as scripts and checks their documented output.
+//! Runs `docs/operations/walkthrough.md` and `docs/start/getting-started.md` as scripts and checks their output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -209,7 +209,7 @@ async fn walkthrough_commands_print_documented_output() {
 async fn getting_started_commands_print_documented_output() {
     let relay = binary();
     let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
-    let page = page("getting-started.md");
+    let page = page("start/getting-started.md");
     let steps = steps(&page);
     within(seconds(60), async {
         let url = server.url();

@@ -3,7 +3,8 @@
 use super::Finding;
 
 /// The documents whose tables name tests.
-const DOCUMENTS: [&str; 4] = ["SECURITY.md", "docs/failure-modes.md", "docs/guarantees.md", "docs/test-map.md"];
+const DOCUMENTS: [&str; 4] =
+    ["SECURITY.md", "docs/operations/failure-modes.md", "docs/concepts/guarantees.md", "docs/test-map.md"];
 
 pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     for (path, text) in files.iter().filter(|(path, _)| DOCUMENTS.contains(path)) {
@@ -41,7 +42,7 @@ mod tests {
     fn reports_references_to_missing_tests() {
         let document = "| a | `kills::there`, `kills::gone` | `Order::take` and `outbox-relay` |";
         let files = [
-            ("docs/guarantees.md", document.to_owned()),
+            ("docs/concepts/guarantees.md", document.to_owned()),
             ("docs/else.md", "`kills::gone`".to_owned()),
             ("tests/it/kills.rs", "async fn there() {}".to_owned()),
             ("tests/it/other.rs", "fn gone() {}".to_owned()),
@@ -51,7 +52,7 @@ mod tests {
         assert_eq!(findings.len(), 1, "{findings:?}");
         assert_eq!(
             (findings[0].place.as_str(), findings[0].problem.contains("kills::gone")),
-            ("docs/guarantees.md:1", true)
+            ("docs/concepts/guarantees.md:1", true)
         );
     }
 }

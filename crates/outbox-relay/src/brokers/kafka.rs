@@ -204,7 +204,7 @@ const KEYS: &[Key] = &[
         "topic_max_bytes",
         Kind::Size,
         Default::Absent("read from each topic"),
-        "The smallest `max.message.bytes` of the topics, at least 2KiB. Enables [ordered batches](brokers/kafka.md#ordered-batches) where the relay may not read that setting. A value that is too high can break order.",
+        "The smallest `max.message.bytes` of the topics, at least 2KiB. Enables [ordered batches](../brokers/kafka.md#ordered-batches) where the relay may not read that setting. A value that is too high can break order.",
     ),
 ];
 

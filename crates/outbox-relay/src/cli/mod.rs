@@ -1,6 +1,6 @@
 //! The command line: parses arguments, calls the daemon or the admin service, and prints the result.
 //!
-//! See `outbox-relay --help` and `docs/configuration.md`.
+//! See `outbox-relay --help` and `docs/reference/configuration.md`.
 
 mod adopt;
 mod args;

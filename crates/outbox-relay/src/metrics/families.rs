@@ -1,4 +1,4 @@
-//! Metric definitions. The names are a public contract, and `docs/metrics.md` is checked against this list.
+//! Metric definitions. The names are a public contract, and `docs/reference/metrics.md` is checked against this list.
 
 /// The Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

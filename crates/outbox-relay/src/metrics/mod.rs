@@ -9,7 +9,7 @@
 //! # }
 //! ```
 //!
-//! Values are read from atomics, without a registry. `docs/metrics.md` lists all families.
+//! Values are read from atomics, without a registry. `docs/reference/metrics.md` lists all families.
 
 mod families;
 #[cfg(feature = "postgres")]

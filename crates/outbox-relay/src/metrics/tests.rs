@@ -46,7 +46,7 @@ fn metrics_reference_lists_every_family() {
         writeln!(table, "| `{}` | {} | {labels} | {} | {help} |", family.name, family.kind.as_str(), unit(family))
             .unwrap();
     }
-    let (path, page) = file("docs/metrics.md");
+    let (path, page) = file("docs/reference/metrics.md");
     assert!(page.contains(&table), "put this table into {}:\n{table}", path.display());
     assert!(page.contains(&format!("{MAX_EVENT_TYPES} event types")), "the page documents the limit");
 }

@@ -46,14 +46,14 @@ pub(crate) const KEYS: &[Key] = &[
         "ca_file",
         Kind::Path,
         Default::Absent("system CA certificates"),
-        "PEM file of CA certificates for [verifying the server](operations/connections.md#database-tls).",
+        "PEM file of CA certificates for [verifying the server](../operations/connections.md#database-tls).",
     ),
     key(
         DATABASE,
         "password_command",
         Kind::Command,
         Default::Absent("none"),
-        "Program and arguments that print a [short-lived password](operations/connections.md#short-lived-passwords), for every connection string that contains none. No shell is used. As a variable: a JSON array.",
+        "Program and arguments that print a [short-lived password](../operations/connections.md#short-lived-passwords), for every connection string that contains none. No shell is used. As a variable: a JSON array.",
     ),
     key(
         DATABASE,
@@ -144,7 +144,7 @@ pub(crate) const KEYS: &[Key] = &[
         "blame_after",
         Kind::Duration,
         Default::Of(Field::Duration(|c| &mut c.blame_after)),
-        "How long an event may get [ambiguous errors](retries.md#ambiguous-failures), such as HTTP 500, before they use attempts although no other event succeeds, 0s to 365d. Longer outages cause dead letters.",
+        "How long an event may get [ambiguous errors](../concepts/retries.md#ambiguous-failures), such as HTTP 500, before they use attempts although no other event succeeds, 0s to 365d. Longer outages cause dead letters.",
     ),
     key(
         BOTH,

@@ -11,10 +11,16 @@ const HEAD: &str = include_str!("reference_head.md");
 
 const TABLES: &[(&str, &str)] = &[
     ("database", "PostgreSQL connection settings."),
-    ("outboxes", "Serves [many outboxes](outboxes.md) from one process. Set at least one of the first three keys."),
+    (
+        "outboxes",
+        "Serves [many outboxes](../guides/outboxes.md) from one process. Set at least one of the first three keys.",
+    ),
     ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
-    ("history", "Retention of published events in the `history` table. See [history](operations/redrive.md#history)."),
-    ("dead_letters", "Retention of permanently failed events. See [redrive](operations/redrive.md#dead-letters)."),
+    (
+        "history",
+        "Retention of published events in the `history` table. See [history](../operations/redrive.md#history).",
+    ),
+    ("dead_letters", "Retention of permanently failed events. See [redrive](../operations/redrive.md#dead-letters)."),
     ("wal", "The replication connection for change data capture."),
     ("capture", "Change data capture: copies table inserts and logical messages from the WAL into the outbox."),
     ("capture.table", include_str!("reference_capture_table.md").trim_ascii_end()),
@@ -22,7 +28,7 @@ const TABLES: &[(&str, &str)] = &[
     ("log", "Logs are written to stderr. Payloads and credentials are never logged."),
     (
         "traces",
-        "Span export to an [OpenTelemetry collector](operations/monitoring.md#traces) (feature `traces`) over OTLP/HTTP. Disabled unless `endpoint` is set.",
+        "Span export to an [OpenTelemetry collector](../operations/monitoring.md#traces) (feature `traces`) over OTLP/HTTP. Disabled unless `endpoint` is set.",
     ),
     (
         "route",
@@ -34,7 +40,7 @@ const TABLES: &[(&str, &str)] = &[
     ),
     (
         "route.destination",
-        "[Fan-out](routing.md#fan-out): 1 to 16 destinations that each receive all of the route's events. They replace the route's own broker table. Each has a `name` (required, unique in the route, 1 to 63 bytes without control characters) and exactly one of the broker tables below, written as `[route.destination.kafka]`. It may override the route's `format` and `cloudevents_source`.",
+        "[Fan-out](../concepts/routing.md#fan-out): 1 to 16 destinations that each receive all of the route's events. They replace the route's own broker table. Each has a `name` (required, unique in the route, 1 to 63 bytes without control characters) and exactly one of the broker tables below, written as `[route.destination.kafka]`. It may override the route's `format` and `cloudevents_source`.",
     ),
 ];
 
@@ -107,13 +113,13 @@ fn default(key: &Key) -> String {
 
 #[test]
 fn configuration_reference_is_up_to_date() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
     let page = page();
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(path, &page).unwrap();
     }
     let written = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(written == page, "docs/configuration.md is out of date: run this test once with UPDATE_DOCS=1");
+    assert!(written == page, "docs/reference/configuration.md is out of date: run this test once with UPDATE_DOCS=1");
 }
 
 #[test]

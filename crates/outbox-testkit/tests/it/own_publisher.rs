@@ -1,4 +1,4 @@
-//! The example for `docs/implementing-a-publisher.md`: a custom publisher and its conformance test harness.
+//! The example for `docs/guides/implementing-a-publisher.md`: a custom publisher and its conformance test harness.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

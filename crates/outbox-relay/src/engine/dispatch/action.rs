@@ -1,4 +1,4 @@
-//! Maps publish outcomes to actions. `docs/retries.md` describes the same table.
+//! Maps publish outcomes to actions. `docs/concepts/retries.md` describes the same table.
 
 use std::collections::BTreeSet;
 

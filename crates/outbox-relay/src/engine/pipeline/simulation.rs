@@ -88,7 +88,7 @@ struct World {
     store: MemoryStore,
     publisher: Arc<MemoryPublisher>,
     broker: Arc<Mutex<Broker>>,
-    /// How many duplicates the faults so far may cause, according to the table in `docs/guarantees.md`.
+    /// How many duplicates the faults so far may cause, according to the table in `docs/concepts/guarantees.md`.
     allowed_duplicates: Cell<usize>,
     is_faulty: Cell<bool>,
     /// Whether a single seed is being replayed, in which case every command and response is printed.

@@ -20,7 +20,7 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
     let api: Value =
         Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
     // Look up metric names in the documentation. Another test checks that it matches the metrics that the relay serves.
-    let metrics = include_str!("../../../../../docs/metrics.md");
+    let metrics = include_str!("../../../../../docs/reference/metrics.md");
     let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {
             let (command, flags) = rest.split_at(rest.iter().position(|word| *word == ":").unwrap());
