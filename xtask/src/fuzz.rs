@@ -8,9 +8,9 @@ use crate::cargo::{cargo, execute, has_subcommand, root, share_lock};
 const HELP: &str = "usage: cargo xtask fuzz [--minutes N] [TARGET]
 
   --minutes N  duration per target (default 3)
-  TARGET       file name in fuzz/targets, without the extension (default: all targets in turn)
+  TARGET       file name in tests/fuzz/targets, without the extension (default: all targets in turn)
 
-Failing inputs are saved in fuzz/artifacts. Reproduce each in a unit test before fixing it.";
+Failing inputs are saved in tests/fuzz/artifacts. Reproduce each in a unit test before fixing it.";
 
 /// An input that runs for longer than 60 s counts as a failure. The timeout allows for stalls on a loaded machine.
 const INPUT_TIMEOUT: &str = "-timeout=60";
@@ -39,15 +39,15 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     if !has_subcommand("fuzz") {
         return Err("cargo-fuzz is not installed: run `cargo install cargo-fuzz --locked`".to_owned());
     }
-    share_lock("fuzz")?;
+    share_lock("tests/fuzz")?;
     for target in chosen {
         println!("== {target}: {minutes} min");
-        let (found, seeds) = (format!("fuzz/corpus/{target}"), format!("fuzz/seeds/{target}"));
+        let (found, seeds) = (format!("tests/fuzz/corpus/{target}"), format!("tests/fuzz/seeds/{target}"));
         fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't create {found}: {error}"))?;
         // Run without sanitizers: they need a nightly compiler and detect bugs in unsafe code, which this project
         // forbids.
-        let mut fuzz =
-            cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", &target, &found, &seeds, "--", INPUT_TIMEOUT]);
+        let mut fuzz = cargo(&["fuzz", "run", "--fuzz-dir", "tests/fuzz", "--dev", "--sanitizer", "none"]);
+        fuzz.args([&target, &found, &seeds]).args(["--", INPUT_TIMEOUT]);
         execute(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;
     }
     Ok(())
@@ -55,9 +55,9 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
 
 /// Returns the sorted names of the fuzz targets.
 fn targets() -> Outcome<Vec<String>> {
-    let unreadable = |error| format!("can't read fuzz/targets: {error}");
+    let unreadable = |error| format!("can't read tests/fuzz/targets: {error}");
     let mut names = Vec::new();
-    for entry in fs::read_dir(root().join("fuzz/targets")).map_err(unreadable)? {
+    for entry in fs::read_dir(root().join("tests/fuzz/targets")).map_err(unreadable)? {
         let name = entry.map_err(unreadable)?.file_name().to_string_lossy().into_owned();
         names.extend(name.strip_suffix(".rs").map(str::to_owned));
     }

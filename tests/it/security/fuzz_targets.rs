@@ -29,7 +29,7 @@ pub(crate) mod fuzzer {
     pub(crate) use fuzz_target;
 }
 
-/// Includes each file of `fuzz/targets` as a module with a `run` function, and defines a test for it.
+/// Includes each file of `tests/fuzz/targets` as a module with a `run` function, and defines a test for it.
 macro_rules! targets {
     ($($name:ident $file:literal $test:ident)*) => {$(
         #[allow(unused_attributes, reason = "each target starts with `#![no_main]`")]
@@ -44,27 +44,27 @@ macro_rules! targets {
 }
 
 targets! {
-    answer "../../../fuzz/targets/answer.rs" answer_target_survives_mutated_seeds
-    config "../../../fuzz/targets/config.rs" config_target_survives_mutated_seeds
-    lines "../../../fuzz/targets/lines.rs" lines_target_survives_mutated_seeds
-    message "../../../fuzz/targets/message.rs" message_target_survives_mutated_seeds
-    request "../../../fuzz/targets/request.rs" request_target_survives_mutated_seeds
-    topic "../../../fuzz/targets/topic.rs" topic_target_survives_mutated_seeds
-    url "../../../fuzz/targets/url.rs" url_target_survives_mutated_seeds
-    wal_message "../../../fuzz/targets/wal_message.rs" wal_message_target_survives_mutated_seeds
-    wal_stream "../../../fuzz/targets/wal_stream.rs" wal_stream_target_survives_mutated_seeds
+    answer "../../fuzz/targets/answer.rs" answer_target_survives_mutated_seeds
+    config "../../fuzz/targets/config.rs" config_target_survives_mutated_seeds
+    lines "../../fuzz/targets/lines.rs" lines_target_survives_mutated_seeds
+    message "../../fuzz/targets/message.rs" message_target_survives_mutated_seeds
+    request "../../fuzz/targets/request.rs" request_target_survives_mutated_seeds
+    topic "../../fuzz/targets/topic.rs" topic_target_survives_mutated_seeds
+    url "../../fuzz/targets/url.rs" url_target_survives_mutated_seeds
+    wal_message "../../fuzz/targets/wal_message.rs" wal_message_target_survives_mutated_seeds
+    wal_stream "../../fuzz/targets/wal_stream.rs" wal_stream_target_survives_mutated_seeds
 }
 
 #[test]
 fn every_fuzz_target_has_a_test() {
-    let targets = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/targets")).unwrap();
+    let targets = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/targets")).unwrap();
     let names = targets.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let missing: Vec<_> = names.filter(|name| !include_str!("fuzz_targets.rs").contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
 fn try_seeds(target: &str, run: fn(&[u8])) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds").join(target);
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/seeds").join(target);
     let files = fs::read_dir(directory).unwrap();
     let mut seeds: Vec<Vec<u8>> = files.map(|entry| fs::read(entry.unwrap().path()).unwrap()).collect();
     seeds.sort();
@@ -103,7 +103,7 @@ fn mutate(input: &mut Vec<u8>, other: &[u8]) {
 
 fn try_one(run: fn(&[u8]), input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(input))) {
-        eprintln!("add this input to fuzz/seeds: b\"{}\"", input.escape_ascii());
+        eprintln!("add this input to tests/fuzz/seeds: b\"{}\"", input.escape_ascii());
         resume_unwind(panic);
     }
 }

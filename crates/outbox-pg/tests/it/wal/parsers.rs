@@ -7,7 +7,7 @@ use outbox_pg::wal::fuzzing;
 #[test]
 fn corrupted_input_is_rejected_or_decoded_consistently() {
     for (target, check) in [("wal_stream", fuzzing::stream as fn(&[u8])), ("wal_message", fuzzing::message)] {
-        for seed in fs::read_dir(format!("{}/../../fuzz/seeds/{target}", env!("CARGO_MANIFEST_DIR"))).unwrap() {
+        for seed in fs::read_dir(format!("{}/../../tests/fuzz/seeds/{target}", env!("CARGO_MANIFEST_DIR"))).unwrap() {
             let mut input = fs::read(seed.unwrap().path()).unwrap();
             for index in 0..input.len() {
                 input[index] ^= 0x41;
