@@ -25,9 +25,13 @@ mod consuming {}
 #[doc = include_str!("../../docs/guides/testing.md")]
 mod testing {}
 
-#[cfg(all(doctest, feature = "rabbitmq"))]
+#[cfg(all(doctest, feature = "saga", feature = "sns", feature = "webhook"))]
 #[doc = include_str!("../../docs/guides/embedding.md")]
 mod embedding {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/guides/outboxes.md")]
+mod outboxes {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/writing-events.md")]
