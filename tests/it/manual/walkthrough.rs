@@ -27,6 +27,16 @@ const BROKER: &str = r#"broker() {
 }
 "#;
 
+/// Stands in for the quickstart's reader, who has installed the relay and stops `run` once the event has appeared.
+const READER: &str = r#"outbox-relay() {
+    [ "$1" = run ] || { "$BUILT" "$@"; return; }
+    "$BUILT" "$@" 2>relay.log &
+    echo $! >relay.pid
+    until grep -qs order.placed events.jsonl; do sleep 0.1; done
+    kill $!
+    wait $!
+}"#;
+
 /// A shell block and its documented output.
 #[derive(Debug, PartialEq, Eq)]
 struct Step<'a> {
@@ -209,13 +219,12 @@ async fn walkthrough_commands_print_documented_output() {
 async fn getting_started_commands_print_documented_output() {
     let relay = binary();
     let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
-    let page = page("start/getting-started.md");
-    let steps = steps(&page);
+    let page = page("start/getting-started.md").replace("postgres://postgres@localhost/app", &server.url());
+    let mut steps = steps(&page);
+    steps.insert(0, Step { shell: READER, prints: None });
     within(seconds(60), async {
-        let url = server.url();
-        let database = url.strip_prefix("postgres://postgres@").unwrap();
         let variables =
-            [("BUILT", relay.to_str().unwrap()), ("DATABASE", database), ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0")];
+            [("BUILT", relay.to_str().unwrap()), ("PSQLRC", "/dev/null"), ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0")];
         let mut shell = Session::begin(&steps, &server, &variables);
         until(seconds(50), "the script exits", || std::future::ready(shell.watch())).await;
         shell.judge(&steps);
