@@ -18,9 +18,8 @@ use crate::fixtures::deadline::{seconds, within};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// The pages that embed the example programs.
-const PAGES: [&str; 2] =
-    [include_str!("../../../docs/guides/producers.md"), include_str!("../../../docs/guides/writing-events.md")];
+/// The page that links to each example program and embeds the Python one.
+const PAGE: &str = include_str!("../../../docs/guides/producers.md");
 
 /// Selects the rows without their generated columns. JSON is normalized, because whitespace differs between languages.
 const EVENTS: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at}'::text[])::text FROM outbox.events AS e";
@@ -155,6 +154,8 @@ fn manual_embeds_current_producer_examples() {
     for entry in fs::read_dir(file("")).unwrap() {
         let path = entry.unwrap().path();
         let block = format!("\n{}```\n", fs::read_to_string(&path).unwrap());
-        assert!(PAGES.iter().any(|page| page.contains(&block)), "no page shows {}", path.display());
+        let name = path.file_name().unwrap().to_str().unwrap();
+        assert!(PAGE.contains(&format!("/examples/producers/{name})")), "the page does not link to {name}");
+        assert!(name != "producer.py" || PAGE.contains(&block), "the page's copy of {name} is out of date");
     }
 }
