@@ -225,7 +225,7 @@ fn start_rabbitmq() -> Outcome<Started> {
 
 fn rabbitmq_versions() -> outbox_services::Result<Vec<ServerVersion>> {
     let version = unless_external(&rabbitmq::Binaries::find()?.version(), &[rabbitmq::URL_VARIABLE]);
-    Ok(vec![ServerVersion { product: "RabbitMQ", version, used_for: "`rabbitmq` columns, cluster run" }])
+    Ok(vec![ServerVersion { product: "RabbitMQ", version, used_for: "`rabbitmq` variants, cluster run" }])
 }
 
 fn start_nats() -> Outcome<Started> {
@@ -247,8 +247,8 @@ fn nats_versions() -> outbox_services::Result<Vec<ServerVersion>> {
     let new = unless_external(&nats::Binary::find(nats::Version::New)?.version, &[nats::URL_VARIABLE]);
     let old = nats::Binary::find(nats::Version::Old)?.version;
     Ok(vec![
-        ServerVersion { product: "NATS", version: new, used_for: "`nats new server` column, cluster run" },
-        ServerVersion { product: "NATS", version: old, used_for: "`nats old server` column" },
+        ServerVersion { product: "NATS", version: new, used_for: "`nats new server` variant, cluster run" },
+        ServerVersion { product: "NATS", version: old, used_for: "`nats old server` variant" },
     ])
 }
 
@@ -266,7 +266,7 @@ fn install_sqs(emulator: Emulator) -> Outcome {
 
 fn sqs_versions() -> outbox_services::Result<Vec<ServerVersion>> {
     let fauxqs = unless_external(Emulator::Fauxqs.version(), &[sqs::URL_VARIABLE]);
-    Ok(vec![ServerVersion { product: "fauxqs (SQS emulator)", version: fauxqs, used_for: "`sqs` columns" }])
+    Ok(vec![ServerVersion { product: "fauxqs (SQS emulator)", version: fauxqs, used_for: "`sqs` variants" }])
 }
 
 fn sns_versions() -> outbox_services::Result<Vec<ServerVersion>> {
@@ -274,7 +274,7 @@ fn sns_versions() -> outbox_services::Result<Vec<ServerVersion>> {
     Ok(vec![ServerVersion {
         product: "MiniStack (SQS emulator)",
         version,
-        used_for: "`sns` columns, SQS restart tests",
+        used_for: "`sns` variants, SQS restart tests",
     }])
 }
 
@@ -292,7 +292,7 @@ fn install_kafka() -> Outcome {
 
 fn kafka_versions() -> outbox_services::Result<Vec<ServerVersion>> {
     let version = unless_external(kafka::VERSION, &[kafka::URL_VARIABLE, kafka::HOME_VARIABLE]);
-    Ok(vec![ServerVersion { product: "Apache Kafka", version, used_for: "`kafka` columns, cluster run" }])
+    Ok(vec![ServerVersion { product: "Apache Kafka", version, used_for: "`kafka` variants, cluster run" }])
 }
 
 fn start_redis() -> Outcome<Started> {
@@ -309,7 +309,7 @@ fn install_redis() -> Outcome {
 
 fn redis_versions() -> outbox_services::Result<Vec<ServerVersion>> {
     let version = unless_external(&redis::Binary::find()?.version, &[redis::URL_VARIABLE]);
-    Ok(vec![ServerVersion { product: "Valkey", version, used_for: "`redis` columns" }])
+    Ok(vec![ServerVersion { product: "Valkey", version, used_for: "`redis` variants" }])
 }
 
 /// Returns the installed version, or a placeholder if one of the variables in `overrides` selects another server.

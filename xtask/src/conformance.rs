@@ -32,7 +32,7 @@ Every publisher runs the checks in `outbox_testkit::publisher_suite` against the
 
 const SUBSTITUTES: &str = "
 `full_topic_does_not_affect_other_topics` uses a stub for SNS and SQS, the fake cluster of the krafka client for Kafka,
-and a classic queue in both RabbitMQ columns. The `fan out` column combines in-memory publishers.
+and a classic queue in both RabbitMQ variants. The `fan out` variant combines in-memory publishers.
 ";
 
 const CLUSTERS: &str = "
@@ -141,37 +141,42 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
     Ok(lines)
 }
 
-/// Renders the results as a Markdown table with footnotes.
+/// Renders each check's exceptions as a Markdown table with footnotes.
 fn table(lines: &BTreeSet<Line<'_>>) -> String {
     if lines.is_empty() {
         return String::new();
     }
     let columns: BTreeSet<&str> = lines.iter().map(|line| line.column.as_str()).collect();
+    let checks: BTreeSet<&str> = lines.iter().map(|line| line.check).collect();
+    let variants = Vec::from_iter(columns.iter().copied()).join(", ");
+    let mut text = format!("Variants: {variants}.\n\n");
+    text.push_str("Every variant passes every check, with these exceptions:\n\n| Check | Exceptions |\n|---|---|\n");
     let mut notes: Vec<&str> = Vec::new();
-    let mut rows: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
-    for line in lines {
-        let mut cell = if line.passed { "yes" } else { "-" }.to_owned();
-        if !line.remarks.is_empty() {
-            let at = notes.iter().position(|note| *note == line.remarks).unwrap_or_else(|| {
-                notes.push(line.remarks);
-                notes.len() - 1
-            });
-            cell.push_str(&format!(" ({})", at + 1));
+    for check in checks {
+        let mut exceptions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for &column in &columns {
+            let result = match lines.iter().find(|line| line.check == check && line.column == column) {
+                None => "not run".to_owned(),
+                Some(line) if line.remarks.is_empty() && line.passed => continue,
+                Some(line) if line.remarks.is_empty() => "not applicable".to_owned(),
+                Some(line) => {
+                    let at = notes.iter().position(|note| *note == line.remarks).unwrap_or_else(|| {
+                        notes.push(line.remarks);
+                        notes.len() - 1
+                    });
+                    let result = if line.passed { "passed in part" } else { "not applicable" };
+                    format!("{result} ({})", at + 1)
+                }
+            };
+            exceptions.entry(result).or_default().push(column);
         }
-        rows.entry(line.check).or_default().insert(&line.column, cell);
-    }
-    let cells = rows.iter().map(|(check, row)| {
-        // The cell is empty if the check did not run for that variant.
-        let cells = columns.iter().map(|column| row.get(column).map_or("", String::as_str));
-        std::iter::once(*check).chain(cells).collect::<Vec<_>>()
-    });
-    let head = std::iter::once("check").chain(columns.iter().copied()).collect();
-    let mut text = aligned(&std::iter::once(head).chain(cells).collect::<Vec<_>>());
-    text.push_str(
-        "\n`yes`: passed. `-`: not applicable; the publisher or its test harness does not claim the capability.\n\n",
-    );
-    for (at, note) in notes.iter().enumerate() {
+        let cells = exceptions.iter().map(|(result, variants)| format!("{}: {result}", variants.join(", ")));
+        let cell = if exceptions.is_empty() { "none".to_owned() } else { Vec::from_iter(cells).join("; ") };
         // Writing to a String can't fail.
+        let _ = writeln!(text, "| {check} | {cell} |");
+    }
+    text.push_str("\nA check is skipped in whole or in part if the publisher or its harness lacks a capability:\n\n");
+    for (at, note) in notes.iter().enumerate() {
         let _ = writeln!(text, "{}. Not claimed: {note}.", at + 1);
     }
     text
@@ -232,12 +237,16 @@ mod tests {
             check\toutbox-nats\tnew_server\ta\tpassed\t\n\
             check\toutbox-testkit\tcapable\ta\tpassed\t\n";
         let expected = "\
-| check | nats new server | sqs fifo (emulator) | sqs standard (emulator) | stdout |
-|-------|-----------------|---------------------|-------------------------|--------|
-| a     | yes             |                     |                         | - (1)  |
-| b     |                 | yes                 | yes (2)                 | - (1)  |
+Variants: nats new server, sqs fifo (emulator), sqs standard (emulator), stdout.
 
-`yes`: passed. `-`: not applicable; the publisher or its test harness does not claim the capability.
+Every variant passes every check, with these exceptions:
+
+| Check | Exceptions |
+|---|---|
+| a | stdout: not applicable (1); sqs fifo (emulator), sqs standard (emulator): not run |
+| b | stdout: not applicable (1); nats new server: not run; sqs standard (emulator): passed in part (2) |
+
+A check is skipped in whole or in part if the publisher or its harness lacks a capability:
 
 1. Not claimed: faults.
 2. Not claimed: faults; a part.
