@@ -114,7 +114,8 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             _ if self.admission.is_retired(names) => (ErrorKind::Rejected, "the event's handler is retired"),
             Some(known) if known.is_live => (
                 ErrorKind::Misconfigured,
-                "waiting for a version of the consumer that has the handler; finish the deploy",
+                "waiting for a version of the consumer that has the handler; finish the deploy, or after a \
+                 rollback, wait until `with_handler_wait` has passed",
             ),
             Some(_) => (
                 ErrorKind::Rejected,

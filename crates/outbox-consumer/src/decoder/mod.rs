@@ -15,6 +15,8 @@ use outbox_relay::HandlerError;
 use self::cloudevent::CloudEvent;
 use self::message::Message;
 
+const NEEDS_MAPPING: &str = "; other producers' messages need `with_mapping`";
+
 /// Stands for the aggregate type of a CloudEvent that has none and that no handler matches.
 const ANY_AGGREGATE: &str = "*";
 
@@ -69,6 +71,7 @@ impl Decoder {
         };
         let Some(mapping) = &self.mapping else { return Err(reason) };
         let mapped = catch_unwind(AssertUnwindSafe(|| mapping(&message))).unwrap_or_else(|_| Err("it panicked".into()));
+        let reason = reason.trim_end_matches(NEEDS_MAPPING);
         let mapped = mapped.map_err(|error| format!("the mapping failed: {error} (without it, {reason})"))?;
         Ok(mapped.map(|event| Received::new(event.event_id().unwrap_or_else(|| message.id()), event)))
     }
@@ -97,7 +100,7 @@ fn foreign<'a>(
         }
         (Some(_), _) => Err(likely("cloudevents")),
         (None, _) if message.header("event-id").is_none() => {
-            Err(format!("{reason}; other producers' messages need `with_mapping`"))
+            Err(format!("{reason}{NEEDS_MAPPING}"))
         }
         (None, Format::Plain) => Err(reason.to_owned()),
         (None, _) => Err(likely("plain")),
