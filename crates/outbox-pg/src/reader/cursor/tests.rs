@@ -158,11 +158,11 @@ impl Schedule {
 
     fn run(mut self) -> Violations {
         for _ in 0..60 + self.random.below(140) {
-            match self.random.below(22) {
+            match self.random.below(20) {
                 0..=10 => self.produce(),
                 11..=15 => self.relay(),
-                16..=18 => self.change_owner(),
-                19 => self.sweep(),
+                16 => self.change_owner(),
+                17 => self.sweep(),
                 _ => self.settle(),
             }
             let milliseconds = self.random.pick(&[1, 20, 20, 700]);
@@ -458,5 +458,28 @@ fn random_schedules_detect_each_injected_reader_defect() {
     assert!(runs(Variant::ReleasesUndrained).any(|violations| violations.duplicated > 0));
     assert!(runs(Variant::AcceptsStaleRows).any(|violations| violations.duplicated > 0));
     assert!(runs(Variant::KeepsReleasedIds).any(|violations| violations.lost > 0));
-    assert!(runs(Variant::KeepsSpillsOnGain).any(|violations| violations.reordered > 0));
+}
+
+/// Random schedules rarely release and regain a bucket during one refill, so these start in that state.
+#[test]
+fn spilled_events_must_be_forgotten_when_a_bucket_is_regained_during_their_refill() {
+    let reordered = |variant| {
+        let run = |seed| {
+            let new = Schedule::new(seed, variant, Instant::now());
+            let mut schedule = Schedule { single_relay: false, routes: 1, aggregates: 1, limit: 1, ..new };
+            while schedule.transactions_left > 0 || schedule.producers.iter().any(Option::is_some) {
+                schedule.produce();
+            }
+            let table = schedule.server.table.clone();
+            schedule.update_lane_buckets();
+            schedule.spilled.insert(0, (1, schedule.server.sequence));
+            schedule.change_owner();
+            schedule.keys(&table, 0);
+            schedule.change_owner();
+            schedule.run().reordered
+        };
+        (0..200).map(run).sum::<usize>()
+    };
+    assert_eq!(reordered(Variant::Correct), 0);
+    assert!(reordered(Variant::KeepsSpillsOnGain) > 0);
 }
