@@ -24,7 +24,7 @@ const PING_AFTER_IDLE: Duration = Duration::from_secs(1);
 /// The timeout for pinging or closing an idle connection.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection is closed once it has read this many outboxes. Its backend keeps the plans and catalog entries of each.
+/// A connection serves at most this many outboxes. Its backend keeps the plans and catalog entries of each.
 const MAX_SCHEMAS: usize = 100;
 
 /// An open connection and its metadata.
@@ -35,8 +35,8 @@ pub(crate) struct Open {
     pub(crate) connected_at: Instant,
     /// The process ID of the backend that answered the last read.
     pub(crate) backend: Option<i32>,
-    /// The outboxes that the connection has read.
-    pub(crate) schemas: HashSet<SchemaName>,
+    /// The outboxes that the connection has served.
+    schemas: HashSet<SchemaName>,
     /// The names of the statements that it has prepared.
     pub(crate) prepared: HashSet<String>,
 }
@@ -86,7 +86,7 @@ impl Cache {
 
     /// Makes room for a connection that the caller opens itself.
     pub(crate) async fn reserve(self: &Arc<Self>) -> Slot {
-        self.claim(None).await.1
+        self.claim(None, None).await.1
     }
 
     /// Closes the connections that have been idle for `age`.
@@ -94,12 +94,17 @@ impl Cache {
         self.state().idle.retain(|idle| idle.since.elapsed() < age);
     }
 
-    /// Takes the most recently used connection to `server`, or else makes room for a new one.
-    async fn claim(self: &Arc<Self>, server: Option<u64>) -> (Option<Idle>, Slot) {
+    /// Takes a connection to `server`, preferring one that has served `schema` and then the most recently used. Otherwise
+    /// makes room for a new one.
+    async fn claim(self: &Arc<Self>, server: Option<u64>, schema: Option<&SchemaName>) -> (Option<Idle>, Slot) {
         let (found, evicted) = {
             let mut state = self.state();
             state.in_use += 1;
-            let at = state.idle.iter().rposition(|idle| Some(idle.server) == server);
+            let find = |fits: &dyn Fn(&HashSet<SchemaName>) -> bool| {
+                state.idle.iter().rposition(|idle| Some(idle.server) == server && fits(&idle.open.schemas))
+            };
+            let at = find(&|served| schema.is_none_or(|schema| served.contains(schema)))
+                .or_else(|| find(&|served| served.len() < MAX_SCHEMAS));
             let found = at.and_then(|at| state.idle.remove(at));
             let is_full = found.is_none() && state.in_use + state.idle.len() > self.limit;
             (found, if is_full { state.idle.pop_front() } else { None })
@@ -141,12 +146,13 @@ impl Server {
     }
 
     /// Returns an idle connection that responds, or else a new one. Cancel safe.
-    pub(crate) async fn checkout(&self) -> Result<(Open, Slot), StoreError> {
-        let (idle, slot) = self.cache.claim(Some(self.id)).await;
+    pub(crate) async fn checkout(&self, schema: Option<&SchemaName>) -> Result<(Open, Slot), StoreError> {
+        let (idle, slot) = self.cache.claim(Some(self.id), schema).await;
         if let Some(Idle { since, mut open, .. }) = idle {
             if since.elapsed() < PING_AFTER_IDLE
                 || matches!(timeout(PING_TIMEOUT, open.connection.ping()).await, Ok(Ok(())))
             {
+                open.schemas.extend(schema.cloned());
                 return Ok((open, slot));
             }
             // The other connections have been idle even longer, so they are probably closed too.
@@ -157,15 +163,13 @@ impl Server {
             StoreError::new(StoreErrorKind::Unavailable, detail)
         };
         let connection = timeout(CONNECT_DEADLINE, self.connect()).await.map_err(timed_out)??;
-        let (schemas, prepared) = (HashSet::new(), HashSet::new());
+        let (schemas, prepared) = (schema.into_iter().cloned().collect(), HashSet::new());
         Ok((Open { connection, connected_at: Instant::now(), backend: None, schemas, prepared }, slot))
     }
 
     /// Keeps a connection for reuse. It must not be in a transaction.
     pub(crate) fn keep(&self, open: Open) {
-        if open.schemas.len() < MAX_SCHEMAS {
-            self.cache.state().idle.push_back(Idle { server: self.id, since: Instant::now(), open });
-        }
+        self.cache.state().idle.push_back(Idle { server: self.id, since: Instant::now(), open });
     }
 
     pub(crate) fn discard_idle(&self) {

@@ -1,5 +1,6 @@
 //! Database access shared by all other modules: configuration, connections, timeouts and error classification.
 
+pub(crate) mod allowance;
 pub(crate) mod cache;
 pub(crate) mod config;
 pub(crate) mod connect;

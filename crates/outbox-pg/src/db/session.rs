@@ -10,9 +10,10 @@ use std::time::Duration;
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::{PgArguments, PgConnection, PgRow};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, FromRow, Postgres, Transaction};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
+use crate::db::allowance::{Allowance, Borrowed};
 use crate::db::cache::{Cache, Open, Server, Slot};
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
@@ -41,21 +42,6 @@ pub(crate) struct Pool {
     shared: Semaphore,
     /// Set if the store shares a connection budget with other outboxes.
     allowance: Option<Allowance>,
-}
-
-/// One outbox's part of a connection budget: one connection of its own, and the spare ones that all outboxes borrow. An
-/// outbox whose calls hang can use up the spare connections, but never another outbox's own.
-#[derive(Debug)]
-pub(crate) struct Allowance {
-    own: Semaphore,
-    spare: Arc<Semaphore>,
-    _reserved: OwnedSemaphorePermit,
-}
-
-impl Allowance {
-    pub(crate) const fn new(reserved: OwnedSemaphorePermit, spare: Arc<Semaphore>) -> Self {
-        Self { own: Semaphore::const_new(1), spare, _reserved: reserved }
-    }
 }
 
 impl Pool {
@@ -176,13 +162,18 @@ impl Sessions {
         deadline: Duration,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, StoreError> {
+        let record = |has_failed| self.pool.allowance.iter().for_each(|allowance| allowance.record(has_failed));
         let error = match timeout(deadline, call).await {
-            Ok(Ok(value)) => return Ok(value),
+            Ok(Ok(value)) => {
+                record(false);
+                return Ok(value);
+            }
             Ok(Err(CallError::Sql(error))) => store_error(operation, error),
             Ok(Err(CallError::Store(error))) => error,
             Err(_) => unavailable(format!("{operation}: no response from the database within {deadline:?}")),
         };
         if error.kind() == StoreErrorKind::Unavailable {
+            record(true);
             // The idle connections lead to the same server, so they are probably broken too.
             self.pool.server.discard_idle();
         }
@@ -204,10 +195,10 @@ impl Sessions {
             Purpose::Work => either(&self.own, &self.pool.shared).await?,
         };
         let budget = match &self.pool.allowance {
-            Some(allowance) => Some(either(&allowance.own, &allowance.spare).await?),
+            Some(allowance) => Some(allowance.borrow(purpose == Purpose::Ownership).await),
             None => None,
         };
-        let (open, slot) = self.pool.server.checkout().await?;
+        let (open, slot) = self.pool.server.checkout(Some(&self.pool.schema)).await?;
         Ok(Session { open, pool: &self.pool, _slot: slot, _permits: (quota, budget) })
     }
 }
@@ -219,7 +210,7 @@ pub(crate) struct Session<'a> {
     open: Open,
     pool: &'a Pool,
     _slot: Slot,
-    _permits: (SemaphorePermit<'a>, Option<SemaphorePermit<'a>>),
+    _permits: (SemaphorePermit<'a>, Option<Borrowed<'a>>),
 }
 
 impl Session<'_> {
@@ -265,9 +256,6 @@ impl Session<'_> {
 
     /// Records the backend that answered a read. A change of backend reveals a transaction pooler.
     pub(crate) fn met(&mut self, pid: i32) {
-        if !self.open.schemas.contains(&self.pool.schema) {
-            self.open.schemas.insert(self.pool.schema.clone());
-        }
         if self.open.backend.replace(pid).is_some_and(|before| before != pid) {
             self.found_pooled();
         }

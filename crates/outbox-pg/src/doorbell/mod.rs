@@ -86,7 +86,7 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use self::listener::RELEASE_PAYLOAD;
 use self::listener::{ListenError, Listener};
-use self::notify_rate::NotifyRate;
+pub(crate) use self::notify_rate::NotifyRate;
 use self::routes::{RouteWakeup, Routes};
 use self::state::{Holder, Input, LockResult, State};
 use crate::db::config::PgConfig;

@@ -27,7 +27,7 @@ const HISTORY_WEIGHT: u32 = 7;
 
 /// An exponential moving average of the interval between commit notifications, measured while a relay holds the lock.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct NotifyRate {
+pub(crate) struct NotifyRate {
     average: Duration,
     /// When the relay began waiting for the next commit notification, or `None` while it is awake.
     quiet_since: Option<Instant>,
@@ -44,17 +44,17 @@ impl Default for NotifyRate {
 
 impl NotifyRate {
     /// Starts timing the wait for the next notification, unless already timing. Called when commits begin to notify.
-    pub(super) fn start_measuring(&mut self, now: Instant) {
+    pub(crate) fn start_measuring(&mut self, now: Instant) {
         self.quiet_since.get_or_insert(now);
     }
 
     /// Abandons the timing of the wait for the next notification. Called when the relay wakes and stops tracking them.
-    pub(super) fn stop_measuring(&mut self) {
+    pub(crate) fn stop_measuring(&mut self) {
         (self.quiet_since, self.notifications) = (None, 0);
     }
 
     /// Records a commit notification that makes `routes` routes read.
-    pub(super) fn record_notification(&mut self, now: Instant, routes: u32) {
+    pub(crate) fn record_notification(&mut self, now: Instant, routes: u32) {
         if let Some(since) = self.quiet_since.replace(now) {
             let quiet = ((now - since) / routes.max(1)).min(MAX_INTERVAL);
             self.average = (self.average * HISTORY_WEIGHT + quiet) / (HISTORY_WEIGHT + 1);
@@ -64,7 +64,7 @@ impl NotifyRate {
 
     /// Records that a lock attempt failed because a producer held the doorbell lock. This suggests frequent commits, so
     /// it enters the average as an interval of zero.
-    pub(super) fn record_lock_conflict(&mut self) {
+    pub(crate) fn record_lock_conflict(&mut self) {
         self.average = self.average * HISTORY_WEIGHT / (HISTORY_WEIGHT + 1);
     }
 
@@ -72,21 +72,21 @@ impl NotifyRate {
     ///
     /// The server serializes those commits. If each is slow, for example with a distant synchronous standby, the
     /// notification rate stays low however many producers are waiting.
-    pub(super) fn is_contention_check_due(self, now: Instant) -> bool {
+    pub(crate) fn is_contention_check_due(self, now: Instant) -> bool {
         self.is_low() && self.notifications % CONTENTION_CHECK_PERIOD == 1 && self.next_check.is_none_or(|at| at <= now)
     }
 
     /// Records a check that found no contention.
-    pub(super) fn record_check(&mut self, started: Instant, now: Instant) {
+    pub(crate) fn record_check(&mut self, started: Instant, now: Instant) {
         self.next_check = Some(now + ((now - started) * CHECK_PAUSE_FACTOR).min(MAX_CHECK_PAUSE));
     }
 
     /// Marks the commit rate as high, regardless of the measured intervals.
-    pub(super) const fn record_contention(&mut self) {
+    pub(crate) const fn record_contention(&mut self) {
         self.average = Duration::ZERO;
     }
 
-    pub(super) fn is_low(self) -> bool {
+    pub(crate) fn is_low(self) -> bool {
         self.average >= LOW_RATE_INTERVAL
     }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use outbox_core::ConfigError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::db::allowance::Lender;
 use crate::db::cache::{Cache, Slot};
-use crate::db::session::Allowance;
 
-/// The valid sizes. The smallest gives each use two connections, and turns twice that.
+/// The valid sizes. The smallest gives each use two connections, and work twice that.
 const SIZES: RangeInclusive<u32> = 8..=1_000;
 
 /// How long an idle connection is kept.
@@ -21,23 +21,26 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// | Part | Share | Use |
 /// |---|---|---|
 /// | Short | A fifth, at least 2 | Discovery and polling. Databases that failed last time get half of them at most |
-/// | Spare | A sixth, at least 2 | Borrowed by turns, retention and the admin API |
-/// | Long | The rest | One per turn, and one per database that is listened to, up to half of them |
+/// | Spare | A sixth, at least 2 | Lease renewals, retention and the admin API |
+/// | Work | The rest | Borrowed for each call of a relay. Up to half of them each listen to one database. A quarter are kept for the first call of each database |
 #[derive(Debug, Clone)]
 pub struct Budget {
     size: usize,
-    long_size: usize,
+    max_turns: usize,
     pub(super) cache: Arc<Cache>,
     short: Arc<Semaphore>,
     failing: Arc<Semaphore>,
-    spare: Arc<Semaphore>,
-    long: Arc<Semaphore>,
     listeners: Arc<Semaphore>,
+    turns: Arc<Semaphore>,
+    pub(super) lender: Arc<Lender>,
+    /// Each route that polls holds a clone, so the reference count paces them.
+    pub(super) pollers: Arc<()>,
 }
 
-/// The right to run a relay on one outbox. It includes one connection.
+/// One of a limited number of relays, for a caller that rations them. [`Database::shared_store`](super::Database::shared_store)
+/// needs none.
 #[derive(Debug)]
-pub struct Turn(pub(super) Allowance);
+pub struct Turn(pub(super) OwnedSemaphorePermit);
 
 /// Room for one connection that the holder opens itself. Drop it after the connection.
 #[derive(Debug)]
@@ -46,8 +49,8 @@ pub struct Reservation {
     _permits: Permits,
 }
 
-/// A permit of one part of the budget, and one of the limit within that part if it applies.
-pub(super) type Permits = (Option<OwnedSemaphorePermit>, Option<OwnedSemaphorePermit>);
+/// A permit of one part of the budget, and one of each limit within that part that applies.
+pub(super) type Permits = [Option<OwnedSemaphorePermit>; 3];
 
 impl Budget {
     /// Creates a budget of 8 to 1,000 connections.
@@ -61,10 +64,12 @@ impl Budget {
         }
         let size = max_connections as usize;
         let (short, spare) = ((size / 5).max(2), (size / 6).max(2));
-        let long_size = size - short - spare;
-        let [short, failing, spare, long, listeners] =
-            [short, short / 2, spare, long_size, long_size / 2].map(|permits| Arc::new(Semaphore::new(permits)));
-        Ok(Self { size, long_size, cache: Cache::new(size), short, failing, spare, long, listeners })
+        let max_turns = size - short - spare;
+        let [short, failing, spare, work, extra, listeners, turns] =
+            [short, short / 2, spare, max_turns, max_turns - max_turns / 4, max_turns / 2, max_turns]
+                .map(|permits| Arc::new(Semaphore::new(permits)));
+        let (cache, lender) = (Cache::new(size), Arc::new(Lender { work, extra, spare }));
+        Ok(Self { size, max_turns, cache, short, failing, listeners, turns, lender, pollers: Arc::default() })
     }
 
     /// Returns the limit.
@@ -79,22 +84,21 @@ impl Budget {
         self.cache.usage()
     }
 
-    /// Returns how many turns can run at once, beside the listening connections that are open now.
+    /// Returns how many [`Turn`]s can exist at once: one per work connection.
     #[must_use]
-    pub fn max_turns(&self) -> usize {
-        self.long_size - (self.long_size / 2 - self.listeners.available_permits())
+    pub const fn max_turns(&self) -> usize {
+        self.max_turns
     }
 
-    /// Starts a turn if a connection is free for it.
+    /// Takes a turn if one is free.
     #[must_use]
     pub fn try_turn(&self) -> Option<Turn> {
-        let reserved = Arc::clone(&self.long).try_acquire_owned().ok()?;
-        Some(Turn(Allowance::new(reserved, Arc::clone(&self.spare))))
+        Some(Turn(Arc::clone(&self.turns).try_acquire_owned().ok()?))
     }
 
     /// Waits for a spare connection. Cancel safe.
     pub async fn reserve(&self) -> Reservation {
-        self.reservation((acquire(&self.spare).await, None)).await
+        self.reservation([acquire(&self.lender.spare).await, None, None]).await
     }
 
     /// Closes the connections that have been idle for 30 s. Call it periodically.
@@ -105,13 +109,14 @@ impl Budget {
     /// Waits for the right to use a short connection.
     pub(super) async fn short(&self, has_failed: bool) -> Permits {
         let failing = if has_failed { acquire(&self.failing).await } else { None };
-        (acquire(&self.short).await, failing)
+        [acquire(&self.short).await, failing, None]
     }
 
     /// Takes the right to keep a listening connection, if one is free.
     pub(super) fn try_listener(&self) -> Option<Permits> {
-        let listener = Arc::clone(&self.listeners).try_acquire_owned().ok()?;
-        Some((Some(Arc::clone(&self.long).try_acquire_owned().ok()?), Some(listener)))
+        let permits = [&self.listeners, &self.lender.extra, &self.lender.work]
+            .map(|semaphore| Arc::clone(semaphore).try_acquire_owned().ok());
+        permits.iter().all(Option::is_some).then_some(permits)
     }
 
     pub(super) async fn reservation(&self, permits: Permits) -> Reservation {
@@ -129,15 +134,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_add_up_to_the_limit_and_listeners_leave_half_of_the_turns() {
+    fn parts_add_up_to_the_limit_and_listeners_leave_half_of_the_work_connections() {
         for size in SIZES {
             let budget = Budget::new(size).unwrap();
-            let parts = [&budget.short, &budget.spare, &budget.long].map(|part| part.available_permits());
+            let parts = [&budget.short, &budget.lender.spare, &budget.lender.work].map(|part| part.available_permits());
             assert_eq!(parts.iter().sum::<usize>(), budget.size());
             let listeners: Vec<_> = std::iter::from_fn(|| budget.try_listener()).collect();
             let turns: Vec<_> = std::iter::from_fn(|| budget.try_turn()).collect();
             assert_eq!(turns.len(), budget.max_turns());
-            assert!(turns.len() >= listeners.len() && listeners.len() >= 2, "{size}");
+            let [work, extra] = [&budget.lender.work, &budget.lender.extra].map(|part| part.available_permits());
+            assert!(work >= listeners.len() && listeners.len() >= 2 && (1..work).contains(&extra), "{size}");
         }
         assert_eq!(Budget::new(7).unwrap_err().to_string(), "max_connections: must be 8 to 1000, got 7");
     }

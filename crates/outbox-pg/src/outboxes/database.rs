@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ConfigError, SecretSource, StoreError, StoreErrorKind};
-use sqlx::PgConnection;
+use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::time::timeout;
 
 use super::budget::{Budget, Turn};
+use crate::db::allowance::{Allowance, DatabaseShare};
 use crate::db::cache::Server;
-use crate::db::session::Pool;
+use crate::db::error::store_error;
+use crate::db::session::{self, Pool};
 use crate::{PgConfig, PgStore, SchemaName};
 
 /// The timeout for connecting to a database that has not failed yet. It is short because the attempt delays the
@@ -22,6 +24,7 @@ pub struct Database {
     pub(super) config: Arc<PgConfig>,
     pub(super) budget: Budget,
     server: Arc<Server>,
+    share: Arc<DatabaseShare>,
 }
 
 impl Database {
@@ -34,7 +37,8 @@ impl Database {
         config.max_connections = None;
         config.listen_options()?;
         let server = Server::new(config.validated_connector()?, &budget.cache);
-        Ok(Self { config: Arc::new(config), budget: budget.clone(), server })
+        let share = DatabaseShare::new(Arc::clone(&budget.lender));
+        Ok(Self { config: Arc::new(config), budget: budget.clone(), server, share })
     }
 
     /// Returns a value that is equal for two configurations if they connect in the same way. It contains the connection
@@ -55,11 +59,34 @@ impl Database {
         PgConfig::clone(&self.config).with_schema(schema.clone())
     }
 
-    /// Creates the store for one turn of an outbox. The turn ends when the store and its lanes are dropped.
+    /// Creates the store of one outbox. It borrows a connection from the budget for each call.
+    #[must_use]
+    pub fn shared_store(&self, schema: &SchemaName, relay_name: &str) -> PgStore {
+        self.store_with(Allowance::new(Arc::clone(&self.share)), schema, relay_name)
+    }
+
+    /// Like [`shared_store`](Self::shared_store), and holds a turn until the store and its lanes are dropped.
     #[must_use]
     pub fn store(&self, schema: &SchemaName, turn: Turn, relay_name: &str) -> PgStore {
-        let pool = Pool::within(turn.0, Arc::clone(&self.server), schema.clone());
+        self.store_with(Allowance::new(Arc::clone(&self.share)).holding(turn.0), schema, relay_name)
+    }
+
+    fn store_with(&self, allowance: Allowance, schema: &SchemaName, relay_name: &str) -> PgStore {
+        let pool = Pool::within(allowance, Arc::clone(&self.server), schema.clone());
         PgStore::with_pool(pool, &self.config(schema), relay_name.to_owned())
+    }
+
+    /// Returns whether an operator has paused a route of one outbox.
+    ///
+    /// # Errors
+    /// Fails if the outbox cannot be read within 2 s.
+    pub async fn is_paused(&self, schema: &SchemaName, route: &str) -> Result<bool, StoreError> {
+        let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/route_is_paused.sql")))).bind(route);
+        let call = async move |connection: &mut PgConnection| {
+            let row = session::fetch_one::<(bool,)>(connection, query).await;
+            row.map(|(is_paused,)| is_paused).map_err(|error| store_error("reading paused routes", error))
+        };
+        self.call(false, FIRST_CONNECT_TIMEOUT, call).await
     }
 
     /// Closes the idle connections gracefully.
@@ -75,7 +102,7 @@ impl Database {
         call: impl AsyncFnOnce(&mut PgConnection) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let _permits = self.budget.short(has_failed).await;
-        let checkout = Box::pin(self.server.checkout());
+        let checkout = Box::pin(self.server.checkout(None));
         let checked_out = if has_failed { checkout.await } else { within(FIRST_CONNECT_TIMEOUT, checkout).await };
         // The connection is declared after its slot, so that it is dropped first.
         let (open, _slot) = checked_out.inspect_err(|_| self.server.discard_idle())?;

@@ -1,4 +1,4 @@
-//! The session that holds the doorbell locks of a database's sleeping outboxes and receives their notifications.
+//! The session that holds the doorbell locks of a database's outboxes and receives their notifications.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -93,6 +93,19 @@ impl Listener {
     pub(super) async fn unlock(&mut self, doorbells: &[i64]) -> Result<(), StoreError> {
         let query = sqlx::query(include_str!("../sql/doorbell_unlock_many.sql")).bind(doorbells).bind(RELEASE_PAYLOAD);
         within(RESPONSE_TIMEOUT, async { query.execute(&mut self.session).await.map(drop).map_err(failed) }).await
+    }
+
+    /// Releases all locks and tells the other processes, which then take over without waiting for their next probe.
+    pub(super) async fn hand_over(&mut self) -> Result<(), StoreError> {
+        let doorbells: Vec<i64> = self.channels.iter().copied().collect();
+        let query = sqlx::query(include_str!("../sql/doorbell_release_all.sql")).bind(doorbells).bind(RELEASE_PAYLOAD);
+        within(RESPONSE_TIMEOUT, async { query.execute(&mut self.session).await.map(drop).map_err(failed) }).await
+    }
+
+    /// Whether any notifying commit is currently waiting for another.
+    pub(super) async fn has_notify_contention(&mut self) -> Result<bool, StoreError> {
+        let query = sqlx::query_scalar(include_str!("../../doorbell/sql/doorbell_contention.sql"));
+        within(RESPONSE_TIMEOUT, async { query.fetch_one(&mut self.session).await.map_err(failed) }).await
     }
 
     /// Stops listening to a doorbell whose outbox was removed.

@@ -1,20 +1,24 @@
-//! Watches the sleeping outboxes of one database, with one listening connection or by polling.
+//! Watches the outboxes of one database, with one listening connection or by polling.
 
+mod bell;
 mod listener;
 mod sleepers;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Backoff, StoreError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
+pub use self::bell::Bell;
 use self::listener::Listener;
 pub use self::sleepers::Notice;
 use self::sleepers::{Ring, Sleepers};
 use super::database::{Database, within};
 use super::probe::probe;
 use crate::SchemaName;
+use crate::doorbell::NotifyRate;
 
 /// The client-side timeout of one probe. It covers a slow query for each of its outboxes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,6 +46,7 @@ pub enum WatcherOptions {
 enum Command {
     Add(SchemaName),
     Remove(SchemaName),
+    Attach(SchemaName, Bell),
     Resume(SchemaName, bool, Instant),
 }
 
@@ -50,6 +55,8 @@ enum Command {
 pub struct Watcher {
     /// Unbounded, because there are at most a few commands per outbox at a time.
     commands: mpsc::UnboundedSender<Command>,
+    pollers: Arc<()>,
+    interval: Duration,
 }
 
 impl Watcher {
@@ -67,8 +74,9 @@ impl Watcher {
             WatcherOptions::Observe => (LISTEN_RETRY, None),
         };
         let sleepers = Sleepers::new(interval.max(Duration::from_millis(10)), options != WatcherOptions::Observe, now);
-        let task = Task { database, sleepers, listener: None, listen_at, has_listen_failed: false, failures: 0 };
-        (Self { commands }, task.run(received, notify))
+        let (pollers, rate) = (Arc::clone(&database.budget.pollers), NotifyRate::default());
+        let task = Task { database, sleepers, listener: None, listen_at, has_listen_failed: false, failures: 0, rate };
+        (Self { commands, pollers, interval }, task.run(received, notify))
     }
 
     /// Starts watching an outbox.
@@ -81,8 +89,17 @@ impl Watcher {
         self.send(Command::Remove(schema));
     }
 
-    /// Reports the end of an outbox's turn, and probes it after `delay`. `is_complete` means that the turn published
-    /// everything that could be published, so the remaining events need no turn until something changes.
+    /// Returns the wakeup sources for the relay of an outbox that was reported as ready. They work until
+    /// [`resume`](Self::resume) is called.
+    #[must_use]
+    pub fn attach(&self, schema: SchemaName) -> Bell {
+        let bell = Bell::new(Arc::clone(&self.pollers), self.interval);
+        self.send(Command::Attach(schema, bell.clone()));
+        bell
+    }
+
+    /// Reports that an outbox's relay has stopped, and probes it after `delay`. `is_complete` means that the relay
+    /// published everything that it could, so the remaining events need no relay until something changes.
     pub fn resume(&self, schema: SchemaName, is_complete: bool, delay: Duration) {
         self.send(Command::Resume(schema, is_complete, Instant::now() + delay));
     }
@@ -102,6 +119,7 @@ struct Task {
     has_listen_failed: bool,
     /// Consecutive probes that did not reach the database.
     failures: u32,
+    rate: NotifyRate,
 }
 
 impl Task {
@@ -115,9 +133,10 @@ impl Task {
                     self.apply(command);
                     Ok(())
                 }
-                ring = recv(&mut self.listener) => {
-                    ring.map(|(doorbell, ring)| self.sleepers.on_ring(doorbell, ring, Instant::now()))
-                }
+                ring = recv(&mut self.listener) => match ring {
+                    Ok((doorbell, ring)) => self.on_ring(doorbell, ring).await,
+                    Err(error) => Err(error),
+                },
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => Box::pin(self.probe()).await,
             };
             self.sleepers.notices.drain(..).for_each(|(schema, notice)| notify(schema, notice));
@@ -131,7 +150,10 @@ impl Task {
                 self.sleepers.set_listening(0, Instant::now());
             }
         }
-        if let Some(listener) = self.listener {
+        if let Some(mut listener) = self.listener {
+            if let Err(error) = listener.hand_over().await {
+                tracing::debug!(%error, "other processes will take over at their next probe");
+            }
             listener.close().await;
         }
         self.database.close().await;
@@ -141,8 +163,28 @@ impl Task {
         match command {
             Command::Add(schema) => self.sleepers.add(schema, Instant::now()),
             Command::Remove(schema) => self.sleepers.remove(&schema),
+            Command::Attach(schema, bell) => self.sleepers.attach(&schema, bell),
             Command::Resume(schema, is_complete, at) => self.sleepers.resume(&schema, is_complete, at),
         }
+    }
+
+    /// Passes a notification on. The server serializes commits that notify, so while they are frequent or wait for each
+    /// other, each outbox that notifies is polled for a while instead.
+    async fn on_ring(&mut self, doorbell: i64, ring: Ring) -> Result<(), StoreError> {
+        let now = Instant::now();
+        self.sleepers.on_ring(doorbell, ring, now);
+        let Some(listener) = self.listener.as_mut().filter(|_| ring == Ring::Commit) else { return Ok(()) };
+        self.rate.record_notification(now, 1);
+        if self.rate.is_contention_check_due(now) {
+            match listener.has_notify_contention().await? {
+                true => self.rate.record_contention(),
+                false => self.rate.record_check(now, Instant::now()),
+            }
+        }
+        if !self.rate.is_low() {
+            self.sleepers.silence(doorbell, now);
+        }
+        Ok(())
     }
 
     /// Probes the outboxes that are due. Fails only if the listening connection has failed.

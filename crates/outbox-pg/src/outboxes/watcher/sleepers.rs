@@ -1,8 +1,9 @@
-//! Decides when to probe each outbox of a database, when to take its doorbell lock and when it needs a turn. Pure.
+//! Decides when to probe each outbox of a database, when to take its doorbell lock and when to wake it. Pure.
 //!
 //! No wakeup is lost, by the [doorbell argument](crate::doorbell): an outbox is *covered* while a relay holds its lock
 //! and this session listens, and it is probed once more after it becomes covered. An outbox that is not covered is
 //! polled. Covered outboxes are still probed occasionally, for scheduled events and in case the lock's holder has died.
+//! The same holds for an outbox that is awake, whose relay reads on each change of cover and polls without one.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use outbox_core::Backoff;
 use tokio::time::Instant;
 
+use super::bell::Bell;
 use crate::SchemaName;
 use crate::outboxes::probe::{Backlog, Probe, Probed, Target};
 
@@ -22,13 +24,16 @@ const SWEEP_PACE: Duration = Duration::from_millis(10);
 /// The same for polled outboxes: 500 per second.
 const POLL_PACE: Duration = Duration::from_millis(2);
 
-/// How often the counts of an outbox are refreshed during its turn.
-const AWAKE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often an observer refreshes the counts of an outbox.
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long an outbox is polled after its commits were too frequent to notify.
+const SILENCE: Duration = Duration::from_secs(2);
 
 /// How long the process that holds an outbox's lock has to take its lease, before this one tries.
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// An outbox whose remaining events could not be published gets another turn after this long, even if it looks the
+/// An outbox whose remaining events could not be published is woken again after this long, even if it looks the
 /// same. The probe's counts are capped, so it can miss a change.
 const REVISIT: Duration = Duration::from_secs(60);
 
@@ -55,7 +60,7 @@ pub(super) enum Ring {
 /// What a [`Watcher`](super::Watcher) has learned about an outbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
-    /// It needs a turn. It is not reported again until [`Watcher::resume`](super::Watcher::resume) is called.
+    /// It needs a relay. It is not reported again until [`Watcher::resume`](super::Watcher::resume) is called.
     Ready,
     /// It was read.
     Seen {
@@ -75,13 +80,18 @@ struct Entry {
     cover: Cover,
     /// It has been probed since it became covered.
     is_verified: bool,
-    /// It is waiting for its turn or having it.
+    /// It was reported as ready, and its relay has not stopped.
     is_awake: bool,
+    bell: Option<Bell>,
+    /// The last probe found that another process owns it.
+    is_elsewhere: bool,
+    /// Its lock is not tried before this time.
+    lock_after: Instant,
     /// The last probe found no event of any kind.
     is_empty: bool,
-    /// The work that the probe before its current turn saw.
+    /// The work that the probe that woke it saw.
     seen: Option<String>,
-    /// The work that a complete turn has left behind, and when to try it again anyway.
+    /// The work that an idle relay has left behind, and when to try it again anyway.
     left: Option<(String, Instant)>,
     failures: u32,
     lock_attempts: u32,
@@ -116,6 +126,9 @@ impl Sleepers {
             cover: Cover::None,
             is_verified: false,
             is_awake: false,
+            bell: None,
+            is_elsewhere: false,
+            lock_after: now,
             is_empty: false,
             seen: None,
             left: None,
@@ -131,37 +144,67 @@ impl Sleepers {
         }
     }
 
-    /// Ends an outbox's turn. `is_complete` means that the turn published everything that could be published.
+    pub(super) fn attach(&mut self, schema: &SchemaName, bell: Bell) {
+        if let Some(entry) = self.entries.get_mut(schema) {
+            entry.bell = Some(bell);
+            entry.ring();
+        }
+    }
+
+    /// Puts an outbox to sleep. `is_complete` means that its relay published everything that could be published.
     pub(super) fn resume(&mut self, schema: &SchemaName, is_complete: bool, at: Instant) {
         let Some(entry) = self.entries.get_mut(schema) else { return };
         entry.left = entry.seen.take().filter(|_| is_complete).map(|work| (work, at + REVISIT));
-        (entry.is_awake, entry.is_empty, entry.due) = (false, false, at);
+        (entry.is_awake, entry.bell, entry.is_empty, entry.due) = (false, None, false, at);
     }
 
     /// Records that a listening session with room for `max_locks` has opened, or with zero, that it has closed.
     pub(super) fn set_listening(&mut self, max_locks: usize, now: Instant) {
         self.max_locks = max_locks;
         self.unlock.clear();
-        for entry in self.entries.values_mut().filter(|entry| !entry.is_awake) {
-            (entry.cover, entry.due) = (Cover::None, now);
+        for entry in self.entries.values_mut() {
+            entry.set_cover(Cover::None);
+            entry.due = now;
         }
     }
 
     pub(super) fn on_ring(&mut self, doorbell: i64, ring: Ring, now: Instant) {
         let found = self.entries.iter_mut().find(|(_, entry)| entry.doorbell == Some(doorbell));
-        let Some((schema, entry)) = found.filter(|(_, entry)| !entry.is_awake) else { return };
-        if ring == Ring::Commit {
-            entry.left = None;
-        }
-        match (entry.cover, ring) {
-            (Cover::Ours, Ring::Commit) => {
-                entry.wake(None, now, &mut self.unlock);
+        let Some((schema, entry)) = found else { return };
+        let needs_probe = match ring {
+            Ring::Commit if entry.is_awake || entry.is_elsewhere => {
+                entry.ring();
+                false
+            }
+            Ring::Commit if entry.cover == Cover::Ours => {
+                entry.wake(None);
                 self.notices.push((schema.clone(), Notice::Ready));
+                false
             }
-            (Cover::Theirs, _) | (Cover::None, Ring::Commit) => {
-                (entry.cover, entry.due) = (Cover::None, entry.due.min(now + HEAD_START));
+            Ring::Commit => {
+                entry.left = None;
+                true
             }
-            (Cover::Ours | Cover::None, Ring::Release) => {}
+            Ring::Release if entry.cover == Cover::Theirs => {
+                entry.set_cover(Cover::None);
+                true
+            }
+            Ring::Release => entry.is_elsewhere,
+        };
+        if needs_probe {
+            // The full probe also shows whether another process has taken the lease.
+            (entry.is_empty, entry.is_verified, entry.due) = (false, false, entry.due.min(now + HEAD_START));
+        }
+    }
+
+    /// Releases an outbox's lock for a while, so that its producers stop notifying.
+    pub(super) fn silence(&mut self, doorbell: i64, now: Instant) {
+        for entry in self.entries.values_mut().filter(|entry| entry.doorbell == Some(doorbell)) {
+            entry.lock_after = now + SILENCE;
+            if entry.cover == Cover::Ours {
+                entry.uncover(&mut self.unlock);
+                entry.due = entry.due.min(entry.lock_after);
+            }
         }
     }
 
@@ -218,23 +261,25 @@ impl Sleepers {
                 entry.uncover(&mut self.unlock);
                 self.forget.extend(std::mem::replace(&mut entry.doorbell, doorbell));
             }
-            (entry.failures, entry.is_verified) = (0, true);
-            entry.is_empty = work.is_none() && due_in.is_none() && backlog == Backlog::default() && !is_leased;
+            (entry.failures, entry.is_verified, entry.is_elsewhere) = (0, true, is_leased && !entry.is_awake);
+            entry.is_empty = work.is_none() && due_in.is_none() && backlog == Backlog::default() && !entry.is_elsewhere;
             entry.left.take_if(|(left, until)| Some(&*left) != work.as_ref() || *until <= now);
-            if entry.is_awake || !self.wakes {
-                entry.due = sweep.max(now + AWAKE_INTERVAL);
-            } else if is_leased {
-                entry.uncover(&mut self.unlock);
-                entry.due = now + self.interval;
-            } else if work.is_some() && entry.left.is_none() {
-                entry.wake(work, now, &mut self.unlock);
-                self.notices.push((schema, Notice::Ready));
-            } else {
-                let has_room = held + to_lock.len() < self.max_locks;
-                to_lock.extend(doorbell.filter(|_| entry.cover != Cover::Ours && has_room));
-                let next = if entry.cover == Cover::None { poll } else { sweep };
-                entry.due = due_in.map_or(next, |due_in| next.min(now + due_in));
+            if !self.wakes {
+                entry.due = sweep.max(now + OBSERVE_INTERVAL);
+                continue;
             }
+            if let Some(bell) = entry.bell.as_ref().filter(|_| work.is_some()) {
+                bell.ring_scheduled();
+                entry.ring();
+            } else if work.is_some() && entry.left.is_none() && !entry.is_awake && !is_leased {
+                entry.wake(work);
+                self.notices.push((schema, Notice::Ready));
+            }
+            let may_lock = held + to_lock.len() < self.max_locks && entry.lock_after <= now;
+            to_lock.extend(doorbell.filter(|_| entry.cover != Cover::Ours && may_lock));
+            let next = if entry.cover == Cover::None && !entry.is_awake { poll } else { sweep };
+            let next = if entry.lock_after > now { next.min(entry.lock_after) } else { next };
+            entry.due = due_in.map_or(next, |due_in| next.min(now + due_in));
         }
         to_lock
     }
@@ -250,7 +295,7 @@ impl Sleepers {
             } else if *cover != entry.cover {
                 (entry.due, entry.is_verified) = (now, false);
             }
-            entry.cover = *cover;
+            entry.set_cover(*cover);
         }
     }
 
@@ -276,16 +321,24 @@ impl Entry {
         self.is_awake || self.failures > 0 || self.cover != Cover::None && self.is_verified
     }
 
-    fn uncover(&mut self, unlock: &mut Vec<i64>) {
-        if std::mem::replace(&mut self.cover, Cover::None) == Cover::Ours {
-            unlock.extend(self.doorbell);
+    /// Makes the outbox's relay read, if it has one.
+    fn ring(&self) {
+        self.bell.iter().for_each(|bell| bell.ring(self.cover != Cover::None));
+    }
+
+    fn set_cover(&mut self, cover: Cover) {
+        if std::mem::replace(&mut self.cover, cover) != cover {
+            self.ring();
         }
     }
 
-    /// Hands the outbox over for a turn. Its lock is released, so that producers stop notifying.
-    fn wake(&mut self, seen: Option<String>, now: Instant, unlock: &mut Vec<i64>) {
-        self.uncover(unlock);
-        (self.is_awake, self.is_empty, self.seen, self.due) = (true, false, seen, now + AWAKE_INTERVAL);
+    fn uncover(&mut self, unlock: &mut Vec<i64>) {
+        unlock.extend(self.doorbell.filter(|_| self.cover == Cover::Ours));
+        self.set_cover(Cover::None);
+    }
+
+    fn wake(&mut self, seen: Option<String>) {
+        (self.is_awake, self.is_empty, self.seen, self.left) = (true, false, seen, None);
     }
 }
 

@@ -1,4 +1,6 @@
-//! Tests of the decisions for one sleeping outbox.
+//! Tests of the decisions for one outbox.
+
+use outbox_core::{Activity, WakeCause};
 
 use super::*;
 
@@ -42,25 +44,41 @@ impl Case {
     }
 }
 
-#[test]
-fn commit_wakes_the_lock_holder_once_and_releases_the_lock() {
+#[tokio::test(start_paused = true)]
+async fn commit_wakes_the_lock_holder_once_and_later_ones_reach_its_relay() {
     let mut case = Case::asleep(Cover::Ours);
     case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now);
     assert!(case.is_ready());
+    let bell = Bell::new(std::sync::Arc::default(), INTERVAL);
+    let mut route = bell.route(Duration::from_millis(50));
+    case.sleepers.attach(&SchemaName::default(), bell);
+    let mut next = async |act: &mut dyn FnMut()| {
+        route.note(Activity::Reading);
+        act();
+        tokio::time::timeout(INTERVAL, route.wait()).await.ok()
+    };
+    assert_eq!(next(&mut || {}).await, None, "a covered outbox is not polled");
+    assert_eq!(next(&mut || case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now)).await, Some(WakeCause::Doorbell));
+    assert_eq!(next(&mut || assert!(!case.probe(Some("a"), true).2)).await, Some(WakeCause::Doorbell));
+    assert_eq!(case.sleepers.unlock, [0; 0]);
+
+    assert_eq!(next(&mut || case.sleepers.silence(DOORBELL, case.now)).await, Some(WakeCause::Doorbell));
     assert_eq!(case.sleepers.unlock, [DOORBELL]);
-    case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now);
-    assert!(!case.is_ready());
-    assert!(!case.probe(Some("a"), false).2, "it is already waiting for its turn");
+    assert_eq!(next(&mut || {}).await, Some(WakeCause::Poll));
+    assert_eq!(case.probe(None, true), (SILENCE, vec![DOORBELL], false));
+    let mut lock = || case.sleepers.on_locked(&[(DOORBELL, Cover::Ours)], case.now);
+    assert_eq!(next(&mut lock).await, Some(WakeCause::Doorbell), "one more read must follow the lock");
 }
 
 #[test]
-fn other_process_takes_the_turn_only_if_the_lock_holder_has_not() {
-    for ring in [Ring::Commit, Ring::Release] {
-        let mut case = Case::asleep(Cover::Theirs);
-        case.sleepers.on_ring(DOORBELL, ring, case.now);
-        assert_eq!(case.probe(Some("a"), true), (HEAD_START, vec![], false));
-        assert_eq!(case.probe(Some("a"), false), (INTERVAL, vec![], true));
-    }
+fn other_process_wakes_an_outbox_only_if_the_lock_holder_has_not_or_hands_it_over() {
+    let mut case = Case::asleep(Cover::Theirs);
+    case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now);
+    assert_eq!(case.probe(Some("a"), true), (HEAD_START, vec![DOORBELL], false));
+    case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now);
+    assert!(case.probe(Some("a"), true).0 > INTERVAL, "the owner's commits cause no probes");
+    case.sleepers.on_ring(DOORBELL, Ring::Release, case.now);
+    assert_eq!(case.probe(Some("a"), false), (HEAD_START, vec![DOORBELL], true));
 }
 
 #[test]
@@ -72,7 +90,7 @@ fn outbox_is_polled_while_a_producer_holds_the_lock() {
 }
 
 #[test]
-fn events_left_by_a_complete_turn_get_another_only_after_a_change_or_a_minute() {
+fn events_left_by_an_idle_relay_wake_the_outbox_only_after_a_change_or_a_minute() {
     let mut case = Case::listening();
     for (is_complete, work, expected) in [(false, "a", true), (false, "a", true), (true, "b", true), (true, "b", false)]
     {

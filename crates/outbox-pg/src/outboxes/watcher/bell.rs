@@ -1,0 +1,109 @@
+//! Passes what the watcher learns about an awake outbox to its relay.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outbox_core::{Activity, WakeCause, Wakeup};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until};
+
+/// Routes that poll slow down to 100 reads a second in total, until each reads only once per watcher interval.
+const POLL_PACE: Duration = Duration::from_millis(10);
+
+/// Beyond that, they make at most 500 reads a second.
+const MIN_POLL_PACE: Duration = Duration::from_millis(2);
+
+/// The wakeup sources of one awake outbox. See [`Watcher::attach`](super::Watcher::attach).
+#[derive(Debug, Clone)]
+pub struct Bell {
+    /// Whether every commit is notified. Each change, even to the same value, asks the routes to read.
+    is_covered: watch::Sender<bool>,
+    due: Arc<Notify>,
+    pollers: Arc<()>,
+    interval: Duration,
+}
+
+impl Bell {
+    /// Each route that polls holds a clone of `pollers`. `interval` is the watcher's.
+    pub(super) fn new(pollers: Arc<()>, interval: Duration) -> Self {
+        Self { is_covered: watch::Sender::new(false), due: Arc::default(), pollers, interval }
+    }
+
+    /// Returns the wakeup source of a route. While commits are not notified, it polls at `poll_interval`, or less often
+    /// if many routes poll.
+    #[must_use]
+    pub fn route(&self, poll_interval: Duration) -> Box<dyn Wakeup> {
+        let (is_covered, pollers) = (self.is_covered.subscribe(), Arc::downgrade(&self.pollers));
+        let intervals = (poll_interval, self.interval);
+        Box::new(RouteWakeup { is_covered, was_covered: false, pollers, polling: None, intervals, due: None })
+    }
+
+    /// Returns a source that wakes when scheduled events may be due.
+    #[must_use]
+    pub fn scheduled(&self) -> Box<dyn Wakeup> {
+        self.due.notify_one();
+        Box::new(DueWakeup(Arc::clone(&self.due)))
+    }
+
+    /// Makes every route read.
+    pub(super) fn ring(&self, is_covered: bool) {
+        self.is_covered.send_replace(is_covered);
+    }
+
+    pub(super) fn ring_scheduled(&self) {
+        self.due.notify_one();
+    }
+}
+
+#[derive(Debug)]
+struct RouteWakeup {
+    is_covered: watch::Receiver<bool>,
+    /// Its value when the last read started.
+    was_covered: bool,
+    pollers: std::sync::Weak<()>,
+    polling: Option<Arc<()>>,
+    /// The route's poll interval and the watcher's.
+    intervals: (Duration, Duration),
+    /// The end of the current poll delay. It is stored so that a cancelled `wait` does not restart the delay.
+    due: Option<Instant>,
+}
+
+#[async_trait]
+impl Wakeup for RouteWakeup {
+    async fn wait(&mut self) -> WakeCause {
+        self.polling = self.pollers.upgrade().filter(|_| !self.was_covered);
+        let pollers = u32::try_from(self.pollers.strong_count()).unwrap_or(u32::MAX);
+        let (shortest, interval) = self.intervals;
+        let delay = (POLL_PACE * pollers).min(interval.max(MIN_POLL_PACE * pollers)).max(shortest);
+        let due = *self.due.get_or_insert_with(|| Instant::now() + delay.mul_f64(0.9 + 0.1 * fastrand::f64()));
+        let cause = tokio::select! {
+            Ok(()) = self.is_covered.changed() => WakeCause::Doorbell,
+            () = sleep_until(due), if !self.was_covered => WakeCause::Poll,
+            else => std::future::pending().await,
+        };
+        self.due = None;
+        cause
+    }
+
+    fn is_notified(&self) -> bool {
+        self.was_covered
+    }
+
+    fn note(&mut self, activity: Activity) {
+        if activity == Activity::Reading {
+            self.was_covered = *self.is_covered.borrow_and_update();
+        }
+    }
+}
+
+#[derive(Debug)]
+struct DueWakeup(Arc<Notify>);
+
+#[async_trait]
+impl Wakeup for DueWakeup {
+    async fn wait(&mut self) -> WakeCause {
+        self.0.notified().await;
+        WakeCause::Check
+    }
+}
