@@ -20,6 +20,9 @@ use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
 const BUDGET: usize = 20;
 const SEED: u64 = 39;
 
+/// The environment variable that names another binary for the second process, such as the previous release.
+const OTHER_BINARY: &str = "OUTBOX_TEST_OTHER_RELAY";
+
 /// Writes a few events of one aggregate in a transaction that sometimes commits late and sometimes rolls back.
 async fn write(
     conn: &mut PgConnection,
@@ -71,7 +74,10 @@ async fn two_processes_lose_and_reorder_nothing_within_their_budgets() {
         .with("outboxes.query", "SELECT datname AS name, datname AS dbname FROM pg_database WHERE datname ~ '^shard'")
         .with("outboxes.max_connections", &BUDGET.to_string())
         .with("outboxes.discovery_interval", "1s");
-    let relays = RwLock::new(vec![config.start_with(&[]).await, config.start_with(&[]).await]);
+    let current = config.clone().with("outboxes.sleep_after", "2s");
+    let other = std::env::var_os(OTHER_BINARY).map_or_else(|| current.clone(), |path| config.with_binary(path.into()));
+    let configs = [current, other];
+    let relays = RwLock::new(vec![configs[0].start_with(&[]).await, configs[1].start_with(&[]).await]);
     let (history, is_done, peak) = (Mutex::new((History::default(), 0)), AtomicBool::new(false), AtomicUsize::new(0));
 
     // Each writer has its own aggregates, so their commit order is the order in which it records them.
@@ -110,7 +116,7 @@ async fn two_processes_lose_and_reorder_nothing_within_their_budgets() {
                 1 => {
                     let oldest = relays.write().await.remove(0);
                     oldest.kill9().await;
-                    let new = config.start_with(&[]).await;
+                    let new = configs[step / 4 % 2].start_with(&[]).await;
                     relays.write().await.push(new);
                 }
                 2 => {

@@ -62,10 +62,15 @@ impl Running {
 async fn commit_wakes_a_sleeping_outbox_whose_name_cannot_be_forged() {
     let (db, builder) = tenants("outboxes_wake", 3).await;
     // Polling would take an hour, so only a notification can deliver the events.
+    let builder = builder.with_sleep_after(Duration::ZERO);
     let relay = Running::start(builder.with_poll_interval(Duration::from_secs(3_600)), RouteConfig::new("all"));
     let mut conn = db.connect().await;
     for schema in ["t1", "t2", "t1"] {
-        until(WAIT_TIMEOUT, "all outboxes sleep", async || db.number(DOORBELL_LOCKS).await == 3).await;
+        until(WAIT_TIMEOUT, "all outboxes sleep", async || {
+            db.number(DOORBELL_LOCKS).await == 3
+                && relay.health.outboxes().iter().all(|outbox| outbox.state == OutboxState::Sleeping)
+        })
+        .await;
         relay.wait_delivered(enqueue(&mut conn, schema, "1").await.unwrap()).await;
         let delivered = relay.publisher.delivered().pop().unwrap();
         assert_eq!(delivered.headers, [(NAME_HEADER.to_owned(), schema.to_owned())].into());
@@ -75,14 +80,34 @@ async fn commit_wakes_a_sleeping_outbox_whose_name_cannot_be_forged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn outboxes_with_recent_work_keep_their_leases_and_get_scheduled_events() {
+    let (db, builder) = tenants("outboxes_awake", 12).await;
+    let relay = Running::start(builder.with_max_connections(8), RouteConfig::new("all"));
+    let mut conn = db.connect().await;
+    for tenant in (0..12).cycle().take(36) {
+        relay.wait_delivered(enqueue(&mut conn, &format!("t{tenant}"), "1").await.unwrap()).await;
+    }
+    for tenant in 0..12 {
+        assert_eq!(db.number(&format!("SELECT max(token) FROM t{tenant}.buckets")).await, 1, "acquired once");
+    }
+    let scheduled = EventId::from_uuid(uuid::Uuid::now_v7());
+    let schedule = format!(
+        "INSERT INTO t1.scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, due_at)
+         VALUES ('{scheduled}', 'order', '1', 'due', '{{}}', now() + interval '1 s')"
+    );
+    run(&mut conn, &schedule).await;
+    relay.wait_delivered(scheduled).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sleeping_outbox_still_gets_scheduled_events_retries_and_retention() {
     let (db, builder) = tenants("outboxes_timers", 2).await;
-    let builder = builder.with_history(Duration::from_secs(3_600), Partition::Day);
+    let builder = builder.with_history(Duration::from_secs(3_600), Partition::Day).with_sleep_after(Duration::ZERO);
     let relay = Running::start(builder, RouteConfig::new("all").with_on_dead(OnDead::Block));
     relay.publisher.set_script(|_, _| Scripted::fail(ErrorKind::Rejected));
     let mut conn = db.connect().await;
     let blocked = enqueue(&mut conn, "t0", "1").await.unwrap();
-    until(WAIT_TIMEOUT, "the blocked outbox gives up its turn", async || {
+    until(WAIT_TIMEOUT, "the blocked outbox sleeps", async || {
         let worst = relay.health.outboxes().into_iter().next();
         worst.is_some_and(|worst| (worst.state, worst.backlog.blocked) == (OutboxState::Sleeping, 1))
     })
@@ -108,7 +133,7 @@ async fn failing_outboxes_are_named_and_do_not_starve_the_others() {
     proxy.set_mode(Mode::Blackhole);
     let far = PgConfig::new(proxy.url_for(&db.url()));
     let far = Discovery::callback(move || std::future::ready(Ok::<_, String>([("far", far.clone())])));
-    // Three turns are fewer than the six outboxes whose topics refuse events.
+    // The work connections are fewer than the six outboxes whose topics refuse events.
     let relay = Running::start(builder.discover(far).with_max_connections(8), RouteConfig::new("all"));
     relay.publisher.set_script(|event, _| match event.header(NAME_HEADER).unwrap() {
         "t6" | "t7" => Scripted::Confirm,

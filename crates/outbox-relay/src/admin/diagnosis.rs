@@ -94,7 +94,7 @@ impl Diagnosis {
                  `blame_after`. Otherwise the event is only queued.",
             ),
             Cause::BetweenTurns => (
-                "Between turns",
+                "The outbox is asleep",
                 "A relay takes this outbox when it has an event that can be published. If none does, check that one is \
                  running and that its list of outboxes shows no problem.",
             ),

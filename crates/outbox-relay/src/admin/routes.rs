@@ -104,7 +104,7 @@ impl RouteList {
         Self { items, unrouted: count(None), unrouted_types: unrouted.take(MAX_UNROUTED_TYPES).collect() }
     }
 
-    /// Adjusts the list for an outbox that takes turns, where having no relay is normal.
+    /// Adjusts the list for an outbox that may sleep, where having no relay is normal.
     pub(super) fn taking_turns(mut self) -> Self {
         for route in &mut self.items {
             if route.problem.take_if(|problem| problem.cause == Cause::NoRelay).is_some() && route.pending.rows > 0 {

@@ -75,7 +75,7 @@ fn text(report: &Report, takes_turns: bool) -> String {
         line("config", format!("{} is active", short(config)));
     }
     if takes_turns && status.owners.iter().all(|owner| owner.relay_id.is_none()) {
-        line("routes", "between turns; a relay takes this outbox when it has work".to_owned());
+        line("routes", "asleep; a relay takes this outbox when it has work".to_owned());
         return text;
     }
     if status.owners.is_empty() {

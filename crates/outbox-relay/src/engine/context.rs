@@ -9,6 +9,7 @@ use super::backoff::StoreBackoff;
 use super::event::Event;
 use super::queue::Queue;
 use super::recovery::Recovery;
+use super::shared::Share;
 use super::window::{InFlight, Window};
 use crate::RouteConfig;
 use crate::telemetry::{Lines, Reporter, StoreCall};
@@ -22,6 +23,7 @@ pub(super) struct Context<'a> {
     pub(super) queue: Queue,
     pub(super) window: Window,
     pub(super) recovery: Recovery,
+    pub(super) share: Share,
     backoff: StoreBackoff,
     store_ready_at: Instant,
 }
@@ -36,8 +38,20 @@ impl<'a> Context<'a> {
             queue: Queue::new(config, now),
             window: Window::new(config.window, config.window_bytes),
             recovery: Recovery::new(config.window),
+            share: Share::default(),
             backoff: StoreBackoff::default(),
             store_ready_at: now,
+        }
+    }
+
+    /// Adapts the queue and the window to the pipeline's current part of the route's limits.
+    pub(super) fn resize(&mut self, has_backlog: bool) {
+        let Self { config, share, queue, window, .. } = self;
+        let events = queue.active().events + queue.stuck().events + window.events();
+        if share.update(has_backlog, events, queue.active().bytes + queue.stuck().bytes + window.bytes()) {
+            window.resize(share.events(config.window), share.bytes(config.window_bytes));
+            let budget = (share.events(config.queue_events), share.bytes(config.queue_bytes));
+            queue.resize(budget, share.bytes(config.max_batch_bytes), self.now);
         }
     }
 

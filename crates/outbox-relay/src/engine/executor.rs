@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::command::{Acked, Command, History, Published, Response, StoreResult};
+use super::shared::SharedRoute;
 use super::task::panic_text;
 use super::window::InFlight;
 use crate::RouteConfig;
@@ -32,8 +33,8 @@ pub(super) struct Executor {
     pub(super) counters: Arc<Counters>,
     /// Shared by all routes of a relay, so that only one at a time tests whether an event crashes the process.
     pub(super) isolation_lock: Arc<Mutex<()>>,
-    /// The outbox's name, if the route runs for one turn of a relay that serves many. They share the publisher.
-    pub(super) outbox: Option<Arc<str>>,
+    /// If the process serves many outboxes: this one's name, and what they share besides the publisher.
+    pub(super) outbox: Option<(Arc<str>, Arc<SharedRoute>)>,
 }
 
 impl Executor {
@@ -51,7 +52,7 @@ impl Executor {
             }
             Command::Read(mut lane, request, refill) => {
                 let mut result = lane.read(request).await;
-                if let (Some(outbox), Ok(batch)) = (&self.outbox, &mut result) {
+                if let (Some((outbox, _)), Ok(batch)) = (&self.outbox, &mut result) {
                     for headers in batch.events.iter_mut().map(|event| &mut event.envelope.headers) {
                         headers.retain(|name, _| !name.trim().eq_ignore_ascii_case(NAME_HEADER));
                         headers.insert(NAME_HEADER.to_owned(), outbox.to_string());
@@ -77,7 +78,10 @@ impl Executor {
                 self.counters.recorded.publishes.observe(started.elapsed());
                 Response::Published(batch, purpose, result)
             }
-            Command::Probe => Response::Probed(self.probe().await),
+            Command::Probe => Response::Probed(match &self.outbox {
+                Some((_, shared)) => shared.probe(self.probe()).await,
+                None => self.probe().await,
+            }),
             Command::Lock => Response::Locked(Arc::clone(&self.isolation_lock).lock_owned().await),
             Command::Settle(events, history) => {
                 let row = |acked: &Acked| Confirmed { locked: acked.locked_since.is_some(), ..acked.event };

@@ -60,45 +60,21 @@ pub(super) struct IdleTracker {
     /// How many publish calls had returned, on all routes, when this route's last read started.
     read_after: u64,
     idle_since: Option<Instant>,
-    /// The route keeps polling while it is idle, and does not wait for the leases of other relays to expire.
-    lingers: bool,
 }
 
 /// Observes whether all routes are idle.
-#[derive(Debug, Clone)]
-pub(crate) struct IdleWatch(watch::Receiver<Shared>);
+#[derive(Debug)]
+pub(super) struct IdleWatch(watch::Receiver<Shared>);
 
-#[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL outboxes take turns"))]
 impl IdleWatch {
     pub(super) async fn all_idle(&mut self) -> Rest {
         let result = self.0.wait_for(|shared| shared.result.is_some()).await;
         result.ok().and_then(|shared| shared.result).unwrap_or(Rest::Stopped)
     }
-
-    /// Returns `Some` if all routes have been idle since the last publish. Only for routes that linger.
-    pub(crate) fn rest(&self) -> Option<Rest> {
-        self.0.borrow().result
-    }
-
-    /// Waits until the routes are idle and have published nothing for `linger`. Does not linger if they have never
-    /// published, or have stopped.
-    pub(crate) async fn lingered(&mut self, linger: Duration) -> Rest {
-        loop {
-            let rest = self.all_idle().await;
-            let publishes = self.0.borrow().publishes;
-            if publishes == 0 || rest == Rest::Stopped {
-                return rest;
-            }
-            tokio::time::sleep(linger).await;
-            if let Some(rest) = self.rest().filter(|_| self.0.borrow().publishes == publishes) {
-                return rest;
-            }
-        }
-    }
 }
 
 /// Returns a tracker per route, and their observer.
-pub(super) fn trackers(routes: usize, lingers: bool) -> (Vec<IdleTracker>, IdleWatch) {
+pub(super) fn trackers(routes: usize) -> (Vec<IdleTracker>, IdleWatch) {
     let (shared, changes) = watch::channel(Shared { publishes: 0, routes: vec![None; routes], result: None });
     let tracker = |route| IdleTracker {
         route,
@@ -106,7 +82,6 @@ pub(super) fn trackers(routes: usize, lingers: bool) -> (Vec<IdleTracker>, IdleW
         changes: changes.clone(),
         read_after: 0,
         idle_since: None,
-        lingers,
     };
     ((0..routes).map(tracker).collect(), IdleWatch(changes))
 }
@@ -116,19 +91,12 @@ impl IdleTracker {
         self.idle_since.is_some()
     }
 
-    pub(super) const fn lingers(&self) -> bool {
-        self.lingers
-    }
-
     pub(super) fn read_started(&mut self) {
         self.read_after = self.shared.borrow().publishes;
     }
 
     pub(super) fn published(&self) {
-        self.shared.send_modify(|shared| {
-            shared.publishes += 1;
-            shared.result.take_if(|_| self.lingers);
-        });
+        self.shared.send_modify(|shared| shared.publishes += 1);
     }
 
     pub(super) fn busy(&mut self) {
@@ -151,7 +119,7 @@ impl IdleTracker {
         // Wait one and a half leases before concluding that other relays own the remaining buckets. A crashed relay's
         // buckets would have been taken over by then.
         let others_alive = *self.idle_since.get_or_insert(now) + lease + lease / 2;
-        if !self.lingers && buckets != Buckets::ALL && now < others_alive {
+        if buckets != Buckets::ALL && now < others_alive {
             return Some(others_alive);
         }
         if buckets.is_empty() || pipeline.is_paused() {
@@ -183,7 +151,7 @@ mod tests {
 
     #[test]
     fn relay_is_idle_only_after_every_route_has_read_again_since_the_last_publish() {
-        let (mut parts, _watch) = trackers(2, false);
+        let (mut parts, _watch) = trackers(2);
         let [orders, bills] = &mut parts[..] else { panic!("two parts") };
         orders.read_started();
         assert!(!orders.report_idle(true), "the other route is still busy");
@@ -204,7 +172,7 @@ mod tests {
 
     #[test]
     fn idle_relay_that_owns_only_some_buckets_reports_that_the_route_is_shared() {
-        let (mut parts, _watch) = trackers(2, false);
+        let (mut parts, _watch) = trackers(2);
         let [orders, bills] = &mut parts[..] else { panic!("two parts") };
         assert!(!orders.report_idle(true) && !bills.report_idle(false));
         assert_eq!(result_of(orders), Some(Rest::Shared));

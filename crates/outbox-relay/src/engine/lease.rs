@@ -281,7 +281,7 @@ impl Lease {
         let (route, lease) = (&cx.config.name, self.ownership.lease);
         cx.reporter.owner(self.owned);
         match self.owned.len() {
-            buckets if cx.reporter.is_turn => tracing::debug!(route, buckets, "acquired buckets for a turn"),
+            buckets if cx.reporter.is_one_of_many => tracing::debug!(route, buckets, "acquired buckets"),
             Buckets::COUNT => tracing::info!(route, "this relay owns the route"),
             0 => tracing::info!(route, ?lease, "another relay owns the route; waiting for a rebalance or lease expiry"),
             buckets => tracing::info!(route, buckets, relays = self.relays, "this relay owns a share of the route"),

@@ -40,6 +40,7 @@ impl<'a> Pipeline<'a> {
     pub(super) fn poll(&mut self, now: Instant, commands: &mut Vec<Command>) -> Option<Stop> {
         self.cx.now = now;
         let Self { cx, lease, fetch, refresh, dispatch, completion, stop, .. } = self;
+        cx.resize(fetch.has_backlog());
         let is_store_ready = now >= cx.store_ready_at();
         if *stop != Some(Stop::LeaseLost)
             && let Some(ownership) = lease.poll_renewal(cx)

@@ -13,12 +13,16 @@ use tracing::Instrument as _;
 
 use super::background::promoter::{self, Promoter};
 use super::background::unrouted::Watcher;
-use super::idle::{self, IdleWatch, Rest};
+use super::idle::{self, Rest};
 use super::route::Route;
+use super::shared::SharedRoute;
 use super::task::{RunError, until};
 use crate::observer::{self, Observer};
 use crate::telemetry::Unrouted;
 use crate::{ConfigError, RouteConfig, RouteHealth};
+
+/// The shortest interval between two looks for due events, if a wakeup source triggers them.
+const PROMOTION_PACE: Duration = Duration::from_millis(100);
 
 /// A set of routes over one store. Each event goes only to the first route whose filter matches. Unmatched events stay
 /// in the outbox and are reported.
@@ -137,22 +141,28 @@ impl RelayBuilder {
         self.assemble(&Arc::default(), None)
     }
 
-    /// Builds the relay for one turn of a named outbox. It labels its events, and leaves the publishers open.
-    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL outboxes take turns"))]
-    pub(crate) fn build_turn(
+    /// Builds the relay for one of many outboxes. It labels its events, leaves the publishers open, and looks for due
+    /// events only when `scheduled` wakes. `shared` has an entry for each route.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL has many outboxes"))]
+    pub(crate) fn build_for_outbox(
         self,
         outbox: &Arc<str>,
         isolation_lock: &Arc<Mutex<()>>,
-    ) -> Result<(Relay, IdleWatch), Errors<RouteError>> {
-        let mut relay = self.assemble(isolation_lock, Some(outbox))?;
-        let (trackers, idle) = idle::trackers(relay.routes.len(), true);
-        relay.routes.iter_mut().zip(trackers).for_each(|(route, tracker)| route.idle = Some(tracker));
-        // Unrouted events are counted as pending, and a turn is too short for the scan that finds them.
+        shared: &[Arc<SharedRoute>],
+        scheduled: Box<dyn Wakeup>,
+    ) -> Result<Relay, Errors<RouteError>> {
+        let mut relay = self.promoting_every(PROMOTION_PACE).assemble(isolation_lock, Some((outbox, shared)))?;
+        relay.promoter.wakeup = Some(scheduled);
+        // Unrouted events are counted as pending. The scan that finds them would poll every outbox.
         relay.watcher = None;
-        Ok((relay, idle))
+        Ok(relay)
     }
 
-    fn assemble(self, isolation_lock: &Arc<Mutex<()>>, outbox: Option<&Arc<str>>) -> Result<Relay, Errors<RouteError>> {
+    fn assemble(
+        self,
+        isolation_lock: &Arc<Mutex<()>>,
+        outbox: Option<(&Arc<str>, &[Arc<SharedRoute>])>,
+    ) -> Result<Relay, Errors<RouteError>> {
         let configs: Vec<&RouteConfig> = self.routes.iter().map(|added| &added.config).collect();
         let routes = check(&configs)?;
         let (mut ready, mut names) = (Vec::new(), routes.iter());
@@ -164,7 +174,7 @@ impl RelayBuilder {
                 Arc::clone(&self.store),
                 publisher,
                 Arc::clone(isolation_lock),
-                outbox.cloned(),
+                outbox.map(|(name, shared)| (Arc::clone(name), Arc::clone(&shared[ready.len()]))),
             );
             ready.push(match wakeup {
                 Some(wakeup) => route.with_wakeup(wakeup),
@@ -260,19 +270,9 @@ impl Relay {
         until(shutdown, |stop| self.idle_until(stop)).await
     }
 
-    /// Like [`Relay::run`], but promotes the scheduled events that are due first.
-    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL outboxes take turns"))]
-    pub(crate) async fn run_turn(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
-        let turn = async |stop: CancellationToken| {
-            self.promoter.promote_due(&stop).await;
-            self.run_until(stop).await
-        };
-        until(shutdown, turn).await
-    }
-
     async fn idle_until(mut self, shutdown: CancellationToken) -> Result<Rest, RunError> {
         self.promoter.promote_due(&shutdown).await;
-        let (trackers, mut idle) = idle::trackers(self.routes.len(), false);
+        let (trackers, mut idle) = idle::trackers(self.routes.len());
         for (route, tracker) in self.routes.iter_mut().zip(trackers) {
             route.idle = Some(tracker);
         }

@@ -21,6 +21,7 @@ use super::idle::IdleTracker;
 use super::lease::Lease;
 use super::pipeline::Pipeline;
 use super::report::Reports;
+use super::shared::{Share, SharedRoute};
 use super::task::{RunError, pause, until};
 use crate::telemetry::{LogLimit, Reporter, RouteHealth, StoreCall};
 use crate::{PollWakeup, RouteConfig};
@@ -73,10 +74,10 @@ impl Route {
         store: Arc<dyn Store>,
         publisher: Arc<dyn Publisher>,
         isolation_lock: Arc<Mutex<()>>,
-        outbox: Option<Arc<str>>,
+        outbox: Option<(Arc<str>, Arc<SharedRoute>)>,
     ) -> Self {
         let (wakeup, mut reporter) = (Box::new(PollWakeup::new(config.poll_interval)), Reporter::new(&config.name));
-        reporter.is_turn = outbox.is_some();
+        reporter.is_one_of_many = outbox.is_some();
         let counters = Arc::clone(&reporter.counters);
         counters.recorded.watch_destinations(&publisher.destination_stats());
         let executor = Executor { config, store, publisher, counters, isolation_lock, outbox };
@@ -157,6 +158,7 @@ impl Route {
         let Self { executor, wakeup, reporter, idle, .. } = self;
         let Executor { config, store, publisher, counters, .. } = &**executor;
         let mut cx = Context::new(config, reporter, Instant::now(), fastrand::u64(..));
+        cx.share = Share::of(executor.outbox.as_ref().map(|(_, shared)| Arc::clone(shared)));
         let lease = Lease::new(&mut cx, ownership.clone(), acquired, store.is_paused(&config.name));
         let dispatch = Dispatch::new(&cx, publisher.as_ref(), destination);
         let mut pipeline = Pipeline::new(cx, lease, lane, dispatch);
@@ -188,7 +190,7 @@ impl Route {
             let deadline =
                 pipeline.next_deadline().into_iter().chain(idle_deadline).fold(now + HEARTBEAT, Instant::min);
             let resting = idle.as_mut().filter(|idle| idle.is_idle());
-            let awaits_wakeup = resting.as_ref().is_none_or(|idle| idle.lingers()) && pipeline.awaits_wakeup();
+            let awaits_wakeup = resting.is_none() && pipeline.awaits_wakeup();
             let mut first = None;
             tokio::select! {
                 Some(joined) = tasks.join_next() => first = Some(joined),

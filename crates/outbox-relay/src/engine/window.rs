@@ -54,6 +54,16 @@ impl Window {
         Self { max_events, max_bytes, allowed: max_events, events: 0, bytes: 0, locked: 0, by_bucket }
     }
 
+    /// Changes the limits. Events that are already in flight may exceed them.
+    pub(super) fn resize(&mut self, max_events: usize, max_bytes: usize) {
+        self.allowed = if self.allowed == self.max_events { max_events } else { self.allowed.min(max_events) };
+        (self.max_events, self.max_bytes) = (max_events, max_bytes);
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(super) fn free_events(&self) -> usize {
         self.allowed.saturating_sub(self.unlocked()).min(self.max_events.saturating_sub(self.events))
     }

@@ -10,11 +10,11 @@ use outbox_pg::Partition;
 use outbox_pg::outboxes::{Budget, WatcherOptions};
 
 use super::PgOutboxes;
+use super::awake::Relays;
 use super::discovery::Discovery;
 use super::health::PgOutboxesHealth;
 use super::jobs::RetentionPolicy;
 use super::supervisor::Supervisor;
-use super::turn::Turns;
 use crate::RouteConfig;
 use crate::engine::check_routes;
 use crate::pg_relay::builder::{route_error, valid_period};
@@ -29,7 +29,7 @@ const INTERVALS: RangeInclusive<Duration> = RouteConfig::MIN_POLL_INTERVAL..=Rou
 #[derive(Debug)]
 pub struct PgOutboxesBuilder {
     discoveries: Vec<Discovery>,
-    turns: Turns,
+    relays: Relays,
     max_connections: u32,
     discovery_interval: Duration,
     poll_interval: Duration,
@@ -41,7 +41,7 @@ impl PgOutboxesBuilder {
     pub(super) fn new() -> Self {
         Self {
             discoveries: Vec::new(),
-            turns: Turns::new("outbox-relay"),
+            relays: Relays::new("outbox-relay"),
             max_connections: MAX_CONNECTIONS,
             discovery_interval: DISCOVERY_INTERVAL,
             poll_interval: POLL_INTERVAL,
@@ -57,22 +57,23 @@ impl PgOutboxesBuilder {
         self
     }
 
-    /// Appends a route for all outboxes. Its limits on memory and in-flight events apply to each turn.
+    /// Appends a route for all outboxes. Its limits on memory and in-flight events are divided among the outboxes
+    /// that have a backlog.
     #[must_use]
     pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.turns.routes.push((config, publisher));
+        self.relays.routes.push((config, publisher, Arc::default()));
         self
     }
 
     /// Sets the relay's label in `outbox-relay status`. Default `outbox-relay`.
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
-        self.turns.relay_name = name.into();
+        self.relays.name = name.into();
         self
     }
 
-    /// Limits the connections to all databases together, from 8 to 1,000. Default 20, which allows 12 turns at once in
-    /// one database. See [`Budget`] for how they are divided.
+    /// Limits the connections to all databases together, from 8 to 1,000. Default 20.
+    /// See [`Budget`] for how they are divided.
     #[must_use]
     pub const fn with_max_connections(mut self, connections: u32) -> Self {
         self.max_connections = connections;
@@ -93,6 +94,13 @@ impl PgOutboxesBuilder {
         self
     }
 
+    /// Sets how long an outbox keeps its leases after its last event. Default 2 minutes.
+    #[must_use]
+    pub const fn with_sleep_after(mut self, idle: Duration) -> Self {
+        self.relays.sleep_after = idle;
+        self
+    }
+
     /// Polls every outbox, instead of listening for commit notifications.
     #[must_use]
     pub const fn without_doorbell(mut self) -> Self {
@@ -104,7 +112,7 @@ impl PgOutboxesBuilder {
     #[must_use]
     pub const fn with_history(mut self, keep: Duration, partition: Partition) -> Self {
         self.retention.history = Some((keep, partition));
-        self.turns.keeps_history = true;
+        self.relays.keeps_history = true;
         self
     }
 
@@ -121,7 +129,7 @@ impl PgOutboxesBuilder {
     /// # Errors
     /// Names the invalid setting, or every invalid route setting.
     pub fn build(self) -> Result<PgOutboxes, Errors<ConfigError>> {
-        let configs: Vec<&RouteConfig> = self.turns.routes.iter().map(|(config, _)| config).collect();
+        let configs: Vec<&RouteConfig> = self.relays.routes.iter().map(|(config, ..)| config).collect();
         check_routes(&configs).map_err(|errors| errors.into_iter().map(route_error).collect::<Vec<_>>())?;
         let options = if self.listens { WatcherOptions::Listen } else { WatcherOptions::Poll }(self.poll_interval);
         Ok(self.assemble(options).map_err(|error| vec![error])?)
@@ -133,7 +141,7 @@ impl PgOutboxesBuilder {
     /// # Errors
     /// Names the invalid setting.
     pub fn build_observer(mut self) -> Result<PgOutboxes, ConfigError> {
-        self.turns.routes.clear();
+        self.relays.routes.clear();
         self.retention = RetentionPolicy::default();
         self.assemble(WatcherOptions::Observe)
     }
@@ -157,12 +165,12 @@ impl PgOutboxesBuilder {
         let budget = Budget::new(self.max_connections)?;
         let finders = self.discoveries.iter().map(|discovery| discovery.finder(&budget));
         let finders = finders.collect::<Result<Vec<_>, _>>()?;
-        let routes = self.turns.routes.iter().map(|(config, _)| config.name.as_str());
+        let routes = self.relays.routes.iter().map(|(config, ..)| config.name.as_str());
         let health = PgOutboxesHealth::new(budget, routes, finders.len());
-        for (route, (_, publisher)) in self.turns.routes.iter().enumerate() {
+        for (route, (_, publisher, _)) in self.relays.routes.iter().enumerate() {
             health.board().watch_destinations(route, publisher.as_ref());
         }
-        let supervisor = Supervisor::new(self.turns, options, finders.len(), health.clone());
+        let supervisor = Supervisor::new(self.relays, options, finders.len(), health.clone());
         Ok(PgOutboxes {
             supervisor,
             finders,

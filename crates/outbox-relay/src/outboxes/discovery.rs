@@ -12,6 +12,11 @@ use futures_util::future::BoxFuture;
 use outbox_core::{ConfigError, MAX_NAME_BYTES, Pattern};
 use outbox_pg::outboxes::{Budget, Database, MAX_OUTBOXES, Row};
 use outbox_pg::{PgConfig, SchemaName};
+use tokio::time::Instant;
+
+use crate::telemetry::LogLimit;
+
+const EMPTY_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The connection budget of [`Discovery::list`], which asks one source at a time.
 const LIST_CONNECTIONS: u32 = 20;
@@ -41,6 +46,16 @@ enum Source<D> {
     Schemas(D, Vec<Pattern>),
     Query(D, String),
     Callback(Callback),
+}
+
+impl<D> Source<D> {
+    fn found_nothing(&self) -> String {
+        match self {
+            Self::Schemas(_, patterns) => format!("no schema matches {patterns:?}"),
+            Self::Query(..) => "the discovery query returned no rows; row security may hide them".to_owned(),
+            Self::Callback(_) => "the list of databases is empty".to_owned(),
+        }
+    }
 }
 
 impl<D> fmt::Debug for Source<D> {
@@ -104,11 +119,7 @@ impl Discovery {
                 Err(error) => Err(error.to_string()),
             };
             match result {
-                Ok(outboxes) if outboxes.is_empty() => warnings.push(match &source.0 {
-                    Source::Schemas(_, patterns) => format!("no schema matches {patterns:?}"),
-                    Source::Query(..) => "the discovery query returned no rows".to_owned(),
-                    Source::Callback(_) => "the list of databases is empty".to_owned(),
-                }),
+                Ok(outboxes) if outboxes.is_empty() => warnings.push(source.0.found_nothing()),
                 Ok(outboxes) => found.extend(outboxes),
                 Err(error) => errors.push(error),
             }
@@ -133,10 +144,13 @@ pub(super) struct Finder(Source<(Database, SchemaName)>);
 impl Finder {
     /// Reports the result of each discovery, until dropped.
     pub(super) async fn run(self, interval: Duration, report: impl Fn(Result<Vec<Found>, String>)) {
-        let mut has_failed = false;
+        let (mut has_failed, mut empty_log) = (false, LogLimit::once_per(EMPTY_WARNING_INTERVAL));
         loop {
             let result = self.find(has_failed).await;
             has_failed = result.is_err();
+            if result.as_ref().is_ok_and(Vec::is_empty) && empty_log.permit(Instant::now()) {
+                tracing::warn!(reason = self.0.found_nothing(), "a source lists no outboxes");
+            }
             report(result);
             tokio::time::sleep(if has_failed { interval.min(RETRY_DELAY) } else { interval }).await;
         }

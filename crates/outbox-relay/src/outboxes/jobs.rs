@@ -28,7 +28,11 @@ const RETENTION_RETRY: Duration = Duration::from_secs(60);
 const RETENTION_SCAN: Duration = Duration::from_secs(2);
 
 /// Reports whether a route's destination is reachable.
-pub(super) async fn check_destination(publisher: Arc<dyn Publisher>, route: usize, health: PgOutboxesHealth) {
+pub(super) async fn check_destination(
+    publisher: Arc<dyn Publisher>,
+    (route, name): (usize, String),
+    health: PgOutboxesHealth,
+) {
     loop {
         let problem = match timeout(CHECK_INTERVAL, AssertUnwindSafe(publisher.check()).catch_unwind()).await {
             Ok(Ok(result)) => {
@@ -37,10 +41,22 @@ pub(super) async fn check_destination(publisher: Arc<dyn Publisher>, route: usiz
             Ok(Err(_)) => Some("the publisher's check panicked".to_owned()),
             Err(_) => Some(format!("no response within {CHECK_INTERVAL:?}")),
         };
-        let pause = if problem.is_some() { RECHECK_INTERVAL } else { CHECK_INTERVAL };
-        health.board().set_destination(route, problem);
+        let is_paused = problem.is_some() && is_paused_everywhere(&name, &health).await;
+        let pause = if problem.is_some() && !is_paused { RECHECK_INTERVAL } else { CHECK_INTERVAL };
+        health.board().set_destination(route, problem, is_paused);
         sleep(pause).await;
     }
+}
+
+/// Whether an operator has paused the route on every outbox that can be read.
+async fn is_paused_everywhere(route: &str, health: &PgOutboxesHealth) -> bool {
+    let readable = health.board().readable();
+    for (_, database, schema) in readable.values() {
+        if !matches!(Box::pin(database.is_paused(schema, route)).await, Ok(true)) {
+            return false;
+        }
+    }
+    !readable.is_empty()
 }
 
 /// How long published events and dead letters are kept.
@@ -72,9 +88,9 @@ pub(super) async fn expire(policy: RetentionPolicy, health: PgOutboxesHealth) {
     loop {
         let readable = health.board().readable();
         jobs.retain(|id, _| readable.contains_key(id));
-        for (id, name) in readable {
+        for (id, (name, database, schema)) in readable {
             if let Entry::Vacant(entry) = jobs.entry(id) {
-                let Some(Ok(job)) = health.config(&name).map(|config| policy.job(&config)) else { continue };
+                let Ok(job) = policy.job(&database.config(&schema)) else { continue };
                 entry.insert((job, Instant::now()));
             }
             let Some((job, due)) = jobs.get_mut(&id).filter(|(_, due)| *due <= Instant::now()) else { continue };

@@ -1,8 +1,8 @@
 //! One relay for many outboxes: a schema or database per tenant, or shards.
 //!
 //! All outboxes share the routes, the publishers and one budget of database connections. An outbox without work
-//! *sleeps*. When a commit wakes it, it gets a *turn*: an ordinary relay runs on it until it is idle, or until other
-//! outboxes have waited too long. Every guarantee therefore holds per outbox, with any number of processes.
+//! *sleeps*. When a commit wakes it, an ordinary relay runs on it, borrowing a connection for each database call, until
+//! it has had no work for two minutes. Every guarantee therefore holds per outbox, with any number of processes.
 //!
 //! Each message carries the outbox's name in the header [`NAME_HEADER`], which replaces any that a producer wrote.
 //!
@@ -25,19 +25,20 @@
 //! # }
 //! ```
 
+mod awake;
 mod builder;
 mod discovery;
 mod health;
 mod jobs;
-mod schedule;
 mod supervisor;
-mod turn;
 
 use std::pin::pin;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 
+#[cfg(feature = "cli")]
+pub(crate) use self::awake::SLEEP_AFTER;
 pub use self::builder::PgOutboxesBuilder;
 #[cfg(feature = "cli")]
 pub(crate) use self::builder::{DISCOVERY_INTERVAL, MAX_CONNECTIONS, POLL_INTERVAL};
@@ -85,12 +86,16 @@ impl PgOutboxes {
     }
 
     async fn run_until<T>(self, shutdown: impl Future<Output = T>) -> T {
-        let (mut jobs, routes) = (JoinSet::new(), self.supervisor.routes().to_vec());
+        let (mut jobs, routes) = (JoinSet::new(), self.supervisor.routes());
         for (index, finder) in self.finders.into_iter().enumerate() {
             jobs.spawn(finder.run(self.discovery_interval, self.supervisor.on_found(index)));
         }
-        for (index, (_, publisher)) in routes.iter().enumerate() {
-            jobs.spawn(jobs::check_destination(std::sync::Arc::clone(publisher), index, self.health.clone()));
+        for (index, (config, publisher)) in routes.iter().enumerate() {
+            jobs.spawn(jobs::check_destination(
+                std::sync::Arc::clone(publisher),
+                (index, config.name.clone()),
+                self.health.clone(),
+            ));
         }
         jobs.spawn(jobs::expire(self.retention, self.health.clone()));
         let stop = self.health.shutdown();

@@ -1,4 +1,4 @@
-//! Follows the discovered outboxes with one watcher per database, and starts and stops their turns.
+//! Follows the discovered outboxes with one watcher per database, and runs a relay on each that is awake.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,18 +9,17 @@ use outbox_pg::outboxes::{Database, Notice, Watcher, WatcherOptions};
 use outbox_pg::{PgConfig, SchemaName};
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use super::awake::{End, Id, Relays};
 use super::discovery::{DatabaseKey, Found, merge};
 use super::health::PgOutboxesHealth;
-use super::schedule::{End, Id, Schedule};
-use super::turn::{Handle, Outcome, Turns};
 use crate::RouteConfig;
 
-/// How often turns are reconsidered while an outbox waits.
-const TICK: Duration = Duration::from_millis(10);
+/// The delay before an outbox whose relay has failed is woken again.
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// The loop runs at least this often, for the liveness check.
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -48,7 +47,7 @@ struct Member {
 }
 
 pub(super) struct Supervisor {
-    turns: Turns,
+    relays: Relays,
     options: WatcherOptions,
     health: PgOutboxesHealth,
     /// Unbounded, because its senders are paced by their own database calls.
@@ -59,24 +58,26 @@ pub(super) struct Supervisor {
     sites: HashMap<Id, Site>,
     members: HashMap<Id, Member>,
     next_id: Id,
-    schedule: Schedule,
     watchers: JoinSet<()>,
-    tasks: JoinSet<Outcome>,
-    running: HashMap<Id, (task::Id, Handle)>,
+    tasks: JoinSet<End>,
+    running: HashMap<Id, (task::Id, CancellationToken)>,
 }
 
 /// Omits the databases' keys, which contain passwords.
 impl std::fmt::Debug for Supervisor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Supervisor").field("turns", &self.turns).field("options", &self.options).finish_non_exhaustive()
+        f.debug_struct("Supervisor")
+            .field("relays", &self.relays)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
     }
 }
 
 impl Supervisor {
-    pub(super) fn new(turns: Turns, options: WatcherOptions, sources: usize, health: PgOutboxesHealth) -> Self {
+    pub(super) fn new(relays: Relays, options: WatcherOptions, sources: usize, health: PgOutboxesHealth) -> Self {
         let (sender, messages) = mpsc::unbounded_channel();
         Self {
-            turns,
+            relays,
             options,
             health,
             sender,
@@ -85,15 +86,14 @@ impl Supervisor {
             sites: HashMap::new(),
             members: HashMap::new(),
             next_id: 0,
-            schedule: Schedule::default(),
             watchers: JoinSet::new(),
             tasks: JoinSet::new(),
             running: HashMap::new(),
         }
     }
 
-    pub(super) fn routes(&self) -> &[(RouteConfig, Arc<dyn Publisher>)] {
-        &self.turns.routes
+    pub(super) fn routes(&self) -> Vec<(RouteConfig, Arc<dyn Publisher>)> {
+        self.relays.routes.iter().map(|(config, publisher, _)| (config.clone(), Arc::clone(publisher))).collect()
     }
 
     /// Returns the function to which a source reports its results.
@@ -117,14 +117,10 @@ impl Supervisor {
                     }
                 }
                 Some(message) = self.messages.recv() => self.handle(message),
-                () = sleep(if self.schedule.has_waiting() { TICK } else { HEARTBEAT }) => {}
+                () = sleep(HEARTBEAT) => {}
             }
-            while let Ok(message) = self.messages.try_recv() {
-                self.handle(message);
-            }
-            self.give_turns();
         }
-        self.running.values().for_each(|(_, turn)| turn.stop.cancel());
+        self.running.values().for_each(|(_, stop)| stop.cancel());
         while let Some(ended) = self.tasks.join_next_with_id().await {
             self.on_ended(ended);
         }
@@ -145,7 +141,9 @@ impl Supervisor {
             }
             Message::Notice(site, schema, notice) => {
                 let Some(id) = self.sites.get(&site).and_then(|site| site.members.get(&schema)) else { return };
-                if notice != Notice::Ready || self.schedule.ready(*id, Instant::now()) {
+                if notice == Notice::Ready {
+                    self.wake(*id);
+                } else {
                     self.health.board().on_notice(*id, notice);
                 }
             }
@@ -210,47 +208,41 @@ impl Supervisor {
             site.members.remove(&schema);
             site.watcher.remove(schema);
         }
-        if let Some((_, turn)) = self.running.get(&id) {
-            turn.stop.cancel();
+        if let Some((_, stop)) = self.running.get(&id) {
+            stop.cancel();
         }
-        self.schedule.remove(id);
         self.health.board().remove(id);
     }
 
-    fn give_turns(&mut self) {
-        let (budget, now) = (self.health.budget().clone(), Instant::now());
-        while let Some((id, turn)) = self.schedule.start(budget.max_turns(), now, || budget.try_turn()) {
-            let Member { name, site, schema } = &self.members[&id];
-            match self.turns.start(name, &self.sites[site].database, schema, turn) {
-                Ok((handle, task)) => {
-                    self.health.board().on_started(id, handle.health.clone());
-                    self.running.insert(id, (self.tasks.spawn(task).id(), handle));
-                }
-                Err(problem) => self.finish(id, (End::Stalled, Some(problem))),
-            }
+    fn wake(&mut self, id: Id) {
+        let Member { name, site, schema } = &self.members[&id];
+        let (Site { database, watcher, .. }, stop) = (&self.sites[site], CancellationToken::new());
+        if self.running.contains_key(&id) {
+            return;
         }
-        if self.schedule.has_waiting() {
-            let is_idle = |id| self.running.get(&id).is_some_and(|(_, turn)| turn.idle.rest().is_some());
-            for id in self.schedule.preempt(budget.max_turns(), now, is_idle) {
-                self.running.get(&id).inspect(|(_, turn)| turn.stop.cancel());
+        match self.relays.start(name, (database, schema), &watcher.attach(schema.clone()), stop.clone()) {
+            Ok((health, task)) => {
+                self.health.board().on_started(id, health);
+                self.running.insert(id, (self.tasks.spawn(task).id(), stop));
             }
+            Err(problem) => self.finish(id, End::Failed(problem)),
         }
     }
 
-    fn on_ended(&mut self, ended: Result<(task::Id, Outcome), JoinError>) {
-        let (task, outcome) = ended.unwrap_or_else(|error| (error.id(), (End::Stalled, Some(error.to_string()))));
+    fn on_ended(&mut self, ended: Result<(task::Id, End), JoinError>) {
+        let (task, end) = ended.unwrap_or_else(|error| (error.id(), End::Failed(error.to_string())));
         if let Some(id) = self.running.iter().find_map(|(id, (running, _))| (*running == task).then_some(*id)) {
             self.running.remove(&id);
-            self.finish(id, outcome);
+            self.finish(id, end);
         }
     }
 
-    fn finish(&mut self, id: Id, (end, problem): Outcome) {
-        let delay = self.schedule.ended(id, end);
-        self.health.board().on_ended(id, end, problem);
+    fn finish(&self, id: Id, end: End) {
         if let Some(Member { name, site, schema }) = self.members.get(&id) {
-            tracing::debug!(outbox = &**name, ?end, "the turn has ended");
-            self.sites[site].watcher.resume(schema.clone(), end == End::Complete, delay);
+            tracing::debug!(outbox = &**name, ?end, "the outbox's relay has stopped");
+            let delay = if matches!(end, End::Failed(_)) { RESTART_DELAY } else { Duration::ZERO };
+            self.sites[site].watcher.resume(schema.clone(), end == End::Idle, delay);
         }
+        self.health.board().on_ended(id, end);
     }
 }

@@ -98,6 +98,13 @@ pub(crate) const KEYS: &[Key] = &[
         "How often the list of outboxes is refreshed, 100ms to 24h.",
     ),
     key(
+        OUTBOXES,
+        "sleep_after",
+        Kind::Duration,
+        Default::Absent("2m"),
+        "How long an outbox keeps its leases after its last event.",
+    ),
+    key(
         RELAY,
         "name",
         Kind::Text,

@@ -10,7 +10,7 @@ use super::keys::{Value, parse_table};
 use super::lookup::Lookup;
 use super::path::Path;
 use crate::failure::problem::Problem;
-use crate::outboxes::{DISCOVERY_INTERVAL, Discovery, MAX_CONNECTIONS, POLL_INTERVAL};
+use crate::outboxes::{DISCOVERY_INTERVAL, Discovery, MAX_CONNECTIONS, POLL_INTERVAL, SLEEP_AFTER};
 
 #[derive(Debug)]
 pub(crate) struct Outboxes {
@@ -18,6 +18,9 @@ pub(crate) struct Outboxes {
     pub(crate) max_connections: u32,
     pub(crate) discovery_interval: Duration,
     pub(crate) poll_interval: Duration,
+    pub(crate) sleep_after: Duration,
+    /// Settings that have no effect with this section.
+    pub(crate) warnings: Vec<String>,
 }
 
 fn path(name: &str) -> Path {
@@ -80,7 +83,31 @@ pub(super) fn read(reader: &Lookup<'_>, database: &PgConfig, problems: &mut Vec<
         problems.push(reader.problem(&path("discovery_interval"), "must be 100ms to 24h"));
     }
     let poll_interval = duration(Path::new(None, "relay.poll_interval"), POLL_INTERVAL);
-    Some(Outboxes { sources, max_connections, discovery_interval, poll_interval })
+    let sleep_after = duration(path("sleep_after"), SLEEP_AFTER);
+    Some(Outboxes {
+        sources,
+        max_connections,
+        discovery_interval,
+        poll_interval,
+        sleep_after,
+        warnings: warnings(reader),
+    })
+}
+
+fn warnings(reader: &Lookup<'_>) -> Vec<String> {
+    let (crash_detection, mut warnings) = (Path::new(None, "relay.crash_detection"), Vec::new());
+    if reader.is_set(&crash_detection) && matches!(reader.value(&crash_detection), Some(Value::Switch(true))) {
+        warnings.push("relay.crash_detection has no effect with `[outboxes]`; a takeover waits for `lease`".to_owned());
+    }
+    let has_unused_url = has_own_urls(reader) && reader.is_set(&Path::new(None, "database.url"));
+    let has_admin_url = reader.is_set(&path("databases")) && reader.is_set(&Path::new(None, "admin.database_url"));
+    for (key, _) in [("database.url", has_unused_url), ("admin.database_url", has_admin_url)].iter().filter(|key| key.1)
+    {
+        warnings.push(format!(
+            "{key} is not used for `outboxes.databases`; migrations and admin commands log in with each outbox's own URL"
+        ));
+    }
+    warnings
 }
 
 /// Combines each named connection string with the other settings of `[database]`.

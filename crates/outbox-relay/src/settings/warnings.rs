@@ -8,6 +8,7 @@ pub(crate) fn all(settings: &Settings) -> Vec<String> {
     let mut warnings = of_routes(&settings.routes);
     warnings.extend(of_database_tls(settings));
     warnings.extend_from_slice(&settings.trace_warnings);
+    warnings.extend(settings.outboxes.iter().flat_map(|outboxes| outboxes.warnings.clone()));
     let marks_nulls = settings
         .capture
         .iter()

@@ -79,8 +79,8 @@ pub(crate) struct Reporter {
     pub(crate) gauges: Arc<Gauges>,
     heartbeat: Arc<Heartbeat>,
     pub(crate) observers: Observers,
-    /// The route runs for one turn of an outbox, so acquiring it is routine.
-    pub(crate) is_turn: bool,
+    /// The route belongs to one of many outboxes, so acquiring buckets is routine.
+    pub(crate) is_one_of_many: bool,
     store_log: OutageLog,
     /// The failing kinds of calls, each with its last error.
     failing: BTreeMap<StoreCall, String>,
@@ -101,7 +101,7 @@ impl Reporter {
             gauges: Arc::new(Gauges::default()),
             heartbeat: Arc::new(Heartbeat::default()),
             observers: Observers::new(route),
-            is_turn: false,
+            is_one_of_many: false,
             store_log: OutageLog::new("the database", route),
             failing: BTreeMap::from([(StoreCall::Own, unreached)]),
             limits: std::array::from_fn(|_| LogLimit::new(LINES)),

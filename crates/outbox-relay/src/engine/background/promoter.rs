@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Beat, Promotion, Store, StoreError, StoreErrorKind};
+use outbox_core::{Beat, Promotion, Store, StoreError, StoreErrorKind, Wakeup};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -41,6 +41,8 @@ pub(crate) struct Promoter {
     routes: Vec<watch::Receiver<RouteStatus>>,
     log: OutageLog,
     errors: u32,
+    /// If set, a poll also waits for it, unless more events are known to be due.
+    pub(crate) wakeup: Option<Box<dyn Wakeup>>,
 }
 
 impl Promoter {
@@ -52,7 +54,7 @@ impl Promoter {
     ) -> Self {
         let interval = interval.max(RouteConfig::MIN_POLL_INTERVAL);
         let log = OutageLog::new("the table `scheduled`", route);
-        Self { store, interval, route: route.to_owned(), routes, log, errors: 0 }
+        Self { store, interval, route: route.to_owned(), routes, log, errors: 0, wakeup: None }
     }
 
     /// Promotes all due events except those that the database rejects, stopping early on shutdown. Waits through
@@ -77,20 +79,24 @@ impl Promoter {
     /// Runs until shutdown. It is safe to cancel the store call that moves due events, because that call is atomic.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         let (begun, beat) = (Instant::now(), Beat::new(self.interval, fastrand::f64()));
-        let mut rest = beat.pause(Duration::ZERO);
+        let (mut rest, mut has_more) = (beat.pause(Duration::ZERO), false);
         loop {
             pause(rest, &shutdown).await;
-            let asked = Instant::now();
             if !self.leads() && !shutdown.is_cancelled() {
-                rest = beat.pause(asked - begun);
+                rest = beat.pause(begun.elapsed());
                 continue;
             }
+            if let Some(wakeup) = self.wakeup.as_mut().filter(|_| !has_more) {
+                shutdown.run_until_cancelled(wakeup.wait()).await;
+            }
+            let asked = Instant::now();
             let promoted = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
                 promoted = self.store.promote(&self.route) => promoted,
             };
             let now = Instant::now();
+            has_more = matches!(promoted, Ok(Promotion { more: true, .. }));
             rest = match &promoted {
                 Ok(Promotion { more: true, refusal: Some(_), .. }) => AFTER_REFUSALS,
                 Ok(Promotion { more: true, .. }) => Duration::ZERO,

@@ -2,15 +2,17 @@
 //!
 //! An event is blamed only after the sequence *it failed, another was sent and accepted, it was sent again and failed*.
 //! Neither the start nor the end of an outage produces that sequence. Publish calls are numbered so that their order is
-//! known.
+//! known. If a process serves many outboxes, the other event may belong to any of them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use foldhash::HashMap;
 use tokio::time::Instant;
 
 use crate::RouteConfig;
+use crate::engine::shared::Acks;
 
 /// Once this many events of a topic fail in a row, the topic is paused for those events. Others are still sent.
 const SUSPICIOUS_STREAK: usize = 5;
@@ -52,7 +54,7 @@ struct Failing {
 #[derive(Debug, Default)]
 struct Topic {
     /// The number of the latest publish call that was acknowledged on this topic.
-    accepted: u64,
+    accepted: Arc<AtomicU64>,
     /// The number of the latest publish call that had started when this topic's last acknowledgement arrived.
     accepted_after: u64,
     /// How many events have begun to fail since this topic's last acknowledgement.
@@ -67,8 +69,8 @@ pub(super) struct Evidence {
     blame_after: Duration,
     retention: Duration,
     next_prune: Instant,
-    calls: u64,
-    /// The number of the latest publish call that was acknowledged, on any topic.
+    acks: Arc<Acks>,
+    /// The number of this outbox's latest publish call that was acknowledged, on any topic.
     accepted: u64,
     /// How many topics have failed since the latest acknowledged publish call.
     failing_topics: usize,
@@ -78,12 +80,12 @@ pub(super) struct Evidence {
 }
 
 impl Evidence {
-    pub(super) fn new(config: &RouteConfig, now: Instant) -> Self {
+    pub(super) fn new(config: &RouteConfig, acks: Arc<Acks>, now: Instant) -> Self {
         Self {
             blame_after: config.blame_after,
             retention: config.retry_max + RETENTION,
             next_prune: now + RETENTION,
-            calls: 0,
+            acks,
             accepted: 0,
             failing_topics: 0,
             events: HashMap::default(),
@@ -92,17 +94,16 @@ impl Evidence {
     }
 
     /// Assigns the next sequence number to a publish call.
-    pub(super) fn begin_call(&mut self) -> u64 {
-        self.calls += 1;
-        self.calls
+    pub(super) fn begin_call(&self) -> u64 {
+        self.acks.begin_call()
     }
 
     /// Whether a failure of the event, if it is sent now, uses an attempt.
     pub(super) fn may_blame(&self, id: i64, now: Instant) -> bool {
         let Some(event) = self.events.get(&id) else { return self.blame_after.is_zero() };
         let accepted = match &event.topic {
-            Some(topic) => self.topics.get(topic).map_or(0, |topic| topic.accepted),
-            None => self.accepted,
+            Some(topic) => self.topics.get(topic).map_or(0, |topic| topic.accepted.load(Relaxed)),
+            None => self.acks.accepted(),
         };
         accepted > event.failed_after || now - event.since >= self.blame_after
     }
@@ -113,7 +114,7 @@ impl Evidence {
 
     /// Whether any topic is being tracked. If none is, callers of [`Evidence::accepted`] can skip rendering the topic.
     pub(super) fn watches_topics(&self) -> bool {
-        !self.topics.is_empty()
+        self.acks.watches_topics()
     }
 
     pub(super) fn is_destination_down(&self) -> bool {
@@ -121,11 +122,12 @@ impl Evidence {
     }
 
     pub(super) fn accepted(&mut self, id: i64, call: u64, topic: Option<&str>, now: Instant) {
+        self.acks.record(call, topic);
         if call > self.accepted {
             (self.accepted, self.failing_topics) = (call, 0);
         }
         if let Some(topic) = topic.and_then(|topic| self.topics.get_mut(topic)) {
-            (topic.accepted, topic.accepted_after, topic.streak) = (topic.accepted.max(call), self.calls, 0);
+            (topic.accepted_after, topic.streak) = (self.acks.latest_call(), 0);
         }
         self.events.remove(&id);
         self.prune(now);
@@ -134,7 +136,8 @@ impl Evidence {
     /// Records that a topic had a failure, and tracks its acknowledgements from now on.
     pub(super) fn watch(&mut self, topic: &Arc<str>) {
         if self.topics.len() < MAX_ENTRIES || self.topics.contains_key(topic) {
-            let topic = self.topics.entry(Arc::clone(topic)).or_default();
+            let new = || Topic { accepted: self.acks.watch(topic), ..Topic::default() };
+            let topic = self.topics.entry(Arc::clone(topic)).or_insert_with(new);
             self.failing_topics += usize::from(topic.counted_at.replace(self.accepted) != Some(self.accepted));
         }
     }
@@ -163,7 +166,10 @@ impl Evidence {
     fn remember(&mut self, id: i64, topic: Option<Arc<str>>, now: Instant) -> bool {
         let since = self.events.get(&id).map(|event| event.since);
         if since.is_some() || self.events.len() < MAX_ENTRIES {
-            self.events.insert(id, Failing { since: since.unwrap_or(now), last: now, failed_after: self.calls, topic });
+            self.events.insert(
+                id,
+                Failing { since: since.unwrap_or(now), last: now, failed_after: self.acks.latest_call(), topic },
+            );
         }
         self.prune(now);
         since.is_some()
@@ -175,7 +181,15 @@ impl Evidence {
             self.events.retain(|_, event| now - event.last < self.retention);
             let used: foldhash::HashSet<_> = self.events.values().filter_map(|event| event.topic.as_ref()).collect();
             self.topics.retain(|name, _| used.contains(name));
+            self.acks.prune();
         }
+    }
+}
+
+impl Drop for Evidence {
+    fn drop(&mut self) {
+        self.topics.clear();
+        self.acks.prune();
     }
 }
 
@@ -187,7 +201,7 @@ mod tests {
     /// topic. In the result, `!` marks a used attempt and `p` a paused topic.
     fn judge(requests: &str) -> String {
         let now = Instant::now();
-        let mut evidence = Evidence::new(&RouteConfig::new("r"), now);
+        let mut evidence = Evidence::new(&RouteConfig::new("r"), Arc::default(), now);
         let step = |request: char| {
             let id = i64::from(request.to_ascii_lowercase() as u8);
             let topic: Arc<str> = if id < i64::from(b'x') { "first" } else { "second" }.into();
@@ -219,7 +233,7 @@ mod tests {
     #[test]
     fn success_of_an_event_sent_before_a_failure_does_not_rule_out_an_outage() {
         let (now, topic) = (Instant::now(), Arc::from("topic"));
-        let mut evidence = Evidence::new(&RouteConfig::new("r"), now);
+        let mut evidence = Evidence::new(&RouteConfig::new("r"), Arc::default(), now);
         let (failing, other) = (evidence.begin_call(), evidence.begin_call());
         evidence.watch(&topic);
         evidence.failed(1, failing, &topic, now);
@@ -229,9 +243,23 @@ mod tests {
     }
 
     #[test]
+    fn success_of_another_outbox_on_the_same_topic_lets_an_event_use_an_attempt() {
+        let (now, topic, acks) = (Instant::now(), Arc::from("topic"), Arc::<Acks>::default());
+        let [mut quiet, mut other] = [(); 2].map(|()| Evidence::new(&RouteConfig::new("r"), Arc::clone(&acks), now));
+        quiet.watch(&topic);
+        quiet.failed(1, quiet.begin_call(), &topic, now);
+        other.accepted(1, other.begin_call(), Some("another"), now);
+        assert!(other.watches_topics() && !quiet.may_blame(1, now));
+        other.accepted(1, other.begin_call(), Some(&topic), now);
+        assert!(quiet.may_blame(1, now));
+        drop(quiet);
+        assert!(!other.watches_topics());
+    }
+
+    #[test]
     fn failure_record_expires_once_the_event_stops_failing() {
         let (now, topic, config) = (Instant::now(), Arc::from("topic"), RouteConfig::new("r"));
-        let mut evidence = Evidence::new(&config, now);
+        let mut evidence = Evidence::new(&config, Arc::default(), now);
         let call = evidence.begin_call();
         evidence.watch(&topic);
         evidence.failed(1, call, &topic, now);

@@ -93,7 +93,7 @@ impl<'a> Dispatch<'a> {
             capabilities,
             destination,
             topics: Topics::new(cx.config.probe_max),
-            evidence: Evidence::new(cx.config, cx.now),
+            evidence: Evidence::new(cx.config, cx.share.acks(), cx.now),
             slots: capabilities.max_requests.and(capabilities.max_requests_per_topic).map(Slots::new),
             isolation: Isolation::new(cx.config.window),
             suspect: None,
@@ -147,7 +147,7 @@ impl<'a> Dispatch<'a> {
             self.commands.push(Command::Probe);
         }
         while self.may_publish(grant)
-            && self.publishing < self.capabilities.max_requests.unwrap_or(MAX_PUBLISHES).max(1)
+            && self.has_free_request(cx)
             && !self.isolation.is_exclusive()
             && cx.window.free_events() > 0
             && self.dispatch_next(cx, grant)
@@ -155,6 +155,15 @@ impl<'a> Dispatch<'a> {
         if self.publishing == 0 && is_settled && self.isolation.drained() {
             self.commands.push(Command::Lock);
         }
+    }
+
+    /// Whether another publish call may start. Every outbox may always have one. If the publisher limits its requests,
+    /// further ones count against that limit for all outboxes together, or against half of it if topics can hang
+    /// separately.
+    fn has_free_request(&self, cx: &mut Context<'_>) -> bool {
+        let Some(max) = self.capabilities.max_requests else { return self.publishing < MAX_PUBLISHES };
+        let shared = if self.slots.is_some() { max.div_ceil(2) } else { max };
+        self.publishing == 0 || self.publishing < max && cx.share.count_requests(self.publishing) < shared
     }
 
     /// Starts an isolated event, a topic probe or a batch. Returns whether more may be ready.
@@ -646,7 +655,8 @@ impl<'a> Dispatch<'a> {
         self.topics.reasons()
     }
 
-    pub(super) fn report(&mut self, cx: &Context<'_>) {
+    pub(super) fn report(&mut self, cx: &mut Context<'_>) {
+        cx.share.count_requests(self.publishing);
         if cx.queue.is_empty() && cx.window.unlocked() == 0 {
             // No event is left whose acknowledgement could end the outage, so stop reporting it.
             self.destination.cleared(cx.now);

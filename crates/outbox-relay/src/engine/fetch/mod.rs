@@ -50,6 +50,8 @@ pub(super) struct Fetch {
     refilled_last: bool,
     swept_last: bool,
     was_full: bool,
+    /// The last forward read stopped at one of its limits.
+    has_backlog: bool,
     next_sweep: Instant,
     sweep_after: i64,
     sweep_started: Option<Instant>,
@@ -69,6 +71,7 @@ impl Fetch {
             refilled_last: false,
             swept_last: false,
             was_full: false,
+            has_backlog: false,
             next_sweep: cx.now + cx.config.full_sweep_interval,
             sweep_after: 0,
             sweep_started: None,
@@ -91,6 +94,10 @@ impl Fetch {
 
     pub(super) fn reading_since(&self) -> Option<Instant> {
         (self.lane.is_none() && !self.swept_last).then_some(self.read_started)
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.has_backlog
     }
 
     pub(super) fn sleep(&mut self) {
@@ -131,7 +138,8 @@ impl Fetch {
             cx.queue.shed_prefetch();
         }
         let active = cx.queue.active();
-        let has_room = self.size.is_low(active.events) && active.bytes < cx.config.max_batch_bytes;
+        let has_room = self.size.is_low(active.events.saturating_mul(cx.share.divisor()))
+            && active.bytes < cx.share.bytes(cx.config.max_batch_bytes);
         self.shed_at = (is_flowing && !has_room).then(|| self.shed_at.unwrap_or(cx.now + MAX_PREFETCH_STALL));
         let is_useful = is_flowing || !cx.queue.has_ready() || cx.now - self.read_started >= OUTAGE_READ_INTERVAL;
         let forward = self.next_read.is_some_and(|at| at <= cx.now) && has_room && is_useful && !is_full;
@@ -156,7 +164,9 @@ impl Fetch {
             Some(Refill { keys, after, through, room }) => {
                 (ReadScope::Keys { keys, after, through }, room, cx.queue.refill_bytes())
             }
-            None => (ReadScope::Forward, self.size.events(), cx.config.max_batch_bytes),
+            None => {
+                (ReadScope::Forward, cx.share.events(self.size.events()), cx.share.bytes(cx.config.max_batch_bytes))
+            }
         };
         let (forget, dropped) = (cx.queue.take_forgotten(), cx.queue.take_dropped());
         cx.recovery.spilled(&dropped);
@@ -200,6 +210,7 @@ impl Fetch {
             return Ok(());
         }
         self.size.record(found, complete);
+        self.has_backlog = !complete;
         let keyed = events.iter().map(|event| (event, cx.queue.key_of(event)));
         cx.recovery.inherit(keyed, complete && self.is_current(grant));
         cx.queue.admit(events, &passed_over, cx.now);

@@ -128,6 +128,22 @@ impl Queue {
         }
     }
 
+    /// Changes the memory limits, and spills the stuck events that no longer fit.
+    pub(super) fn resize(&mut self, (events, bytes): (usize, usize), batch_bytes: usize, now: Instant) {
+        (self.budget, self.refill_bytes) = (Load { events, bytes }, (batch_bytes / 4).max(1));
+        if self.is_over_budget() {
+            for key in self.keys.iter().map(|(key, _)| key).collect::<Vec<_>>() {
+                if self.is_over_budget() {
+                    self.evict(key, now);
+                }
+            }
+        }
+    }
+
+    fn is_over_budget(&self) -> bool {
+        self.stuck().events > self.budget.events || self.stuck().bytes > self.budget.bytes
+    }
+
     /// The number and size of queued events that do not wait for a retry, a paused topic or isolation.
     pub(super) fn active(&self) -> Load {
         self.keys.load(false)
@@ -438,7 +454,7 @@ impl Queue {
             }
             self.keys.set_state(key, state);
         }
-        if self.stuck().events > self.budget.events || self.stuck().bytes > self.budget.bytes {
+        if self.is_over_budget() {
             self.evict(key, now);
         }
         self.refill_if_low(key);

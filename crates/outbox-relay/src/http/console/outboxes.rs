@@ -61,7 +61,7 @@ fn row(OutboxStatus { name, state, backlog, problem }: &OutboxStatus) -> [Markup
     let (tone, label) = match state {
         OutboxState::Starting => (Tone::Neutral, "Starting"),
         OutboxState::Sleeping => (Tone::Neutral, "Sleeping"),
-        OutboxState::Waiting => (Tone::Info, "Waiting for a turn"),
+        OutboxState::Waiting => (Tone::Info, "Waiting for a lease"),
         OutboxState::Running => (Tone::Good, "Running"),
         OutboxState::Elsewhere => (Tone::Good, "Running elsewhere"),
         OutboxState::Failing => (Tone::Bad, "Failing"),

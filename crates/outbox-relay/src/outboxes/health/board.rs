@@ -11,8 +11,7 @@ use outbox_pg::{PgConfig, SchemaName};
 use tokio::time::Instant;
 
 use crate::metrics::RetentionFigures;
-use crate::outboxes::schedule::{End, Id};
-use crate::outboxes::turn;
+use crate::outboxes::awake::{self, End, Id};
 use crate::telemetry::{LINES, LogLimit, Reporter};
 use crate::{RelayHealth, RouteHealth};
 
@@ -26,9 +25,9 @@ pub enum OutboxState {
     Starting,
     /// It has nothing that can be published now.
     Sleeping,
-    /// It has work, and waits for a turn.
+    /// It has work, and waits for its leases.
     Waiting,
-    /// It has its turn in this process.
+    /// It has had work recently, and this process owns it.
     Running,
     /// Another process owns it.
     Elsewhere,
@@ -76,15 +75,17 @@ struct Entry {
     state: OutboxState,
     backlog: Backlog,
     unreadable: Option<String>,
-    /// The problem with which its last turn ended.
+    /// The reason why its last relay failed.
     undeliverable: Option<String>,
 }
 
 #[derive(Debug)]
 struct Route {
-    /// The counters of all turns that have ended.
+    /// The counters of all relays that have stopped.
     ended: RouteHealth,
     problem: Option<String>,
+    /// It is paused on every outbox, so its problem does not affect readiness.
+    is_paused: bool,
 }
 
 #[derive(Debug)]
@@ -92,7 +93,7 @@ pub(in crate::outboxes) struct Board {
     entries: HashMap<Id, Entry>,
     /// Outboxes that are not served because of their names or settings.
     invalid: BTreeMap<String, String>,
-    turns: HashMap<Id, RelayHealth>,
+    relays: HashMap<Id, RelayHealth>,
     routes: Vec<Route>,
     /// The current error of each source.
     discovery: Vec<Option<String>>,
@@ -104,11 +105,15 @@ pub(in crate::outboxes) struct Board {
 
 impl Board {
     pub(super) fn new<'a>(routes: impl Iterator<Item = &'a str>, sources: usize) -> Self {
-        let route = |name| Route { ended: Reporter::new(name).health(), problem: Some(NOT_CHECKED.to_owned()) };
+        let route = |name| Route {
+            ended: Reporter::new(name).health(),
+            problem: Some(NOT_CHECKED.to_owned()),
+            is_paused: false,
+        };
         Self {
             entries: HashMap::new(),
             invalid: BTreeMap::new(),
-            turns: HashMap::new(),
+            relays: HashMap::new(),
             routes: routes.map(route).collect(),
             discovery: vec![Some(NOT_CHECKED.to_owned()); sources],
             heartbeat: None,
@@ -155,8 +160,9 @@ impl Board {
         self.routes[route].ended.counters().recorded.watch_destinations(&publisher.destination_stats());
     }
 
-    pub(in crate::outboxes) fn set_destination(&mut self, route: usize, problem: Option<String>) {
-        let Route { ended, problem: current } = &mut self.routes[route];
+    pub(in crate::outboxes) fn set_destination(&mut self, route: usize, problem: Option<String>, is_paused: bool) {
+        self.routes[route].is_paused = is_paused;
+        let Route { ended, problem: current, .. } = &mut self.routes[route];
         match change(current, problem) {
             Some(Some(error)) => tracing::warn!(route = ended.name(), error, "the destination is unavailable"),
             Some(None) => tracing::info!(route = ended.name(), "the destination has recovered"),
@@ -167,11 +173,11 @@ impl Board {
     pub(in crate::outboxes) fn on_notice(&mut self, id: Id, notice: Notice) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let problem = match notice {
-            Notice::Ready => return entry.state = OutboxState::Waiting,
+            Notice::Ready => return,
             Notice::Failed(problem) => Some(problem),
             Notice::Seen { backlog, is_leased } => {
                 entry.backlog = backlog;
-                if !matches!(entry.state, OutboxState::Waiting | OutboxState::Running) {
+                if entry.state != OutboxState::Running {
                     entry.state = if is_leased { OutboxState::Elsewhere } else { OutboxState::Sleeping };
                 }
                 entry.undeliverable.take_if(|_| backlog.pending == 0 || entry.state == OutboxState::Elsewhere);
@@ -187,26 +193,26 @@ impl Board {
 
     pub(in crate::outboxes) fn on_started(&mut self, id: Id, health: RelayHealth) {
         self.entries.entry(id).and_modify(|entry| entry.state = OutboxState::Running);
-        self.turns.insert(id, health);
+        self.relays.insert(id, health);
     }
 
-    pub(in crate::outboxes) fn on_ended(&mut self, id: Id, end: End, problem: Option<String>) {
-        for (route, ended) in self.routes.iter().zip(self.turns.remove(&id).iter().flat_map(RelayHealth::routes)) {
+    pub(in crate::outboxes) fn on_ended(&mut self, id: Id, end: End) {
+        for (route, ended) in self.routes.iter().zip(self.relays.remove(&id).iter().flat_map(RelayHealth::routes)) {
             route.ended.counters().absorb(ended.counters());
         }
         if let Some(entry) = self.entries.get_mut(&id) {
-            let problem = problem.or_else(|| (end == End::Stalled).then(|| entry.undeliverable.take()).flatten());
+            let problem = if let End::Failed(problem) = end { Some(problem) } else { None };
             (entry.state, entry.undeliverable) = (OutboxState::Sleeping, problem);
         }
     }
 
     /// Returns the outboxes whose last probe succeeded.
-    pub(in crate::outboxes) fn readable(&self) -> HashMap<Id, Arc<str>> {
+    pub(in crate::outboxes) fn readable(&self) -> HashMap<Id, (Arc<str>, Database, SchemaName)> {
         let is_readable = |entry: &Entry| entry.unreadable.is_none() && entry.state != OutboxState::Starting;
         self.entries
             .iter()
             .filter(|(_, entry)| is_readable(entry))
-            .map(|(id, entry)| (*id, Arc::clone(&entry.name)))
+            .map(|(id, entry)| (*id, (Arc::clone(&entry.name), entry.database.clone(), entry.schema.clone())))
             .collect()
     }
 
@@ -238,7 +244,8 @@ impl Board {
     }
 
     pub(super) fn destinations(&self) -> Vec<(String, Option<String>)> {
-        self.routes.iter().map(|route| (route.ended.name().to_owned(), route.problem.clone())).collect()
+        let problem = |route: &Route| route.problem.clone().filter(|_| !route.is_paused);
+        self.routes.iter().map(|route| (route.ended.name().to_owned(), problem(route))).collect()
     }
 
     pub(super) fn statuses(&self) -> Vec<OutboxStatus> {
@@ -248,10 +255,11 @@ impl Board {
             backlog,
             problem,
         };
-        let served = self
-            .entries
-            .iter()
-            .map(|(id, entry)| status(&entry.name, entry.state, entry.backlog, self.problem_of(*id, entry)));
+        let served = self.entries.iter().map(|(id, entry)| {
+            let is_waiting = self.relays.get(id).is_some_and(|relay| !awake::is_owner(relay));
+            let state = if is_waiting { OutboxState::Waiting } else { entry.state };
+            status(&entry.name, state, entry.backlog, self.problem_of(*id, entry))
+        });
         let invalid = self
             .invalid
             .iter()
@@ -259,14 +267,14 @@ impl Board {
         served.chain(invalid).collect()
     }
 
-    /// Sums each route's counters over all turns so far, and its gauges over the running ones.
+    /// Sums each route's counters over all relays so far, and its gauges over the running ones.
     pub(super) fn totals(&self) -> Vec<RouteHealth> {
         let total = |(index, route): (usize, &Route)| {
             let total = Reporter::new(route.ended.name()).health();
             total.counters().absorb(route.ended.counters());
             total.counters().recorded.watch_destinations(route.ended.counters().recorded.destinations());
             total.gauges().breaker.store(if route.problem.is_some() { 2 } else { 0 }, Relaxed);
-            for running in self.turns.values().filter_map(|turn| turn.routes().get(index)) {
+            for running in self.relays.values().filter_map(|relay| relay.routes().get(index)) {
                 total.counters().absorb(running.counters());
                 total.gauges().absorb(running.gauges());
             }
@@ -276,10 +284,8 @@ impl Board {
     }
 
     fn problem_of(&self, id: Id, entry: &Entry) -> Option<String> {
-        let turn = self.turns.get(&id);
-        let is_delivering = turn.is_some_and(|turn| turn::published(turn) > 0);
-        let earlier = || entry.undeliverable.clone().filter(|_| !is_delivering);
-        entry.unreadable.clone().or_else(|| turn.and_then(turn::problem)).or_else(earlier)
+        let undeliverable = || self.relays.get(&id).map_or_else(|| entry.undeliverable.clone(), awake::problem);
+        entry.unreadable.clone().or_else(undeliverable)
     }
 }
 

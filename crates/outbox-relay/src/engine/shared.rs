@@ -1,0 +1,206 @@
+//! What the pipelines of one route share when a process serves many outboxes: the limits on memory and requests, and
+//! evidence about the destination.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use foldhash::HashMap;
+use outbox_core::PublishError;
+use tokio::time::Instant;
+
+/// A pipeline may always use this many events and bytes of each limit, so that it progresses however many are busy.
+const MIN_EVENTS: usize = 16;
+const MIN_BYTES: usize = 64 * 1024;
+
+/// A pipeline that is not busy divides each limit by at least this number.
+const QUIET_DIVISOR: usize = 64;
+
+/// The interval between probes of a failing destination, for all outboxes together.
+const PROBE_PACE: Duration = Duration::from_millis(100);
+
+/// The state of one route, for all outboxes.
+#[derive(Debug, Default)]
+pub(crate) struct SharedRoute {
+    busy: AtomicUsize,
+    requests: AtomicUsize,
+    acks: Arc<Acks>,
+    /// When the last probe started, and its result.
+    probed: tokio::sync::Mutex<Option<(Instant, Result<(), PublishError>)>>,
+}
+
+impl SharedRoute {
+    /// Returns the result of a probe that starts after this call. Concurrent callers share one.
+    pub(super) async fn probe(
+        &self,
+        probe: impl Future<Output = Result<(), PublishError>>,
+    ) -> Result<(), PublishError> {
+        let asked = Instant::now();
+        let mut last = self.probed.lock().await;
+        match &*last {
+            Some((started, result)) if *started > asked => return result.clone(),
+            Some((started, Err(_))) => tokio::time::sleep_until(*started + PROBE_PACE).await,
+            _ => {}
+        }
+        last.insert((Instant::now(), probe.await)).1.clone()
+    }
+}
+
+/// One pipeline's part of its route's limits. The default has all of them.
+///
+/// The limits are divided equally among the *busy* pipelines: those with a backlog, or with more than the minimum in
+/// memory.
+#[derive(Debug, Default)]
+pub(super) struct Share {
+    route: Option<Arc<SharedRoute>>,
+    is_busy: bool,
+    requests: usize,
+    divisor: usize,
+}
+
+impl Share {
+    pub(super) fn of(route: Option<Arc<SharedRoute>>) -> Self {
+        Self { route, is_busy: false, requests: 0, divisor: 1 }
+    }
+
+    /// Records what the pipeline holds, and returns whether its part has changed.
+    pub(super) fn update(&mut self, has_backlog: bool, events: usize, bytes: usize) -> bool {
+        let Some(route) = &self.route else { return false };
+        let is_busy = has_backlog || events > MIN_EVENTS || bytes > MIN_BYTES;
+        let was_busy = std::mem::replace(&mut self.is_busy, is_busy);
+        let busy = adjust(&route.busy, was_busy.into(), is_busy.into());
+        let divisor = if is_busy { busy } else { busy.max(QUIET_DIVISOR) };
+        std::mem::replace(&mut self.divisor, divisor) != divisor
+    }
+
+    pub(super) fn divisor(&self) -> usize {
+        self.divisor.max(1)
+    }
+
+    pub(super) fn events(&self, limit: usize) -> usize {
+        (limit / self.divisor()).max(limit.min(MIN_EVENTS))
+    }
+
+    pub(super) fn bytes(&self, limit: usize) -> usize {
+        (limit / self.divisor()).max(limit.min(MIN_BYTES))
+    }
+
+    /// Records the pipeline's requests in flight, and returns those of all outboxes. Returns zero for a single outbox.
+    pub(super) fn count_requests(&mut self, own: usize) -> usize {
+        let before = std::mem::replace(&mut self.requests, own);
+        self.route.as_ref().map_or(0, |route| adjust(&route.requests, before, own))
+    }
+
+    pub(super) fn acks(&self) -> Arc<Acks> {
+        self.route.as_ref().map(|route| Arc::clone(&route.acks)).unwrap_or_default()
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.update(false, 0, 0);
+        self.count_requests(0);
+    }
+}
+
+/// Replaces one contribution to a sum, and returns the new sum.
+fn adjust(sum: &AtomicUsize, before: usize, after: usize) -> usize {
+    let change = after.wrapping_sub(before);
+    sum.fetch_add(change, Relaxed).wrapping_add(change)
+}
+
+/// Numbers the publish calls to a destination, and records the latest one that was acknowledged.
+#[derive(Debug, Default)]
+pub(super) struct Acks {
+    calls: AtomicU64,
+    accepted: AtomicU64,
+    /// The same for each watched topic.
+    topics: Mutex<HashMap<Arc<str>, Weak<AtomicU64>>>,
+    watches_topics: AtomicBool,
+}
+
+impl Acks {
+    pub(super) fn begin_call(&self) -> u64 {
+        self.calls.fetch_add(1, Relaxed) + 1
+    }
+
+    pub(super) fn latest_call(&self) -> u64 {
+        self.calls.load(Relaxed)
+    }
+
+    pub(super) fn accepted(&self) -> u64 {
+        self.accepted.load(Relaxed)
+    }
+
+    pub(super) fn record(&self, call: u64, topic: Option<&str>) {
+        self.accepted.fetch_max(call, Relaxed);
+        if let Some(accepted) = topic.and_then(|topic| self.topics().get(topic)?.upgrade()) {
+            accepted.fetch_max(call, Relaxed);
+        }
+    }
+
+    /// Returns the number of the topic's latest acknowledged call, which stays current while the caller holds it.
+    pub(super) fn watch(&self, topic: &Arc<str>) -> Arc<AtomicU64> {
+        let mut topics = self.topics();
+        self.watches_topics.store(true, Relaxed);
+        let entry = topics.entry(Arc::clone(topic)).or_default();
+        let accepted = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&accepted);
+        accepted
+    }
+
+    pub(super) fn watches_topics(&self) -> bool {
+        self.watches_topics.load(Relaxed)
+    }
+
+    /// Forgets the topics that nothing watches any more.
+    pub(super) fn prune(&self) {
+        let mut topics = self.topics();
+        topics.retain(|_, accepted| accepted.strong_count() > 0);
+        self.watches_topics.store(!topics.is_empty(), Relaxed);
+    }
+
+    fn topics(&self) -> MutexGuard<'_, HashMap<Arc<str>, Weak<AtomicU64>>> {
+        // A panic cannot leave the map inconsistent, so poisoning is ignored.
+        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn busy_pipelines_divide_the_limits_and_all_keep_a_minimum() {
+        let route = Arc::new(SharedRoute::default());
+        let mut shares: Vec<_> = (0..1_000).map(|_| Share::of(Some(Arc::clone(&route)))).collect();
+        let limit_with = |shares: &mut [Share], busy: usize| {
+            for at in (0..shares.len()).chain([0]) {
+                shares[at].update(at < busy, 0, 0);
+            }
+            shares[0].events(6_400)
+        };
+        assert_eq!([0, 1, 10, 1_000].map(|busy| limit_with(&mut shares, busy)), [100, 6_400, 640, MIN_EVENTS]);
+        assert_eq!(shares[0].events(1), 1);
+        assert_eq!((shares[1].count_requests(3), shares[0].count_requests(2)), (3, 5));
+        shares.truncate(1);
+        assert!(shares[0].update(true, 0, 0));
+        assert_eq!((shares[0].events(6_400), shares[0].count_requests(0)), (6_400, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outboxes_share_a_probe_that_started_after_they_asked() {
+        let (route, probes) = (SharedRoute::default(), AtomicUsize::new(0));
+        let probe = || async {
+            probes.fetch_add(1, Relaxed);
+            // tidy: the probe's duration, on a paused clock
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            Err(PublishError::new(ErrorKind::Unavailable, "down"))
+        };
+        let results = futures_util::future::join_all((0..100).map(|_| route.probe(probe()))).await;
+        assert!(results.iter().all(Result::is_err));
+        assert_eq!(probes.load(Relaxed), 2);
+    }
+}

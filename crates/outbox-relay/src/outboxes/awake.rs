@@ -1,0 +1,172 @@
+//! Runs an ordinary relay on one outbox until it has had no work for a while.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use outbox_core::Publisher;
+use outbox_pg::SchemaName;
+use outbox_pg::outboxes::{Bell, Database};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use crate::engine::SharedRoute;
+use crate::telemetry::UNREACHED;
+use crate::{DestinationState, Relay, RelayHealth, RouteConfig, RouteHealth};
+
+pub(crate) const SLEEP_AFTER: Duration = Duration::from_secs(120);
+
+/// How many relays acquire their leases at once. More would delay the calls of those that already run.
+const STARTING: usize = 4;
+
+/// How often a relay is checked for activity. It is also the longest that one counts as starting.
+const TICK: Duration = Duration::from_secs(1);
+const STARTING_TICK: Duration = Duration::from_millis(5);
+
+/// How long a relay stays without buckets. It also has none while it opens its reader, which can wait for a connection.
+const LEAVE_AFTER: Duration = Duration::from_millis(2_500);
+
+/// The longest interval between the reads of a route that polls, unless many do.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The shortest interval at which a route compares its waiting events with the database.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Identifies an outbox for as long as its settings stay the same.
+pub(super) type Id = u64;
+
+/// Why a relay stopped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum End {
+    /// Everything that could be published was.
+    Idle,
+    /// Another process owns the outbox, or this one was told to stop.
+    Left,
+    Failed(String),
+}
+
+/// What the relays of all outboxes have in common.
+#[derive(Debug)]
+pub(super) struct Relays {
+    pub(super) name: String,
+    pub(super) routes: Vec<(RouteConfig, Arc<dyn Publisher>, Arc<SharedRoute>)>,
+    pub(super) keeps_history: bool,
+    pub(super) sleep_after: Duration,
+    /// Lets only one outbox at a time test whether an event crashes the process.
+    isolation_lock: Arc<Mutex<()>>,
+    starting: Arc<Semaphore>,
+}
+
+impl Relays {
+    pub(super) fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            routes: Vec::new(),
+            keeps_history: false,
+            sleep_after: SLEEP_AFTER,
+            isolation_lock: Arc::default(),
+            starting: Arc::new(Semaphore::new(STARTING)),
+        }
+    }
+
+    /// Returns the relay's health and the task to spawn. Fails only for routes that were not validated.
+    pub(super) fn start(
+        &self,
+        name: &Arc<str>,
+        (database, schema): (&Database, &SchemaName),
+        bell: &Bell,
+        stop: CancellationToken,
+    ) -> Result<(RelayHealth, impl Future<Output = End> + use<>), String> {
+        let store = database.shared_store(schema, &self.name);
+        let mut relay = Relay::builder(Arc::new(if self.keeps_history { store.with_history() } else { store }));
+        for (config, publisher, _) in &self.routes {
+            let wakeup = bell.route(config.poll_interval.min(MAX_POLL_INTERVAL));
+            let config = config.clone().with_poll_interval(config.poll_interval.max(MIN_REFRESH_INTERVAL));
+            relay = relay.route_with_wakeup(config, Arc::clone(publisher), wakeup);
+        }
+        let shared: Vec<_> = self.routes.iter().map(|(.., shared)| Arc::clone(shared)).collect();
+        let relay = relay.build_for_outbox(name, &self.isolation_lock, &shared, bell.scheduled());
+        let relay = relay.map_err(|errors| errors.to_string())?;
+        let (health, span) = (relay.health(), tracing::error_span!("outbox", outbox = &**name));
+        Ok((health, run(relay, Arc::clone(&self.starting), self.sleep_after, stop).instrument(span)))
+    }
+}
+
+async fn run(relay: Relay, starting: Arc<Semaphore>, sleep_after: Duration, stop: CancellationToken) -> End {
+    let Some(permit) = stop.run_until_cancelled(starting.acquire()).await else { return End::Left };
+    let (health, mut end) = (relay.health(), None);
+    let watch = async {
+        let owns = async {
+            while !is_owner(&health) {
+                sleep(STARTING_TICK).await;
+            }
+        };
+        // A relay that is slow to start carries on, but no longer holds up the others.
+        let _ = timeout(TICK, owns).await;
+        drop(permit);
+        finished(&health, sleep_after).await
+    };
+    match Box::pin(relay.run(async { end = stop.run_until_cancelled(watch).await })).await {
+        Ok(()) => end.unwrap_or(End::Left),
+        Err(error) => End::Failed(error.to_string()),
+    }
+}
+
+/// Waits until the relay has no reason to run. One with a problem keeps running: it alone remembers ambiguous failures,
+/// and without its database it could not release its leases.
+///
+/// No event depends on this being exact, because the watcher probes the outbox afterwards.
+async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
+    let (mut seen, mut quiet_since, mut unowned_since) = (0, Instant::now(), Instant::now());
+    loop {
+        if is_owner(health) || health.routes().iter().any(|route| route.status().store_error.is_some()) {
+            unowned_since = Instant::now();
+        } else if unowned_since.elapsed() >= LEAVE_AFTER {
+            return End::Left;
+        }
+        let outcomes = health.routes().iter().map(outcomes).sum();
+        let is_busy = health.routes().iter().any(is_busy) || problem(health).is_some();
+        if std::mem::replace(&mut seen, outcomes) != outcomes || is_busy {
+            quiet_since = Instant::now();
+        } else if quiet_since.elapsed() >= sleep_after.max(TICK) {
+            return End::Idle;
+        }
+        sleep(TICK).await;
+    }
+}
+
+/// Whether the route has events in flight, or has yet to read and to check its destination.
+fn is_busy(route: &RouteHealth) -> bool {
+    let status = route.status();
+    let is_starting = route.counters().reads.load(Relaxed) == 0 || status.destination == DestinationState::Unknown;
+    status.owner && is_starting || route.gauges().in_flight.load(Relaxed) > 0
+}
+
+/// Counts the route's acknowledgements and failures.
+fn outcomes(route: &RouteHealth) -> u64 {
+    let failures = route.counters().recorded.failures();
+    let failures: u64 = failures.iter().flat_map(|(_, by_kind)| by_kind).map(|(_, count)| count).sum();
+    route.counters().published.load(Relaxed) + failures
+}
+
+pub(super) fn is_owner(relay: &RelayHealth) -> bool {
+    relay.routes().iter().any(|route| route.status().owner)
+}
+
+/// Returns why a relay cannot deliver some of its events. Having just started is not a problem.
+pub(super) fn problem(relay: &RelayHealth) -> Option<String> {
+    let of_route = |route: &RouteHealth| {
+        let status = route.status();
+        let is_starting = match &status.store_error {
+            Some(error) => error == UNREACHED,
+            None => status.destination == DestinationState::Unknown,
+        };
+        let standby =
+            status.standby.as_ref().map(|difference| format!("other relays have different routes: {difference}"));
+        let reason = standby.or_else(|| status.not_ready().filter(|_| !is_starting && !status.ended))?;
+        Some(format!("route `{}`: {reason}", route.name()))
+    };
+    relay.routes().iter().find_map(of_route)
+}
