@@ -38,6 +38,13 @@ async fn commands_cover_all_outboxes_or_the_selected_one() {
     expect(call(&config, &format!("{enqueue} --outbox t_b")), 2, &["there is no outbox `t_b`"]);
     expect(call(&config, &format!("{enqueue} --outbox 42")), 0, &[]);
     expect(call(&config, "events list --outbox 42"), 0, &["placed"]);
+    expect(call(&config, "events list --all-outboxes"), 1, &["42: ", "placed", "t_clash: error"]);
+    expect(call(&config, "dead-letters redrive --all --all-outboxes"), 1, &["t_a: 0 will be sent again"]);
+    expect(call(&config, "dead-letters redrive --all-outboxes"), 2, &["--all: is required"]);
+    expect(call(&config, "migrate roles --all-outboxes"), 0, &["-- Outbox t_a\n", r#""other""#]);
+    expect(call(&config, "audit list --all-outboxes"), 2, &["--all-outboxes applies to"]);
+    let ignored = config.clone().with("relay.crash_detection", "true").with("admin.database_url", &db.url());
+    expect(call(&ignored, "check"), 0, &["crash_detection has no effect", "admin.database_url is not used"]);
     let status: Value = serde_json::from_slice(&config.call(&["status", "--output", "json"]).stdout).unwrap();
     let names: Vec<_> = status["items"].as_array().unwrap().iter().map(|item| item["outbox"].clone()).collect();
     assert_eq!(names, ["t_clash", "42", "main", "t_a"], "worst first");

@@ -2,6 +2,7 @@
 
 mod binary;
 mod chaos;
+mod isolation;
 mod library;
 
 use outbox_core::EventId;

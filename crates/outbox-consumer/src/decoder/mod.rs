@@ -99,9 +99,7 @@ fn foreign<'a>(
             event.read(format, candidates.first().unwrap_or(&ANY_AGGREGATE)).map_err(|error| error.to_string())
         }
         (Some(_), _) => Err(likely("cloudevents")),
-        (None, _) if message.header("event-id").is_none() => {
-            Err(format!("{reason}{NEEDS_MAPPING}"))
-        }
+        (None, _) if message.header("event-id").is_none() => Err(format!("{reason}{NEEDS_MAPPING}")),
         (None, Format::Plain) => Err(reason.to_owned()),
         (None, _) => Err(likely("plain")),
     }

@@ -21,7 +21,7 @@ pub(crate) const RECOMMENDED_REASON_CHARS: usize = 500;
 const MAX_REASON_CHARS: usize = 100_000;
 
 /// Selects the events that meet every condition.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Filter {
     pub(crate) event_ids: Vec<EventId>,
     pub(crate) aggregate_type: Option<String>,
@@ -66,7 +66,7 @@ pub(crate) enum Action {
 }
 
 /// The parameters of an [`Action`].
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Change {
     pub(crate) filter: Filter,
     /// The ID after which to continue. With `until`, it resumes an earlier job where that job stopped.
@@ -83,7 +83,7 @@ pub(crate) struct Change {
 }
 
 /// A search across event states.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct EventQuery {
     pub(crate) filter: Filter,
     pub(crate) state: Option<String>,
@@ -92,7 +92,7 @@ pub(crate) struct EventQuery {
 }
 
 /// Pauses or resumes a route.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct RouteChange {
     pub(crate) route: String,
     pub(crate) paused: bool,

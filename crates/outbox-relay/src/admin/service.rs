@@ -80,25 +80,32 @@ impl AdminService {
     }
 
     pub(crate) async fn change_route(&mut self, change: RouteChange) -> Result<RouteChanged> {
+        let mut result = self.store_route_change(change.clone()).await?;
+        if change.paused {
+            result.warnings.extend(self.await_pause(&change.route).await?);
+        }
+        Ok(result)
+    }
+
+    /// Pauses or resumes a route without waiting for its relays.
+    pub(crate) async fn store_route_change(&mut self, change: RouteChange) -> Result<RouteChanged> {
         change.validate()?;
         let (routing, route) = (read!(self.database, routes::list), &change.route);
         ensure_known(&routing, &self.local, route)?;
-        let mut warnings = length_warnings(change.reason.as_deref(), change.actor.as_deref());
+        let warnings = length_warnings(change.reason.as_deref(), change.actor.as_deref());
         let mut operator = Operator::default();
         (operator.os_user, operator.reason) = (change.actor, change.reason);
         let (conn, schema) = self.database.open().await?;
-        if !change.paused {
-            let changed = query(schema, routes::resume(conn, schema, route, &operator)).await?;
-            return Ok(RouteChanged { changed, warnings });
-        }
-        let changed = query(schema, routes::pause(conn, schema, route, &operator)).await?;
-        warnings.extend(self.await_pause(route).await?);
+        let changed = match change.paused {
+            true => query(schema, routes::pause(conn, schema, route, &operator)).await?,
+            false => query(schema, routes::resume(conn, schema, route, &operator)).await?,
+        };
         Ok(RouteChanged { changed, warnings })
     }
 
     /// Waits until the route's relays have read its pause, and returns a warning for each that has not. Otherwise a
     /// relay could miss a short pause and publish events that were deleted during it.
-    async fn await_pause(&mut self, route: &str) -> Result<Vec<String>> {
+    pub(crate) async fn await_pause(&mut self, route: &str) -> Result<Vec<String>> {
         let deadline = Instant::now() + PAUSE_WAIT;
         loop {
             let routing = read!(self.database, routes::list);

@@ -52,6 +52,10 @@ pub(crate) struct Args {
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) outbox: Option<String>,
 
+    /// Act on every outbox: for routes pause and resume, dead-letters redrive, events list and migrate roles
+    #[arg(long, global = true, conflicts_with = "outbox")]
+    pub(crate) all_outboxes: bool,
+
     /// Output format for results and errors
     #[arg(long, global = true, value_enum, default_value_t = Output::Text)]
     pub(crate) output: Output,

@@ -52,26 +52,42 @@ impl From<RepublishArgs> for Change {
     }
 }
 
-/// Runs a bulk change and prints the result. `change.batch_size`, if set, is also the limit on events per second.
+/// Runs a bulk change and prints the result.
 pub(super) async fn apply(admin: AdminService, action: Action, change: Change, output: Output) -> Result<(), Failure> {
-    let Change { dry_run, new_id, batch_size, .. } = change;
+    let Change { dry_run, new_id, .. } = change;
+    let (summary, affected) = execute(admin, action, change, true).await?;
+    if action == Action::Replay && affected > 0 && !new_id && output == Output::Text {
+        eprintln!(
+            "note: inboxes, and NATS, Redis or FIFO queues and topics within their deduplication window, drop a known event id; use --new-id to avoid that"
+        );
+    }
+    let printed = print(output, &summary, &serde_json::json!({ "affected": affected }));
+    let committed =
+        |failure: Failure| failure.context(&format!("the change is committed, do not repeat it: {summary}"));
+    if dry_run { printed } else { printed.map_err(committed) }
+}
+
+/// Runs a bulk change, and returns its summary and the number of events affected. `change.batch_size`, if set, is also
+/// the limit on events per second.
+pub(super) async fn execute(
+    admin: AdminService,
+    action: Action,
+    change: Change,
+    shows_cutoff: bool,
+) -> Result<(String, u64), Failure> {
+    let Change { dry_run, batch_size, .. } = change;
     let change = Change { actor: os_user(), ..change };
     let warnings = change.warnings(action);
     let mut job = admin.start(action, change).await?;
     for warning in warnings {
         eprintln!("warning: {warning}");
     }
-    if !dry_run && job.progress().until.is_some() {
+    if shows_cutoff && !dry_run && job.progress().until.is_some() {
         let cutoff = rfc3339_micros(job.cutoff());
         eprintln!("selecting events before {cutoff}; if interrupted, resume with --before {cutoff}");
     }
     complete(&mut job, batch_size.filter(|_| !dry_run)).await?;
     let (progress, summary) = (job.progress(), summary(&job, action, dry_run));
-    if action == Action::Replay && progress.affected > 0 && !new_id && output == Output::Text {
-        eprintln!(
-            "note: inboxes, and NATS, Redis or FIFO queues and topics within their deduplication window, drop a known event id; use --new-id to avoid that"
-        );
-    }
     if progress.vanished > 0 {
         eprintln!("{} more matched, but another session purged or replayed them", progress.vanished);
     }
@@ -79,10 +95,7 @@ pub(super) async fn apply(admin: AdminService, action: Action, change: Change, o
         let rows = one_line(&progress.rejected[..count.min(MAX_LISTED)].join("; "));
         return Err(Failure::Failed(format!("{summary}; {count} skipped as invalid: {rows}; {}", job.fix())));
     }
-    let printed = print(output, &summary, &serde_json::json!({ "affected": progress.affected }));
-    let committed =
-        |failure: Failure| failure.context(&format!("the change is committed, do not repeat it: {summary}"));
-    if dry_run { printed } else { printed.map_err(committed) }
+    Ok((summary, progress.affected))
 }
 
 async fn complete(job: &mut Job, rate: Option<u32>) -> Result<(), Failure> {

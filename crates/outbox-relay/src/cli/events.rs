@@ -60,17 +60,20 @@ pub(crate) struct SearchArgs {
     cursor: Option<String>,
 }
 
+impl From<SearchArgs> for EventQuery {
+    fn from(SearchArgs { filter, state, limit, cursor }: SearchArgs) -> Self {
+        Self { filter: filter.into(), state, cursor, limit }
+    }
+}
+
 pub(super) async fn run(mut admin: AdminService, command: EventsCommand, output: Output) -> Result<(), Failure> {
     match command {
         EventsCommand::List(args) => {
-            let SearchArgs { filter, state, limit, cursor } = *args;
-            let found = admin.events(EventQuery { filter: filter.into(), state, cursor, limit }).await?;
-            let why = if found.cut_short { "the search was cut short" } else { "there may be more" };
-            let more = found.next.as_ref().map(|next| format!("{why}: --cursor {next}\n")).unwrap_or_default();
+            let found = admin.events((*args).into()).await?;
             if !found.has_history {
                 eprintln!("history is off (history.keep), so an event that is not listed may have been delivered");
             }
-            print(output, &(lines(&found) + &more), &found)
+            print(output, &page(&found), &found)
         }
         EventsCommand::Show { event_id } => {
             let found = admin.event(EventId::from_uuid(event_id), None).await?;
@@ -78,6 +81,11 @@ pub(super) async fn run(mut admin: AdminService, command: EventsCommand, output:
         }
         EventsCommand::Discard(args) => Box::pin(apply(admin, Action::DiscardEvents, (*args).into(), output)).await,
     }
+}
+
+pub(super) fn page(found: &EventList) -> String {
+    let why = if found.cut_short { "the search was cut short" } else { "there may be more" };
+    lines(found) + &found.next.as_ref().map(|next| format!("{why}: --cursor {next}\n")).unwrap_or_default()
 }
 
 fn lines(list: &EventList) -> String {

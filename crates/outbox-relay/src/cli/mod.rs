@@ -3,6 +3,7 @@
 //! See `outbox-relay --help` and `docs/reference/configuration.md`.
 
 mod adopt;
+mod all_outboxes;
 mod args;
 mod audit;
 mod blocked;
@@ -95,7 +96,9 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     };
     let needs = match &command {
         Command::Run | Command::Check { .. } => Needs { database: true, route: true },
-        Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => Needs { database: args.outbox.is_some(), route: false },
+        Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => {
+            Needs { database: args.outbox.is_some() || args.all_outboxes, route: false }
+        }
         Command::Inbox(InboxCommand::Sql { .. }) => Needs { database: false, route: false },
         _ => Needs { database: true, route: false },
     };
@@ -122,6 +125,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
         let admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, local);
         let is_many = settings.outboxes.is_some();
         match command {
+            command if args.all_outboxes => Box::pin(all_outboxes::run(&settings, command, output)).await,
             Command::Run => crate::daemon::run(settings).await,
             Command::Console => crate::daemon::console::run(&settings).await,
             Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {

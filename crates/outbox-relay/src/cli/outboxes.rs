@@ -54,24 +54,24 @@ pub(super) async fn select(settings: &mut Settings, name: &str) -> Result<(), Fa
 
 /// The result of a command for one outbox.
 #[derive(Debug, Serialize)]
-struct Item<T> {
-    outbox: String,
+pub(super) struct Item<T> {
+    pub(super) outbox: String,
     #[serde(flatten)]
-    result: Option<T>,
+    pub(super) result: Option<T>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
+    pub(super) error: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Results<T> {
-    items: Vec<Item<T>>,
+pub(super) struct Results<T> {
+    pub(super) items: Vec<Item<T>>,
     /// The sources that failed, and whose outboxes are therefore missing.
     discovery_errors: Vec<String>,
 }
 
 impl<T> Results<T> {
     /// Fails if a discovery failed or any outbox has an error.
-    fn verdict(&self) -> Result<(), Failure> {
+    pub(super) fn verdict(&self) -> Result<(), Failure> {
         let failed = self.items.iter().filter(|item| item.error.is_some()).count();
         match self.discovery_errors.first() {
             Some(error) => {
@@ -85,7 +85,7 @@ impl<T> Results<T> {
 
 /// Runs `call` on every outbox, whatever the others return. Passes each result to `each` as it arrives, and reports
 /// progress on stderr.
-async fn for_all<T>(
+pub(super) async fn for_all<T>(
     settings: &Settings,
     call: impl AsyncFn(AdminService, PgConfig) -> Result<T, String>,
     mut each: impl FnMut(&Item<T>) -> Result<(), Failure>,
@@ -152,6 +152,9 @@ pub(super) async fn migrate(
         };
         if output == Output::Text { print(output, &one_line(&format!("{outbox}: {text}")), &()) } else { Ok(()) }
     };
+    for warning in settings.outboxes.iter().flat_map(|outboxes| &outboxes.warnings) {
+        tracing::warn!("{warning}");
+    }
     let results = for_all(settings, call, line).await?;
     print(output, if results.items.is_empty() { "no outboxes were found" } else { "" }, &results)?;
     results.verdict()

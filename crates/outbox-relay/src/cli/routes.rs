@@ -54,13 +54,16 @@ pub(super) async fn run(mut admin: AdminService, command: RoutesCommand, output:
     for warning in result.warnings.iter().filter(|_| output == Output::Text) {
         eprintln!("warning: {}", one_line(warning));
     }
-    let summary = match (paused, result.changed) {
+    print(output, summary(paused, result.changed), &result)
+}
+
+pub(super) const fn summary(paused: bool, changed: bool) -> &'static str {
+    match (paused, changed) {
         (true, true) => "paused",
         (true, false) => "already paused",
         (false, true) => "resumed",
         (false, false) => "not paused",
-    };
-    print(output, summary, &result)
+    }
 }
 
 fn text(routes: &RouteList) -> String {

@@ -1,0 +1,129 @@
+//! `--all-outboxes`: runs a command on every outbox, with a result for each.
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::args::{Command, Migrate};
+use super::change::{execute, os_user};
+use super::dead_letters::DeadLettersCommand;
+use super::events::{self, EventsCommand};
+use super::outboxes::{Item, Results, for_all};
+use super::output::{Output, print, render_failure};
+use super::routes::{self, RoutesCommand};
+use crate::admin::{Action, AdminService, Change, EventQuery, RouteChange};
+use crate::escape::one_line;
+use crate::failure::Failure;
+use crate::settings::Settings;
+
+const SUPPORTED: &str = "--all-outboxes applies to `routes pause`, `routes resume`, `dead-letters redrive`, \
+                         `events list` and `migrate roles`";
+
+/// One outbox's result.
+#[derive(Debug, Serialize)]
+struct Printed {
+    #[serde(skip)]
+    text: String,
+    #[serde(flatten)]
+    json: Value,
+}
+
+pub(super) async fn run(settings: &Settings, command: Command, output: Output) -> Result<(), Failure> {
+    if settings.outboxes.is_none() {
+        return Err(Failure::Usage("--all-outboxes: the configuration has no `[outboxes]` section".to_owned()));
+    }
+    let results = match command {
+        Command::Routes(RoutesCommand::Pause { name, reason }) => {
+            change_route(settings, name, true, Some(reason)).await
+        }
+        Command::Routes(RoutesCommand::Resume { name, reason }) => change_route(settings, name, false, reason).await,
+        Command::DeadLetters(DeadLettersCommand::Redrive(args)) => redrive(settings, args.into()).await,
+        Command::Events(EventsCommand::List(args)) => search(settings, (*args).into()).await,
+        Command::Migrate(Migrate::Roles) => return roles(settings, output).await,
+        _ => Err(Failure::Usage(SUPPORTED.to_owned())),
+    }?;
+    let mut text = String::new();
+    for Item { outbox, result, error } in &results.items {
+        let error = error.as_ref().map(|error| format!("error: {}", one_line(error)));
+        let lines = error.as_deref().or(result.as_ref().map(|result| &*result.text)).unwrap_or_default().lines();
+        text.extend(lines.map(|line| format!("{}: {line}\n", one_line(outbox))));
+    }
+    print(output, &text, &results)?;
+    results.verdict()
+}
+
+async fn change_route(
+    settings: &Settings,
+    route: String,
+    paused: bool,
+    reason: Option<String>,
+) -> Result<Results<Printed>, Failure> {
+    let change = RouteChange { route, paused, reason, actor: os_user() };
+    change.validate()?;
+    let store = async |mut admin: AdminService, _| {
+        let result = admin.store_route_change(change.clone()).await.map_err(|error| error.message)?;
+        Ok(Printed { text: routes::summary(paused, result.changed).to_owned(), json: json!(result) })
+    };
+    let mut results = for_all(settings, store, |_| Ok(())).await?;
+    if !paused {
+        return Ok(results);
+    }
+    // Wait only once every pause is stored, so that all relays notice theirs during the same renewal interval.
+    let wait = async |mut admin: AdminService, _| admin.await_pause(&change.route).await.map_err(|error| error.message);
+    for Item { outbox, result, error } in for_all(settings, wait, |_| Ok(())).await?.items {
+        let item = results.items.iter_mut().find(|item| item.outbox == outbox);
+        let Some(Printed { text, json }) = item.and_then(|item| item.result.as_mut()) else { continue };
+        for warning in result.into_iter().flatten().chain(error) {
+            *text += &format!("\nwarning: {}", one_line(&warning));
+            json["warnings"].as_array_mut().into_iter().for_each(|warnings| warnings.push(json!(warning)));
+        }
+    }
+    Ok(results)
+}
+
+async fn redrive(settings: &Settings, change: Change) -> Result<Results<Printed>, Failure> {
+    change.validate(Action::Redrive)?;
+    // `--rate` limits all outboxes together, so they then take turns.
+    let turn = tokio::sync::Mutex::new(());
+    let call = async |admin: AdminService, _| {
+        let _turn = if change.batch_size.is_some() { Some(turn.lock().await) } else { None };
+        let done = Box::pin(execute(admin, Action::Redrive, change.clone(), false)).await;
+        let (text, affected) = done.map_err(|failure| {
+            render_failure(&failure, Output::Text).trim().trim_start_matches("error: ").to_owned()
+        })?;
+        Ok(Printed { text, json: json!({ "affected": affected }) })
+    };
+    for_all(settings, call, |_| Ok(())).await
+}
+
+async fn search(settings: &Settings, query: EventQuery) -> Result<Results<Printed>, Failure> {
+    if query.cursor.is_some() {
+        return Err(Failure::Usage("--cursor belongs to one outbox; use it with --outbox NAME".to_owned()));
+    }
+    let call = async |mut admin: AdminService, _| {
+        let found = admin.events(query.clone()).await.map_err(|error| error.message)?;
+        Ok(Printed { text: events::page(&found), json: json!(found) })
+    };
+    for_all(settings, call, |_| Ok(())).await
+}
+
+/// Prints one script for all schemas. Outboxes in different databases often have the same schema name, and so the same
+/// script, which the text then has once.
+async fn roles(settings: &Settings, output: Output) -> Result<(), Failure> {
+    let call = async |_, config: outbox_pg::PgConfig| {
+        let sql = outbox_pg::migrate::roles_sql(&config.schema);
+        Ok(Printed { json: json!({ "sql": sql }), text: sql })
+    };
+    let results = for_all(settings, call, |_| Ok(())).await?;
+    let (mut text, mut printed) = (String::new(), std::collections::HashSet::new());
+    for Item { outbox, result, error } in &results.items {
+        let problem = error.as_ref().map(|error| format!(": error: {error}")).unwrap_or_default();
+        text += &(one_line(&format!("-- Outbox {outbox}{problem}")) + "\n");
+        match result {
+            Some(result) if printed.insert(&result.text) => text += &format!("{}\n", result.text.trim_end()),
+            Some(_) => text += "-- Run the script of the same schema above in this outbox's database.\n",
+            None => {}
+        }
+    }
+    print(output, &text, &results)?;
+    results.verdict()
+}
