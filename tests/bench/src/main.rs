@@ -78,6 +78,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, _| Box::pin(everyday::run(settings)),
     },
     Scenario {
+        name: "tenants",
+        about: "latency, PostgreSQL CPU, WAL and memory for slightly busy tenants, against one outbox",
+        run: |settings, _| Box::pin(everyday::tenants::run(settings)),
+    },
+    Scenario {
         name: "capture",
         about: "change data capture and direct inserts against Debezium; needs a JDK and Maven",
         run: |settings, _| Box::pin(capture::run(settings)),

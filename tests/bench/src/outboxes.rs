@@ -61,7 +61,10 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
             config += &format!("{} = {value:?}\n", key.trim_start_matches("NATS__").to_lowercase());
         }
         if let Some(count) = outboxes {
-            config += &format!("[outboxes]\nschemas = {:?}\n", (0..count).map(schema).collect::<Vec<_>>());
+            config += &format!(
+                "[outboxes]\nsleep_after = '1s'\nschemas = {:?}\n",
+                (0..count).map(schema).collect::<Vec<_>>()
+            );
         }
         let relay = RelayProcess::start_with_config(&url, &config)?;
         let (mut figures, mut written) = (Figures::new(), backlog.events);

@@ -12,7 +12,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use sqlx::{Connection as _, PgConnection};
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::process::ChildStdout;
@@ -27,11 +27,33 @@ const CONNECTIONS: usize = 4;
 const AGGREGATES: u32 = 10_000;
 const AGGREGATE_TYPES: u32 = 4;
 
-const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+const INSERT: &str = "INSERT INTO {schema}.events (aggregate_type, aggregate_id, event_type, payload)
                       VALUES ($1, $2, 'updated', $3::json)";
+
+/// Where events are written.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Tenants {
+    One,
+    Schemas(usize),
+    Databases(usize),
+}
+
+impl Tenants {
+    pub(super) fn name(tenant: usize) -> String {
+        format!("tenant_{tenant}")
+    }
+
+    pub(super) fn count(self) -> usize {
+        match self {
+            Self::One => 1,
+            Self::Schemas(count) | Self::Databases(count) => count,
+        }
+    }
+}
 
 pub(super) struct Producers<'a> {
     connections: Vec<PgConnection>,
+    tenants: Tenants,
     timeline: &'a Timeline,
     /// Events per second.
     rate: i64,
@@ -41,8 +63,22 @@ pub(super) struct Producers<'a> {
 
 impl<'a> Producers<'a> {
     pub(super) async fn connect(url: &str, timeline: &'a Timeline, rate: i64) -> Outcome<Self> {
-        let connections = try_join_all((0..CONNECTIONS).map(|_| PgConnection::connect(url))).await?;
-        Ok(Self { connections, timeline, rate, random: fastrand::Rng::with_seed(1) })
+        Self::connect_tenants(|_| url.to_owned(), Tenants::One, timeline, rate).await
+    }
+
+    /// `url_of` returns the URL of a database.
+    pub(super) async fn connect_tenants(
+        url_of: impl Fn(&str) -> String,
+        tenants: Tenants,
+        timeline: &'a Timeline,
+        rate: i64,
+    ) -> Outcome<Self> {
+        let urls: Vec<String> = match tenants {
+            Tenants::Databases(count) => (0..count).map(|tenant| url_of(&Tenants::name(tenant))).collect(),
+            Tenants::One | Tenants::Schemas(_) => vec![url_of("postgres"); CONNECTIONS],
+        };
+        let connections = try_join_all(urls.iter().map(|url| PgConnection::connect(url))).await?;
+        Ok(Self { connections, tenants, timeline, rate, random: fastrand::Rng::with_seed(1) })
     }
 
     /// Commits the given events at independent random times, which is a Poisson process with an exact mean rate.
@@ -51,12 +87,23 @@ impl<'a> Producers<'a> {
         let mut draws: Vec<(Duration, u32)> =
             numbers.clone().map(|_| (window.mul_f64(self.random.f64()), self.random.u32(..AGGREGATES))).collect();
         draws.sort_unstable();
-        let (timeline, started) = (self.timeline, Instant::now());
+        let (timeline, tenants, started) = (self.timeline, self.tenants, Instant::now());
+        // The first events go to each tenant in turn, and later ones to a random tenant.
+        let tenant_of = move |number: usize, aggregate: u32| {
+            if number < tenants.count() { number } else { aggregate as usize % tenants.count() }
+        };
+        let count = self.connections.len();
         let writers = self.connections.iter_mut().enumerate().map(|(writer, connection)| {
-            let schedule = numbers.clone().zip(draws.iter().copied()).skip(writer).step_by(CONNECTIONS);
+            let schedule = numbers.clone().zip(draws.iter().copied()).filter(move |(number, (_, aggregate))| {
+                writer == if tenants.count() == 1 { *number } else { tenant_of(*number, *aggregate) } % count
+            });
             async move {
                 for (number, (offset, aggregate)) in schedule {
-                    let insert = sqlx::query(INSERT)
+                    let schema = match tenants {
+                        Tenants::Schemas(_) => Tenants::name(tenant_of(number, aggregate)),
+                        Tenants::One | Tenants::Databases(_) => "outbox".to_owned(),
+                    };
+                    let insert = sqlx::query(AssertSqlSafe(INSERT.replace("{schema}", &schema)))
                         .bind(format!("type_{}", aggregate % AGGREGATE_TYPES))
                         .bind(aggregate.to_string())
                         .bind(payload(number));
