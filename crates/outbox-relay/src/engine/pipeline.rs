@@ -48,7 +48,10 @@ impl<'a> Pipeline<'a> {
             commands.push(Command::Renew(ownership, dispatch.condition(cx)));
         }
         if is_store_ready {
-            let is_urgent = stop.is_some() || !lease.draining().is_empty() || dispatch.is_testing_crash();
+            let is_urgent = stop.is_some()
+                || !lease.draining().is_empty()
+                || dispatch.is_testing_crash()
+                || cx.queue.has_crash_test();
             commands.extend(completion.poll_settle(cx, is_urgent));
         }
         if is_store_ready && stop.is_none() {
