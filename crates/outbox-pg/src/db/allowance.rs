@@ -1,15 +1,41 @@
 //! The permits that a call needs if its outbox shares a connection budget with others.
 
+use std::cell::Cell;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
 
 /// The concurrent calls of one outbox, apart from those for its leases. With two, a read and a settle can overlap.
 const CALLS_PER_OUTBOX: usize = 2;
 
 /// The permits of one call.
 pub(crate) type Borrowed<'a> = [Option<SemaphorePermit<'a>>; 3];
+
+tokio::task_local! {
+    /// When the current call's deadline began to run, or `None` while the call waits for the budget.
+    static STARTED: Cell<Option<Instant>>;
+}
+
+/// Runs a call, or returns `None` once `limit` has passed. The limit starts again when the call gets a connection from a
+/// budget. Otherwise, under overload, calls would get one just before their deadline and then close it unused.
+pub(crate) async fn limited<T>(limit: Duration, mut call: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+    let deadline = move || STARTED.with(Cell::get).unwrap_or_else(Instant::now) + limit;
+    let run = async {
+        loop {
+            let at = deadline();
+            match timeout_at(at, call.as_mut()).await {
+                Ok(value) => return Some(value),
+                Err(_) if deadline() == at => return None,
+                Err(_) => {}
+            }
+        }
+    };
+    STARTED.scope(Cell::new(Some(Instant::now())), run).await
+}
 
 /// The parts of a budget from which outboxes borrow.
 #[derive(Debug)]
@@ -62,6 +88,14 @@ impl Allowance {
 
     /// Waits for the right to use one connection. Cancel safe.
     pub(crate) async fn borrow(&self, is_lease_call: bool) -> Borrowed<'_> {
+        // Outside `limited`, there is no deadline to move.
+        let _ = STARTED.try_with(|started| started.set(None));
+        let borrowed = self.acquire(is_lease_call).await;
+        let _ = STARTED.try_with(|started| started.set(Some(Instant::now())));
+        borrowed
+    }
+
+    async fn acquire(&self, is_lease_call: bool) -> Borrowed<'_> {
         let DatabaseShare { lender, lease_call, .. } = &*self.database;
         if !is_lease_call {
             return self.work(self.calls.acquire().await.ok()).await;
@@ -90,6 +124,25 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_a_connection_does_not_use_up_a_deadline() {
+        let [work, extra, spare] = [1, 1, 1].map(|permits| Arc::new(Semaphore::new(permits)));
+        let database = DatabaseShare::new(Arc::new(Lender { work, extra, spare }));
+        let (started, limit) = (Instant::now(), Duration::from_secs(5));
+        let hang = async || {
+            let tenant = Allowance::new(Arc::clone(&database));
+            let call = async {
+                let _permits = tenant.borrow(false).await;
+                std::future::pending::<()>().await;
+            };
+            assert_eq!(limited(limit, std::pin::pin!(call)).await, None);
+            started.elapsed().as_secs()
+        };
+        let mut ended: [u64; 3] = tokio::join!(hang(), hang(), hang()).into();
+        ended.sort_unstable();
+        assert_eq!(ended, [5, 10, 15]);
+    }
 
     #[test]
     fn hanging_database_leaves_connections_for_another_and_for_its_own_leases() {

@@ -11,9 +11,9 @@ use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::{PgArguments, PgConnection, PgRow};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, FromRow, Postgres, Transaction};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-use crate::db::allowance::{Allowance, Borrowed};
+use crate::db::allowance::{Allowance, Borrowed, limited};
 use crate::db::cache::{Cache, Open, Server, Slot};
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
@@ -163,14 +163,14 @@ impl Sessions {
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, StoreError> {
         let record = |has_failed| self.pool.allowance.iter().for_each(|allowance| allowance.record(has_failed));
-        let error = match timeout(deadline, call).await {
-            Ok(Ok(value)) => {
+        let error = match limited(deadline, std::pin::pin!(call)).await {
+            Some(Ok(value)) => {
                 record(false);
                 return Ok(value);
             }
-            Ok(Err(CallError::Sql(error))) => store_error(operation, error),
-            Ok(Err(CallError::Store(error))) => error,
-            Err(_) => unavailable(format!("{operation}: no response from the database within {deadline:?}")),
+            Some(Err(CallError::Sql(error))) => store_error(operation, error),
+            Some(Err(CallError::Store(error))) => error,
+            None => unavailable(format!("{operation}: no response from the database within {deadline:?}")),
         };
         if error.kind() == StoreErrorKind::Unavailable {
             record(true);
