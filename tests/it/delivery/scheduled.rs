@@ -142,8 +142,9 @@ async fn cancel_racing_with_promotion_has_one_winner() {
         })
         .await;
         assert_eq!(relay.output().lines().count(), sent.len());
-        assert_eq!((db.count("events").await, db.count("scheduled").await), (0, 0));
         assert_eq!(relay.stop().await, Some(0));
+        // Deletion follows the output, and a graceful stop waits for it.
+        assert_eq!((db.count("events").await, db.count("scheduled").await), (0, 0));
     })
     .await;
 }
