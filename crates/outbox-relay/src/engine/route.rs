@@ -128,6 +128,7 @@ impl Route {
     async fn run_leases(&mut self, shutdown: &CancellationToken) -> Result<(), RunError> {
         // The circuit breaker is created outside the loop, so that it keeps its state when a lease is lost.
         let mut destination = Destination::new(&self.executor.config, &self.reporter.counters, Instant::now());
+        self.executor.outbox.iter().for_each(|(_, shared)| destination.share_log(shared));
         while let Some((ownership, acquired)) = self.acquire(shutdown).await {
             let stop = match self.open_lane(&ownership, shutdown).await {
                 Some(lane) => Box::pin(self.drive(&ownership, acquired, lane, &mut destination, shutdown)).await,

@@ -2,12 +2,14 @@
 //! evidence about the destination.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use foldhash::HashMap;
 use outbox_core::PublishError;
 use tokio::time::Instant;
+
+use crate::telemetry::OutageLog;
 
 /// A pipeline may always use this many events and bytes of each limit, so that it progresses however many are busy.
 const MIN_EVENTS: usize = 16;
@@ -25,6 +27,7 @@ pub(crate) struct SharedRoute {
     busy: AtomicUsize,
     requests: AtomicUsize,
     acks: Arc<Acks>,
+    pub(super) outage_log: OnceLock<Arc<Mutex<OutageLog>>>,
     /// When the last probe started, and its result.
     probed: tokio::sync::Mutex<Option<(Instant, Result<(), PublishError>)>>,
 }

@@ -1,6 +1,6 @@
 //! Destination health, which is kept across ownership changes.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, PublishError};
@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::breaker::Breaker;
 use crate::RouteConfig;
+use crate::engine::shared::SharedRoute;
 use crate::telemetry::Counters;
 use crate::telemetry::OutageLog;
 
@@ -20,7 +21,7 @@ use crate::telemetry::OutageLog;
 #[derive(Debug)]
 pub(crate) struct Destination {
     pub(super) breaker: Breaker,
-    log: OutageLog,
+    log: Arc<Mutex<OutageLog>>,
     counters: Arc<Counters>,
     /// The error that pauses the whole destination.
     error: Option<PublishError>,
@@ -41,7 +42,7 @@ impl Destination {
         breaker.probe_first(now);
         Self {
             breaker,
-            log: OutageLog::new("the destination", &config.name),
+            log: Arc::new(Mutex::new(OutageLog::new("the destination", &config.name))),
             counters: Arc::clone(counters),
             error: None,
             since: now,
@@ -49,6 +50,15 @@ impl Destination {
             probe_tells: true,
             unproven: false,
         }
+    }
+
+    /// Logs an outage once for all outboxes of the route, instead of once for each.
+    pub(crate) fn share_log(&mut self, route: &SharedRoute) {
+        self.log = Arc::clone(route.outage_log.get_or_init(|| Arc::clone(&self.log)));
+    }
+
+    fn log(&self) -> MutexGuard<'_, OutageLog> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn error(&self) -> Option<&PublishError> {
@@ -118,12 +128,12 @@ impl Destination {
     pub(super) fn cleared(&mut self, now: Instant) {
         if self.breaker.is_closed() && self.error.take().is_some() {
             self.since = now;
-            self.log.works(now);
+            self.log().works(now);
         }
     }
 
     fn outage(&mut self, error: PublishError, probe_tells: bool, now: Instant) {
-        self.log.failed(now, error.kind().as_str(), &error.report());
+        self.log().failed(now, error.kind().as_str(), &error.report());
         if self.error.is_none() {
             Counters::add(&self.counters.outages, 1);
             self.since = now;
@@ -151,6 +161,14 @@ mod tests {
         assert!(destination.breaker.begin_probe(later));
         destination.probed(Ok(()), later, 0.5);
         assert!(destination.breaker.is_closed());
+    }
+
+    #[test]
+    fn outage_is_logged_for_only_one_outbox() {
+        let (route, (mut first, now), (mut second, _)) = (SharedRoute::default(), destination(), destination());
+        first.share_log(&route);
+        second.share_log(&route);
+        assert_eq!([first, second].map(|outbox| outbox.log().failed(now, "unavailable", "no")), [true, false]);
     }
 
     #[test]
