@@ -101,6 +101,25 @@ pub struct RouteReport {
     pub locked: u64,
     /// Up to [`MAX_TOPICS`](Self::MAX_TOPICS) paused topics, each with the reason.
     pub paused_topics: Vec<String>,
+    /// Whole seconds for which every report has had a database error, a paused topic or locked events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failing_seconds: Option<u64>,
+    /// The problems of the relay's other tasks, such as capture. Only its first route reports them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<ReportedProblem>,
+}
+
+/// A problem that a relay stores for other processes to see.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ReportedProblem {
+    /// A stable name, such as `capture_halted`.
+    pub code: String,
+    /// The underlying error.
+    pub cause: String,
+    /// Whole seconds since the relay noticed it.
+    pub seconds: u64,
 }
 
 impl RouteReport {
@@ -112,7 +131,8 @@ impl RouteReport {
     pub fn to_json(&self) -> String {
         let mut short = self.clone();
         short.paused_topics.truncate(Self::MAX_TOPICS);
-        for text in short.paused_topics.iter_mut().chain([&mut short.destination]) {
+        let causes = short.problems.iter_mut().map(|problem| &mut problem.cause);
+        for text in short.paused_topics.iter_mut().chain([&mut short.destination]).chain(causes) {
             *text = sanitize(std::mem::take(text), MAX_TEXT_BYTES);
         }
         ascii_json(&short)

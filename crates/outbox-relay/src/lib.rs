@@ -66,7 +66,7 @@
 //! | Send every event to several brokers | [`FanOut`] |
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
 //! | Mount the console and the API in your application | [`http::AdminRouter`] |
-//! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`metrics`] |
+//! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`problems`], [`metrics`] |
 //! | React to published, retried and dead-lettered events | [`Observer`] |
 //! | Use a custom store, or publish the backlog and exit | [`Relay`], [`Relay::run_until_idle`] |
 //! | Support another broker | [`outbox_core::Publisher`] |
@@ -84,6 +84,8 @@ mod observer;
 pub mod outboxes;
 #[cfg(feature = "postgres")]
 mod pg_relay;
+#[cfg(feature = "postgres")]
+pub mod problems;
 mod stdout;
 mod telemetry;
 #[cfg(feature = "traces")]

@@ -96,7 +96,7 @@ async fn standalone_console_publishes_no_events_while_the_service_restarts() {
         service.stop().await;
         db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', to_json(n)) FROM generate_series(1, 5) AS n")
             .unwrap();
-        assert!(request(address, "GET /ui/", "", "").await.contains("orders: No relay"));
+        assert!(request(address, "GET /ui/", "", "").await.contains("route orders: no relay"));
         assert_eq!(db.psql("SELECT (SELECT count(*) FROM outbox.relays), count(*) FROM outbox.events").unwrap(), "0|5");
 
         let mut service = Service::start(&db.url).await;

@@ -99,6 +99,12 @@ impl Routing {
         routes.iter().nth(routes.place_of(aggregate_type, event_type)?).map(|(name, _)| name)
     }
 
+    /// The rate of all relays together, as of their last lease renewals.
+    #[must_use]
+    pub fn published_per_minute(&self) -> u64 {
+        self.members.iter().filter_map(|member| Some(member.report.as_ref()?.published_per_minute)).sum()
+    }
+
     /// The pause of a route, if it is paused.
     #[must_use]
     pub fn pause_of(&self, route: &str) -> Option<&Pause> {

@@ -9,6 +9,7 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use crate::admin::routes::{self, Routing};
 use crate::admin::status::{self, Count, Pending};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
@@ -52,6 +53,8 @@ pub struct Figures {
     pub dead_rows: Option<u64>,
     /// The events per minute published by all live relays together, as of their last lease renewals.
     pub published_per_minute: Option<u64>,
+    /// The active routes, their pauses and the reports of their relays.
+    pub routing: Option<Routing>,
     /// The capture position and its replication slot, even if this process does not capture.
     #[cfg(feature = "wal")]
     pub capture: Option<crate::wal::CaptureStatus>,
@@ -167,7 +170,8 @@ impl Sampler {
         figures.oldest_writer_age = writers.map(|writers| self.writers.oldest(writers, Instant::now()));
         let vacuum = tolerate(vacuum(&mut tx, &self.schema).await, &mut first_error)?;
         (figures.oldest_xmin_age, figures.dead_rows) = vacuum.unzip();
-        figures.published_per_minute = tolerate(rate(&mut tx, &self.schema).await, &mut first_error)?;
+        figures.routing = tolerate(routes::list(&mut tx, &self.schema).await, &mut first_error)?;
+        figures.published_per_minute = figures.routing.as_ref().map(Routing::published_per_minute);
         #[cfg(feature = "wal")]
         if tolerate(may_read_capture(&mut tx, &self.schema).await, &mut first_error)? == Some(true) {
             match crate::wal::status(&mut tx, &self.schema).await {
@@ -206,11 +210,6 @@ type Writer = (String, Option<i64>);
 async fn writers(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Writer>, sqlx::Error> {
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/sample_writers.sql"))));
     session::fetch_all(conn, query.bind(MAX_WRITERS)).await
-}
-
-async fn rate(conn: &mut PgConnection, schema: &SchemaName) -> Result<u64, sqlx::Error> {
-    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/sample_rate.sql"))));
-    session::fetch_one(conn, query).await.map(|(rate,): (i64,)| rate.unsigned_abs())
 }
 
 /// Returns the age of the oldest snapshot and the number of dead rows in `events`.

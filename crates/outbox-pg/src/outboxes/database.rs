@@ -8,6 +8,8 @@ use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::time::timeout;
 
 use super::budget::{Budget, Turn};
+use crate::admin::operator;
+use crate::admin::routes::{self, Routing};
 use crate::db::allowance::{Allowance, DatabaseShare};
 use crate::db::cache::Server;
 use crate::db::error::store_error;
@@ -85,6 +87,23 @@ impl Database {
         let call = async move |connection: &mut PgConnection| {
             let row = session::fetch_one::<(bool,)>(connection, query).await;
             row.map(|(is_paused,)| is_paused).map_err(|error| store_error("reading paused routes", error))
+        };
+        self.call(false, FIRST_CONNECT_TIMEOUT, call).await
+    }
+
+    /// Returns the routes and relays of one outbox, and its pending events by type.
+    ///
+    /// # Errors
+    /// Fails if the outbox cannot be read within 2 s.
+    pub async fn inspect(&self, schema: &SchemaName) -> Result<(Routing, Vec<routes::Backlog>), StoreError> {
+        let schema = schema.clone();
+        let call = async move |connection: &mut PgConnection| {
+            let failed = |error| store_error("reading the outbox's relays", error);
+            let mut tx = operator::begin_looking(connection, FIRST_CONNECT_TIMEOUT).await.map_err(failed)?;
+            let routing = routes::list(&mut tx, &schema).await.map_err(failed)?;
+            let backlog = routes::backlog(&mut tx, &schema).await.map_err(failed)?;
+            tx.commit().await.map_err(failed)?;
+            Ok((routing, backlog))
         };
         self.call(false, FIRST_CONNECT_TIMEOUT, call).await
     }

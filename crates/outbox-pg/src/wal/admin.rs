@@ -14,7 +14,7 @@ use super::cleanup::{self, Scope};
 use super::config::{CaptureConfig, TableMapping};
 use super::debezium::{self, DebeziumOutput};
 use super::endpoints::Endpoints;
-use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result};
+use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, within};
 use super::gap::Gap;
 use super::position::{Lsn, Position};
 use super::probe;
@@ -170,11 +170,24 @@ impl CaptureAdmin {
             let problems = cleanup::problems(&mut conn, &self.schema, &self.config, scope).await?;
             let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
             status.cleanup_problem = (!problems.is_empty()).then(|| problems.join(". "));
+            if !status.slot_active {
+                status.problem = self.reported_problem(&mut conn).await.or(status.problem);
+            }
         }
         if let Err(error) = diagnosis {
             status.problem = Some(error.to_string());
         }
         Ok(status)
+    }
+
+    /// Returns a relay's reason for not reading the slot. The role may lack the privilege to see the relays.
+    async fn reported_problem(&self, conn: &mut PgConnection) -> Option<String> {
+        let routing =
+            within(CALL_TIMEOUT, async { Ok(crate::admin::routes::list(conn, &self.schema).await?) }).await.ok()?;
+        routing.members.into_iter().find_map(|member| {
+            let problem = member.report?.problems.into_iter().find(|problem| problem.code.starts_with("capture_"))?;
+            Some(format!("relay {} last reported: {}", member.name, problem.cause))
+        })
     }
 
     async fn diagnose(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {

@@ -2,13 +2,14 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Condition, EventId};
+use outbox_core::EventId;
 use outbox_pg::events::{Record, State};
-use outbox_pg::routes::{Member, Routing};
+use outbox_pg::routes::Routing;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::local::LocalConfig;
+use crate::problems::{Code, Problem, rules};
 
 /// An event younger than this is more likely to be in flight than held by a paused topic.
 const NORMAL_DELAY: Duration = Duration::from_secs(2);
@@ -49,6 +50,7 @@ pub(crate) struct Diagnosis {
 
 impl Diagnosis {
     pub(super) fn new(cause: Cause, detail: Option<&String>) -> Self {
+        let of = |code: Code| (code.summary(), code.remedy());
         let (summary, remedy) = match cause {
             Cause::Scheduled => ("Scheduled for later", "A relay moves it to the outbox when it is due."),
             Cause::DeadLetter => ("Delivery failed permanently", "Fix the cause and redrive the event, or discard it."),
@@ -59,28 +61,16 @@ impl Diagnosis {
             Cause::NoRoute => {
                 ("No route matches", "Add a route for its aggregate type and event type, then restart the relays.")
             }
-            Cause::RoutePaused => ("Route paused", "Resume the route. Waiting uses no attempts."),
-            Cause::NoRelay => {
-                ("No relay", "Start a relay with this route. If one is running, it takes over within one lease period.")
-            }
-            Cause::Rebalancing => {
-                ("Rebalancing", "A relay has left or joined. The others take its share within seconds.")
-            }
-            Cause::RelayLate => (
-                "A relay is late",
-                "It has missed a lease renewal. If it has crashed, another relay takes over when the lease expires.",
-            ),
+            Cause::RoutePaused => of(Code::RoutePaused),
+            Cause::NoRelay => of(Code::NoRelay),
+            Cause::Rebalancing => of(Code::Rebalancing),
+            Cause::RelayLate => of(Code::RelayLate),
+            Cause::DatabaseError => of(Code::DatabaseError),
+            Cause::BrokerUnavailable => of(Code::BrokerUnavailable),
             Cause::RowsLocked => (
                 "Sent rows are locked",
                 "A sent event stays pending while another session locks its row, and later events pass it. End that \
                  transaction. An event that is not one of them is only queued.",
-            ),
-            Cause::DatabaseError => {
-                ("Database error", "Run `outbox-relay check --connect` with the relay's configuration.")
-            }
-            Cause::BrokerUnavailable => (
-                "Broker unavailable",
-                "Restore the broker or the connection to it. Delivery resumes automatically and uses no attempts.",
             ),
             Cause::BehindEvent => (
                 "Behind a failing event",
@@ -103,38 +93,25 @@ impl Diagnosis {
         Self { cause, summary, detail: detail.cloned(), remedy, behind: None }
     }
 
-    /// A problem that stops all of a relay's buckets.
-    pub(super) fn of_outage(condition: &Condition) -> Option<Self> {
-        let errors = [
-            (Cause::BrokerUnavailable, &condition.destination_error),
-            (Cause::DatabaseError, &condition.database_error),
-        ];
-        errors.into_iter().find_map(|(cause, error)| Some(Self::new(cause, Some(error.as_ref()?))))
+    /// Converts a problem of a route's relays.
+    pub(super) fn of(problem: &Problem) -> Option<Self> {
+        let cause = match problem.code {
+            Code::NoRelay => return Some(Self::new(Cause::NoRelay, None)),
+            Code::Rebalancing => return Some(Self::new(Cause::Rebalancing, None)),
+            Code::BrokerUnavailable => Cause::BrokerUnavailable,
+            Code::DatabaseError => Cause::DatabaseError,
+            Code::RelayLate => Cause::RelayLate,
+            Code::TopicPaused => Cause::TopicPaused,
+            Code::RowsLocked => Cause::RowsLocked,
+            _ => return None,
+        };
+        Some(Self::new(cause, Some(&problem.cause)))
     }
 
     /// Why some of a route's buckets have no owner.
-    pub(super) fn of_unowned(routing: &Routing, route: &str) -> Self {
+    fn of_unowned(routing: &Routing, route: &str) -> Self {
         let has_relay = routing.members.iter().any(|member| member.route == route && !member.is_standby);
         Self::new(if has_relay { Cause::Rebalancing } else { Cause::NoRelay }, None)
-    }
-
-    pub(super) fn of_lateness(member: &Member) -> Option<Self> {
-        let detail = || format!("relay {} has missed a lease renewal", member.name);
-        (member.is_late && !member.is_standby).then(|| Self::new(Cause::RelayLate, Some(&detail())))
-    }
-
-    pub(super) fn of_locks(member: &Member) -> Option<Self> {
-        let locked = member.report.as_ref().map(|report| report.locked).filter(|locked| *locked > 0)?;
-        let detail = format!("relay {} cannot delete {locked} of the events that it has sent", member.name);
-        Some(Self::new(Cause::RowsLocked, Some(&detail)))
-    }
-
-    pub(super) fn of_topic(condition: &Condition) -> Option<Self> {
-        let mut detail = condition.paused_topic.clone()?;
-        if condition.paused_topics > 1 {
-            detail += &format!(" (one of {} paused topics)", condition.paused_topics);
-        }
-        Some(Self::new(Cause::TopicPaused, Some(&detail)))
     }
 }
 
@@ -190,9 +167,10 @@ impl Evidence<'_> {
         if owner.is_none() && !self.local.takes_turns {
             return Diagnosis::of_unowned(&self.routing, route);
         }
-        if let Some(outage) =
-            owner.and_then(|owner| Diagnosis::of_outage(&owner.condition).or_else(|| Diagnosis::of_lateness(owner)))
-        {
+        let problems = owner.map(|owner| rules::of_member(&self.routing, owner)).unwrap_or_default();
+        let any_of =
+            |codes: &[Code]| problems.iter().find(|problem| codes.contains(&problem.code)).and_then(Diagnosis::of);
+        if let Some(outage) = any_of(&[Code::BrokerUnavailable, Code::DatabaseError, Code::RelayLate]) {
             return outage;
         }
         let precedes = |other: &&Record| {
@@ -207,19 +185,16 @@ impl Evidence<'_> {
             };
         }
         let is_retrying = event.state == State::Retrying;
-        let Some(owner) = owner else {
+        if owner.is_none() {
             return Diagnosis::new(
                 if is_retrying { Cause::Backoff } else { Cause::BetweenTurns },
                 event.error.as_ref(),
             );
-        };
+        }
         let due_at = if is_retrying { event.due_at } else { Some(event.created_at) };
         let is_late = due_at.is_some_and(|due_at| due_at + NORMAL_DELAY < self.now);
         let ordinary =
             || Diagnosis::new(if is_retrying { Cause::Backoff } else { Cause::Queued }, event.error.as_ref());
-        Diagnosis::of_topic(&owner.condition)
-            .or_else(|| Diagnosis::of_locks(owner))
-            .filter(|_| is_late)
-            .unwrap_or_else(ordinary)
+        any_of(&[Code::TopicPaused, Code::RowsLocked]).filter(|_| is_late).unwrap_or_else(ordinary)
     }
 }

@@ -5,9 +5,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use outbox_core::{EventId, rfc3339_micros};
+use outbox_pg::wal::CaptureStatus;
 use outbox_pg::{SchemaName, audit, blocked, dead_letters, retries, scheduled, status};
 use serde::Serialize;
 use utoipa::ToSchema;
+
+use crate::problems::{Problem, ProblemJson};
 
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Items<T> {
@@ -145,6 +148,13 @@ pub(crate) struct Status {
     #[schema(required)]
     pub(crate) config_in_force: Option<String>,
     pub(crate) owners: Vec<Owner>,
+    /// The most urgent first. Empty if the outbox is healthy.
+    #[schema(value_type = Vec<ProblemJson>)]
+    pub(crate) problems: Vec<Problem>,
+    /// The state of capture, as `wal status` prints it. Absent if capture is not used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub(crate) capture: Option<CaptureStatus>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, ToSchema)]
@@ -280,6 +290,8 @@ impl Status {
         status: status::Status,
         unrouted: Count,
         paused_routes: Vec<String>,
+        problems: Vec<Problem>,
+        capture: Option<CaptureStatus>,
     ) -> Self {
         let count = |count: status::Count| Count { rows: count.rows, exact: count.exact };
         let owner = |owner: status::RouteOwner| Owner {
@@ -305,6 +317,8 @@ impl Status {
             dead_letters: count(status.dead_letters),
             unrouted,
             paused_routes,
+            problems,
+            capture,
             owners: status.owners.into_iter().map(owner).collect(),
             config_in_force: status.in_force,
         }

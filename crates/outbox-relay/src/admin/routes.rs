@@ -1,9 +1,9 @@
-//! Derives each route's health, backlog and pause state from what the relays report. Performs no I/O.
+//! Lists each route's backlog, pause state and most urgent problem. Performs no I/O.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use outbox_core::{Buckets, rfc3339_micros};
+use outbox_core::rfc3339_micros;
 use outbox_pg::routes::{Backlog, Member, Routing};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -13,6 +13,7 @@ use super::error::{AdminError, ErrorCode, Result};
 use super::local::{LocalConfig, reports};
 use super::response::Count;
 use crate::escape::excerpt;
+use crate::problems::Problem;
 
 const MAX_UNROUTED_TYPES: usize = 20;
 
@@ -104,37 +105,25 @@ impl RouteList {
         Self { items, unrouted: count(None), unrouted_types: unrouted.take(MAX_UNROUTED_TYPES).collect() }
     }
 
-    /// Adjusts the list for an outbox that may sleep, where having no relay is normal.
-    pub(super) fn taking_turns(mut self) -> Self {
+    /// Gives each route the most urgent of its problems.
+    pub(super) fn explain(&mut self, problems: &[Problem], may_sleep: bool) {
         for route in &mut self.items {
-            if route.problem.take_if(|problem| problem.cause == Cause::NoRelay).is_some() && route.pending.rows > 0 {
-                route.problem = Some(Diagnosis::new(Cause::BetweenTurns, None));
-            }
+            let mut own = problems.iter().filter(|problem| problem.scope.route.as_ref() == Some(&route.name));
+            let is_asleep = may_sleep && route.relays == 0 && route.pending.rows > 0;
+            route.problem =
+                own.find_map(Diagnosis::of).or_else(|| is_asleep.then(|| Diagnosis::new(Cause::BetweenTurns, None)));
         }
-        self
     }
 }
 
 impl Route {
     fn new(routing: &Routing, name: &str, filter: Option<String>, pending: Count) -> Self {
         let members = || routing.members.iter().filter(|member| member.route == name && !member.is_standby);
-        let is_owned = members().map(|member| member.buckets.len()).sum::<usize>() >= Buckets::ALL.len();
         let pause = routing.pause_of(name).map(|pause| Pause {
             reason: pause.reason.clone(),
             actor: pause.actor.clone(),
             since: rfc3339_micros(pause.since),
         });
-        let problem = (!is_owned && filter.is_some())
-            .then(|| Diagnosis::of_unowned(routing, name))
-            .or_else(|| members().find_map(|member| Diagnosis::of_outage(&member.condition)))
-            .or_else(|| members().find_map(Diagnosis::of_lateness))
-            // A paused route does not probe its topics, so their errors may be out of date.
-            .or_else(|| {
-                members()
-                    .filter(|member| pause.is_none() || !member.supports_pause)
-                    .find_map(|member| Diagnosis::of_topic(&member.condition))
-            })
-            .or_else(|| members().find_map(Diagnosis::of_locks));
         let warnings = if pause.is_some() { outdated_relays(routing, name) } else { Vec::new() };
         let reports = || reports(routing, name);
         let distinct = |texts: BTreeSet<&String>| texts.into_iter().cloned().collect();
@@ -149,7 +138,7 @@ impl Route {
             keeps_history: reports().map(|report| report.keeps_history).min(),
             paused_topics: distinct(reports().flat_map(|report| &report.paused_topics).collect()),
             pause,
-            problem,
+            problem: None,
             warnings,
         }
     }

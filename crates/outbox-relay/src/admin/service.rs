@@ -7,7 +7,7 @@ use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::Search;
 use outbox_pg::migrate::{self, MigrationStatus};
 use outbox_pg::operator::{self, Operator, Selector};
-use outbox_pg::wal::{self, CaptureStatus};
+use outbox_pg::wal::{self, CaptureState, CaptureStatus};
 use outbox_pg::{EnqueueError, Outbox, PgConfig, audit, blocked, dead_letters, retries, routes, scheduled, status};
 use sqlx::Connection as _;
 use tokio::time::{Instant, sleep};
@@ -26,6 +26,8 @@ use super::response::{
 };
 use super::routes::{RouteChanged, RouteList, ensure_known, outdated_relays, unaware_relays};
 use crate::failure::with_causes;
+use crate::problems::rules::{self, Local, Stored};
+use crate::problems::{Code, Problem};
 
 const MAX_REASONS: u32 = 100;
 
@@ -38,11 +40,17 @@ const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct AdminService {
     database: Database,
     local: Arc<LocalConfig>,
+    /// What the relay in this process knows about the outbox.
+    relay: Local,
 }
 
 impl AdminService {
-    pub(crate) const fn new(config: Option<PgConfig>, limits: Limits, local: Arc<LocalConfig>) -> Self {
-        Self { database: Database::new(config, limits), local }
+    pub(crate) fn new(config: Option<PgConfig>, limits: Limits, local: Arc<LocalConfig>) -> Self {
+        Self { database: Database::new(config, limits), local, relay: Local::default() }
+    }
+
+    pub(crate) fn with_relay(self, relay: Local) -> Self {
+        Self { relay, ..self }
     }
 
     pub(crate) async fn status(&mut self) -> Result<Status> {
@@ -50,15 +58,45 @@ impl AdminService {
     }
 
     pub(crate) async fn overview(&mut self) -> Result<(Status, RouteList)> {
+        Box::pin(self.overview_with(None)).await
+    }
+
+    /// `capture` is the state of capture, if the caller has the configuration to examine it more closely.
+    pub(crate) async fn overview_with(
+        &mut self,
+        capture: Option<Result<Option<CaptureStatus>>>,
+    ) -> Result<(Status, RouteList)> {
         let status = read!(self.database, status::status);
-        let routes = self.routes().await?;
+        let (mut routes, stored) = self.read_routes().await?;
+        let capture = match capture {
+            Some(capture) => capture,
+            None => self.capture().await,
+        };
+        self.relay
+            .problems
+            .extend(capture.as_ref().err().map(|error| Problem::new(Code::Stale, format!("capture: {error}"))));
+        let stored = Stored {
+            oldest_age: status.pending.oldest_age.unwrap_or_default(),
+            retrying: status.retries.rows,
+            blocked: status.blocked.rows,
+            dead_letters: status.dead_letters.rows,
+            capture: capture.ok().flatten(),
+            ..stored
+        };
+        let problems = rules::derive(&stored, &self.relay, SystemTime::now());
+        routes.explain(&problems, stored.may_sleep);
         let paused =
             routes.items.iter().filter(|route| route.pause.is_some()).map(|route| route.name.clone()).collect();
-        Ok((Status::new(self.database.open().await?.1, status, routes.unrouted, paused), routes))
+        let schema = self.database.open().await?.1;
+        Ok((Status::new(schema, status, routes.unrouted, paused, problems, stored.capture), routes))
     }
 
     pub(crate) fn takes_turns(&self) -> bool {
         self.local.takes_turns
+    }
+
+    pub(crate) async fn connect(&mut self) -> Result<()> {
+        self.database.open().await.map(drop)
     }
 
     /// Checks that the outbox can be read.
@@ -67,16 +105,30 @@ impl AdminService {
         Ok(())
     }
 
-    pub(crate) async fn capture(&mut self) -> Result<CaptureStatus> {
+    /// Returns the state of capture, if it is used.
+    async fn capture(&mut self) -> Result<Option<CaptureStatus>> {
+        if self.local.takes_turns {
+            return Ok(None);
+        }
         let (conn, schema) = self.database.open().await?;
-        query(schema, wal::status(conn, schema)).await
+        match query(schema, wal::status(conn, schema)).await {
+            status if self.relay.captures => status.map(Some),
+            // Ignore errors, because a role created before capture existed lacks the privilege to read its state.
+            status => Ok(status.ok().filter(|status| status.state != CaptureState::Off)),
+        }
     }
 
     pub(crate) async fn routes(&mut self) -> Result<RouteList> {
+        let (mut routes, stored) = self.read_routes().await?;
+        routes.explain(&rules::derive(&stored, &self.relay, SystemTime::now()), stored.may_sleep);
+        Ok(routes)
+    }
+
+    async fn read_routes(&mut self) -> Result<(RouteList, Stored)> {
         let routing = read!(self.database, routes::list);
         let (backlog, is_exact) = read!(self.database, routes::estimate_backlog);
         let routes = RouteList::new(&routing, &backlog, is_exact);
-        Ok(if self.local.takes_turns { routes.taking_turns() } else { routes })
+        Ok((routes, Stored { routing: Some(routing), backlog, may_sleep: self.local.takes_turns, ..Stored::default() }))
     }
 
     pub(crate) async fn change_route(&mut self, change: RouteChange) -> Result<RouteChanged> {

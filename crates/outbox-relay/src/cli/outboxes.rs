@@ -20,6 +20,7 @@ use crate::escape::{excerpt, one_line};
 use crate::failure::Failure;
 use crate::failure::problem::nearest;
 use crate::outboxes::{Discovery, Listing};
+use crate::problems::{Code, Problem};
 use crate::settings::Settings;
 
 /// How many outboxes a command works on at once, each on one connection. It is below the smallest connection budget.
@@ -67,6 +68,9 @@ pub(super) struct Results<T> {
     pub(super) items: Vec<Item<T>>,
     /// The sources that failed, and whose outboxes are therefore missing.
     discovery_errors: Vec<String>,
+    /// The problems of discovery.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    problems: Vec<Problem>,
 }
 
 impl<T> Results<T> {
@@ -114,7 +118,9 @@ pub(super) async fn for_all<T>(
         }
     }
     items.sort_by(|one, other| one.outbox.cmp(&other.outbox));
-    Ok(Results { items, discovery_errors: errors })
+    let failing = errors.iter().map(|error| Problem::new(Code::DiscoveryFailing, error));
+    let problems = failing.chain(warnings.iter().map(|cause| Problem::new(Code::DiscoveryEmpty, cause))).collect();
+    Ok(Results { items, discovery_errors: errors, problems })
 }
 
 #[derive(Debug, Serialize)]
@@ -173,8 +179,7 @@ pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Fa
         let rank = |status: &Status| {
             let age = Duration::try_from_secs_f64(status.oldest_pending_age_seconds.unwrap_or_default());
             Reverse((
-                problem(status).is_some(),
-                status.blocked.rows > 0,
+                status.problems.first().map(|problem| Reverse(problem.code.rank())),
                 age.unwrap_or_default(),
                 status.dead_letters.rows,
             ))
@@ -199,7 +204,7 @@ pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Fa
                 row(
                     outbox,
                     [&pending, &oldest, &retrying, &blocked, &dead],
-                    &problem(status).or(relay).unwrap_or_default(),
+                    &status.problems.first().map(ToString::to_string).or(relay).unwrap_or_default(),
                 )
             }
             None => row(outbox, ["-"; 5], &format!("error: {}", error.as_deref().unwrap_or_default())),
@@ -207,15 +212,6 @@ pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Fa
     }
     print(output, &text, &json!(results))?;
     results.verdict()
-}
-
-/// The reason why an outbox that can be read is not being delivered.
-fn problem(status: &Status) -> Option<String> {
-    let mut conditions = status.owners.iter().filter_map(|owner| owner.condition.clone());
-    let reported = conditions.find_map(|told| told.database_error.or(told.destination_error).or(told.paused_topic));
-    let paused = || status.paused_routes.first().map(|route| format!("route `{route}` is paused"));
-    let unrouted = || (status.unrouted.rows > 0).then(|| format!("{} events match no route", status.unrouted.rows));
-    reported.or_else(paused).or_else(unrouted)
 }
 
 /// The database checks of `check --connect` for every outbox.
@@ -226,7 +222,7 @@ pub(super) async fn check(settings: &Settings) -> Result<Vec<Finding>, Failure> 
         let is_first = tested.lock().is_ok_and(|mut tested| tested.insert(Database::key(&config)));
         Ok(admin.check(settings, is_first).await)
     };
-    let Results { items, discovery_errors } = for_all(settings, call, |_| Ok(())).await?;
+    let Results { items, discovery_errors, .. } = for_all(settings, call, |_| Ok(())).await?;
     let mut findings: Vec<_> =
         discovery_errors.into_iter().map(|error| Finding::new("discovery", "error", one_line(&error))).collect();
     findings.push(match items.len() {

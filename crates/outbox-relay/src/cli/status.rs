@@ -1,7 +1,6 @@
 //! The `status` command.
 
-use outbox_core::{BreakerState, Condition};
-use outbox_pg::wal::CaptureStatus;
+use outbox_core::{BreakerState, Condition, rfc3339_micros};
 use serde::Serialize;
 
 use super::output::{Output, print};
@@ -10,14 +9,13 @@ use crate::admin::{AdminService, CaptureService};
 use crate::escape::one_line;
 use crate::failure::Failure;
 use crate::fan_out::DESCRIPTION_PREFIX;
+use crate::problems::Code;
 use crate::settings::Settings;
 
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
     status: Status,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    capture: Option<CaptureStatus>,
     /// Why the state of a configured capture could not be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     capture_error: Option<String>,
@@ -27,17 +25,17 @@ struct Report {
 }
 
 pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), Failure> {
-    let (status, routes) = admin.overview().await?;
+    // Fail after one connection timeout, not two, if the database is unreachable.
+    admin.connect().await?;
+    let capture = CaptureService::new(settings)?.status_if_used().await;
+    let capture_error = capture.as_ref().err().map(ToString::to_string);
+    let (status, routes) = Box::pin(admin.overview_with(Some(capture))).await?;
     let mut fan_outs = Vec::new();
     for route in &routes.items {
         let lists = route.destinations.iter().filter_map(|description| description.strip_prefix(DESCRIPTION_PREFIX));
         fan_outs.extend(lists.map(|destinations| format!("{}: {destinations}", route.name)));
     }
-    let (capture, capture_error) = match CaptureService::new(settings)?.status_if_used().await {
-        Ok(capture) => (capture, None),
-        Err(error) => (None, Some(error.to_string())),
-    };
-    let report = Report { status, capture, capture_error, fan_outs };
+    let report = Report { status, capture_error, fan_outs };
     print(output, &text(&report, admin.takes_turns()), &report)
 }
 
@@ -61,11 +59,13 @@ fn text(report: &Report, takes_turns: bool) -> String {
     for destinations in &report.fan_outs {
         line("fan-out", destinations.clone());
     }
-    if let Some(capture) = &report.capture {
+    let cause_of = |codes: &[Code]| Some(&status.problems.iter().find(|problem| codes.contains(&problem.code))?.cause);
+    if let Some(capture) = &status.capture {
         let running = || format!("running, {} bytes behind", capture.lag_bytes.unwrap_or_default());
-        line("capture", capture.problem.as_ref().map_or_else(running, |problem| format!("not working: {problem}")));
-        if let Some(problem) = &capture.cleanup_problem {
-            line("clean-up", problem.clone());
+        let cause = cause_of(&[Code::CaptureHalted, Code::CaptureStopped]);
+        line("capture", cause.map_or_else(running, |cause| format!("not working: {cause}")));
+        if let Some(cause) = cause_of(&[Code::CleanupFailing]) {
+            line("clean-up", cause.clone());
         }
     }
     if let Some(error) = &report.capture_error {
@@ -74,18 +74,24 @@ fn text(report: &Report, takes_turns: bool) -> String {
     if let Some(config) = &status.config_in_force {
         line("config", format!("{} is active", short(config)));
     }
-    if takes_turns && status.owners.iter().all(|owner| owner.relay_id.is_none()) {
+    let is_asleep = takes_turns && status.owners.iter().all(|owner| owner.relay_id.is_none());
+    if is_asleep {
         line("routes", "asleep; a relay takes this outbox when it has work".to_owned());
-        return text;
-    }
-    if status.owners.is_empty() {
+    } else if status.owners.is_empty() {
         line("routes", "none has run yet".to_owned());
     }
-    for owner in &status.owners {
+    for owner in status.owners.iter().filter(|_| !is_asleep) {
         line("route", ownership(owner));
         for (name, value) in details(owner) {
             line(&format!("  {name}"), value);
         }
+    }
+    for problem in &status.problems {
+        line(problem.code.severity().as_str(), problem.to_string());
+        if let Some(since) = problem.since {
+            line("  since", rfc3339_micros(since));
+        }
+        line("  remedy", problem.code.remedy().to_owned());
     }
     text
 }

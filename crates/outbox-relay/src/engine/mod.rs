@@ -35,4 +35,4 @@ pub(crate) use self::task::panic_text;
 #[cfg_attr(not(feature = "postgres"), allow(unreachable_pub, reason = "only `outboxes` exports it"))]
 pub use self::executor::NAME_HEADER;
 #[cfg(feature = "postgres")]
-pub(crate) use self::{relay::check as check_routes, shared::SharedRoute};
+pub(crate) use self::{relay::check as check_routes, report::ProblemSource, shared::SharedRoute};

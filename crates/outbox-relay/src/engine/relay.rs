@@ -222,6 +222,14 @@ impl Relay {
         self.health.clone()
     }
 
+    /// Stores these problems with each lease renewal of the first route.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn report_problems(&mut self, source: Arc<dyn super::report::ProblemSource>) {
+        if let Some(route) = self.routes.first_mut() {
+            route.problems = Some(source);
+        }
+    }
+
     /// Creates an independent observer of event outcomes on all routes.
     #[must_use]
     pub fn observe(&mut self) -> Observer {

@@ -1,13 +1,19 @@
 //! Adds the destination, ordering and publish rate to the report that a route stores with each lease renewal.
 
+use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;
 
-use outbox_core::{Publisher, RouteReport};
+use outbox_core::{Condition, Publisher, ReportedProblem, RouteReport};
 use tokio::time::Instant;
 
 use crate::telemetry::Counters;
 use crate::{Ordering, RouteConfig};
+
+/// Supplies problems from outside the engine, for a route to store with its report.
+pub(crate) trait ProblemSource: Debug + Send + Sync {
+    fn reported(&self) -> Vec<ReportedProblem>;
+}
 
 #[derive(Debug)]
 pub(super) struct Reports<'a> {
@@ -16,6 +22,7 @@ pub(super) struct Reports<'a> {
     counters: &'a Counters,
     /// The time and the count of published events at the previous report.
     previous: (Instant, u64),
+    failing_since: Option<Instant>,
 }
 
 impl<'a> Reports<'a> {
@@ -25,16 +32,20 @@ impl<'a> Reports<'a> {
             is_ordered: config.ordering == Ordering::Aggregate,
             counters,
             previous: (now, counters.published.load(Relaxed)),
+            failing_since: None,
         }
     }
 
-    pub(super) fn complete(&mut self, mut report: RouteReport, now: Instant) -> RouteReport {
+    pub(super) fn complete(&mut self, mut report: RouteReport, condition: &Condition, now: Instant) -> RouteReport {
         let published = self.counters.published.load(Relaxed);
         let (then, before) = std::mem::replace(&mut self.previous, (now, published));
         let per_minute = u128::from(published.saturating_sub(before)) * 60_000 / (now - then).as_millis().max(1);
         report.published_per_minute = u64::try_from(per_minute).unwrap_or(u64::MAX);
         report.destination.clone_from(&self.destination);
         report.is_ordered = self.is_ordered;
+        let is_failing = condition.database_error.is_some() || condition.paused_topics > 0 || report.locked > 0;
+        self.failing_since = is_failing.then(|| self.failing_since.unwrap_or(now));
+        report.failing_seconds = self.failing_since.map(|since| (now - since).as_secs());
         report
     }
 }

@@ -20,7 +20,7 @@ use super::executor::Executor;
 use super::idle::IdleTracker;
 use super::lease::Lease;
 use super::pipeline::Pipeline;
-use super::report::Reports;
+use super::report::{ProblemSource, Reports};
 use super::shared::{Share, SharedRoute};
 use super::task::{RunError, pause, until};
 use crate::telemetry::{LogLimit, Reporter, RouteHealth, StoreCall};
@@ -47,6 +47,7 @@ pub struct Route {
     pub(super) reporter: Reporter,
     /// Set by [`Relay::run_until_idle`](crate::Relay::run_until_idle).
     pub(super) idle: Option<IdleTracker>,
+    pub(super) problems: Option<Arc<dyn ProblemSource>>,
 }
 
 impl Route {
@@ -81,7 +82,7 @@ impl Route {
         let counters = Arc::clone(&reporter.counters);
         counters.recorded.watch_destinations(&publisher.destination_stats());
         let executor = Executor { config, store, publisher, counters, isolation_lock, outbox };
-        Self { executor: Arc::new(executor), selection, wakeup, reporter, idle: None }
+        Self { executor: Arc::new(executor), selection, wakeup, reporter, idle: None, problems: None }
     }
 
     /// Replaces polling with a custom wake-up source.
@@ -156,7 +157,7 @@ impl Route {
         destination: &mut Destination,
         shutdown: &CancellationToken,
     ) -> Result<Stop, RunError> {
-        let Self { executor, wakeup, reporter, idle, .. } = self;
+        let Self { executor, wakeup, reporter, idle, problems, .. } = self;
         let Executor { config, store, publisher, counters, .. } = &**executor;
         let mut cx = Context::new(config, reporter, Instant::now(), fastrand::u64(..));
         cx.share = Share::of(executor.outbox.as_ref().map(|(_, shared)| Arc::clone(shared)));
@@ -181,7 +182,9 @@ impl Route {
             for mut command in commands.drain(..) {
                 if let Command::Renew(_, condition) = &mut command {
                     condition.listener_up = wakeup.is_listening();
-                    store.set_report(&config.name, reports.complete(pipeline.route_report(), now));
+                    let mut report = reports.complete(pipeline.route_report(), condition, now);
+                    report.problems = problems.as_ref().map(|source| source.reported()).unwrap_or_default();
+                    store.set_report(&config.name, report);
                 } else if let Command::Read(_, _, None) = command {
                     wakeup.note(Activity::Reading);
                     idle.iter_mut().for_each(IdleTracker::read_started);

@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 use crate::metrics::CONTENT_TYPE as METRICS_TYPE;
 use crate::metrics::outboxes::MAX_NAMED;
 use crate::outboxes::{OutboxStatus, PgOutboxesHealth};
+use crate::problems::{Problem, ProblemJson};
 
 type Login = Arc<dyn Fn(PgConfig) -> PgConfig + Send + Sync>;
 
@@ -56,10 +57,26 @@ pub(super) struct OutboxSummary {
     dead_letters: u64,
     /// Why the outbox is failing.
     problem: Option<String>,
+    #[schema(value_type = Vec<ProblemJson>)]
+    problems: Vec<Problem>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct OutboxList {
+    items: Vec<OutboxSummary>,
+    /// The problems of discovery and of the destinations, which belong to no single outbox.
+    #[schema(value_type = Vec<ProblemJson>)]
+    problems: Vec<Problem>,
+}
+
+impl From<&PgOutboxesHealth> for OutboxList {
+    fn from(health: &PgOutboxesHealth) -> Self {
+        Self { items: health.outboxes().into_iter().map(Into::into).collect(), problems: health.problems_with(&[]) }
+    }
 }
 
 impl From<OutboxStatus> for OutboxSummary {
-    fn from(OutboxStatus { name, state, backlog, problem }: OutboxStatus) -> Self {
+    fn from(OutboxStatus { name, state, backlog, problem, problems }: OutboxStatus) -> Self {
         Self {
             name,
             state: state.as_str(),
@@ -69,6 +86,7 @@ impl From<OutboxStatus> for OutboxSummary {
             blocked: backlog.blocked,
             dead_letters: backlog.dead_letters,
             problem,
+            problems,
         }
     }
 }
@@ -95,6 +113,7 @@ async fn readyz(State(health): State<PgOutboxesHealth>) -> (StatusCode, Json<Val
     let body = json!({
         "ready": reason.is_none(),
         "reason": reason,
+        "problems": health.problems_with(&[]),
         "routes": health.destinations().into_iter().map(route).collect::<Value>(),
         "outboxes": { "total": outboxes.len(), "failing": failing().count(), "problems": problems.collect::<Value>() },
     });

@@ -43,7 +43,7 @@ struct RouteLive {
 struct Ready {
     ready: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<&'static str>,
+    reason: Option<String>,
     routes: Vec<RouteReady>,
     /// Why capture is not copying events.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,6 +143,7 @@ async fn readyz(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<R
     let capture = probes.capture_problem().map(|error| error.to_string());
     let state = if probes.capture_halted().is_some() { "capture is halted" } else { "capture is not running" };
     let reason = if stopping { Some("shutting down") } else { capture.as_ref().map(|_| state) };
+    let reason = reason.map(str::to_owned).or_else(|| Some(probes.components.not_ready()?.to_string()));
     let ready = reason.is_none() && routes.iter().all(|route| route.ready);
     (code(ready), Json(Ready { ready, reason, routes, capture, unrouted }))
 }
@@ -173,6 +174,9 @@ mod tests {
         let sampler = outbox_pg::Sampler::new(&outbox_pg::PgConfig::new("postgres://127.0.0.1/a")).expect("valid");
         let (doorbell, figures, retention) = (None, sampler.latest(), None);
         let probes = PgRelayHealth {
+            name: "relay".into(),
+            is_sampled: false,
+            components: Arc::default(),
             relay: relay.health(),
             shutdown: shutdown.clone(),
             doorbell,

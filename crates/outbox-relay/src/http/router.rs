@@ -11,9 +11,9 @@ use super::auth::Auth;
 use super::console::{self, Samples};
 use super::outboxes::Outboxes;
 use super::probes::{self, Probes};
+use crate::PgRelay;
 use crate::admin::LocalConfig;
 use crate::outboxes::PgOutboxes;
-use crate::{PgRelay, PgRelayHealth};
 
 /// Builds a router with `/livez`, `/readyz`, `/metrics`, the API under `/api/v1` and the console under `/ui/`.
 ///
@@ -23,8 +23,6 @@ use crate::{PgRelay, PgRelayHealth};
 pub struct AdminRouter {
     target: Target,
     auth: Auth,
-    /// The name and health of the relay in this process.
-    relay: Option<(String, PgRelayHealth)>,
     /// The source of the charts, and a sampler that updates it if no relay in this process does.
     figures: Option<(LatestFigures, Option<Sampler>)>,
     has_public_probes: bool,
@@ -35,12 +33,10 @@ impl AdminRouter {
     /// Serves a relay of this process, using its database settings.
     #[must_use]
     pub fn new(relay: &PgRelay, auth: Auth) -> Self {
-        let health = relay.health();
         Self {
-            target: Target::One(Box::new(relay.database.clone())),
+            target: Target::One(Box::new(relay.database.clone()), Some(Box::new(relay.health()))),
             auth,
-            figures: Some((health.figures.clone(), None)),
-            relay: Some((relay.name.clone(), health)),
+            figures: Some((relay.health().figures, None)),
             has_public_probes: false,
             local: LocalConfig::default(),
         }
@@ -53,8 +49,8 @@ impl AdminRouter {
     /// Names the invalid database setting. Does not connect.
     pub fn without_relay(database: PgConfig, auth: Auth) -> Result<Self, ConfigError> {
         let sampler = Sampler::new(&database)?;
-        let (target, figures) = (Target::One(Box::new(database)), Some((sampler.latest(), Some(sampler))));
-        Ok(Self { target, auth, relay: None, figures, has_public_probes: false, local: LocalConfig::default() })
+        let (target, figures) = (Target::One(Box::new(database), None), Some((sampler.latest(), Some(sampler))));
+        Ok(Self { target, auth, figures, has_public_probes: false, local: LocalConfig::default() })
     }
 
     /// Serves many outboxes. The console lists them, API requests select one with `?outbox=NAME`, and their connections
@@ -63,7 +59,7 @@ impl AdminRouter {
     pub fn for_outboxes(relay: &PgOutboxes, auth: Auth) -> Self {
         let target = Target::Many(Outboxes { health: relay.health(), login: None });
         let local = LocalConfig { takes_turns: true, ..LocalConfig::default() };
-        Self { target, auth, relay: None, figures: None, has_public_probes: false, local }
+        Self { target, auth, figures: None, has_public_probes: false, local }
     }
 
     /// Like [`with_database`](Self::with_database), for a router of [many outboxes](Self::for_outboxes). `login` receives
@@ -80,7 +76,7 @@ impl AdminRouter {
     /// history need `outbox_reader`; a relay's login normally has neither. Has no effect with many outboxes.
     #[must_use]
     pub fn with_database(mut self, database: PgConfig) -> Self {
-        if let Target::One(config) = &mut self.target {
+        if let Target::One(config, _) = &mut self.target {
             **config = database;
         }
         self
@@ -101,11 +97,11 @@ impl AdminRouter {
     /// Returns the router, to [nest](Router::nest) under any path or to [merge](Router::merge). A background task
     /// records the console's charts until the router is dropped.
     pub fn build<S: Clone + Send + Sync + 'static>(self) -> Router<S> {
-        let (name, health) = self.relay.unzip();
+        let health = if let Target::One(_, relay) = &self.target { relay.as_deref().cloned() } else { None };
         let api = Arc::new(Api::new(self.target, self.auth, self.local));
         let samples = self.figures.map(|(figures, sampler)| Samples::new(figures, sampler));
         let probes = Probes { relay: health.clone(), is_public: self.has_public_probes, api: Arc::clone(&api) };
-        let host = console::Host { relay: name.zip(health), samples };
+        let host = console::Host { relay: health.map(|health| health.name), samples };
         probes::router(probes).merge(api::router(Arc::clone(&api))).merge(console::router(api, host)).with_state(())
     }
 }

@@ -152,4 +152,6 @@ families! {
         "Duration of publish calls, including failed calls.";
     READ = "outbox_read_duration_seconds", Histogram, ["route"],
         "Duration of outbox reads, including empty reads.";
+    PROBLEMS = "outbox_problems", Gauge, ["route", "code", "severity"],
+        "Current problems of each kind, as status lists them.";
 }

@@ -195,6 +195,18 @@ pub fn render(relay: &RelayHealth, outside: &Outside) -> String {
     text.into_string()
 }
 
+/// Renders the number of problems with each code.
+#[cfg(feature = "postgres")]
+pub(crate) fn problems(problems: &[crate::problems::Problem]) -> String {
+    let mut text = Text::default();
+    text.family(&families::PROBLEMS);
+    for code in crate::problems::Code::ALL {
+        let count = problems.iter().filter(|problem| problem.code == *code).count();
+        text.count(&families::PROBLEMS, &[ALL_ROUTES, code.as_str(), code.severity().as_str()], count as u64);
+    }
+    text.into_string()
+}
+
 fn retention(text: &mut Text, figures: Option<RetentionFigures>) {
     let Some(retention) = figures else { return };
     text.one(&families::RETENTION_AGE, ALL_ROUTES, Some(retention.age.as_secs_f64()));

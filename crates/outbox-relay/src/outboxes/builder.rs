@@ -12,7 +12,7 @@ use outbox_pg::outboxes::{Budget, WatcherOptions};
 use super::PgOutboxes;
 use super::awake::Relays;
 use super::discovery::Discovery;
-use super::health::PgOutboxesHealth;
+use super::health::{Board, PgOutboxesHealth};
 use super::jobs::RetentionPolicy;
 use super::supervisor::Supervisor;
 use crate::RouteConfig;
@@ -166,7 +166,7 @@ impl PgOutboxesBuilder {
         let finders = self.discoveries.iter().map(|discovery| discovery.finder(&budget));
         let finders = finders.collect::<Result<Vec<_>, _>>()?;
         let routes = self.relays.routes.iter().map(|(config, ..)| config.name.as_str());
-        let health = PgOutboxesHealth::new(budget, routes, finders.len());
+        let health = PgOutboxesHealth::new(budget, Board::new(&self.relays.name, routes, &finders, self.poll_interval));
         for (route, (_, publisher, _)) in self.relays.routes.iter().enumerate() {
             health.board().watch_destinations(route, publisher.as_ref());
         }

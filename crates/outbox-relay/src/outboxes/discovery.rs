@@ -142,6 +142,11 @@ impl Discovery {
 pub(super) struct Finder(Source<(Database, SchemaName)>);
 
 impl Finder {
+    /// Explains why the source may have listed no outbox.
+    pub(super) fn found_nothing(&self) -> String {
+        self.0.found_nothing()
+    }
+
     /// Reports the result of each discovery, until dropped.
     pub(super) async fn run(self, interval: Duration, report: impl Fn(Result<Vec<Found>, String>)) {
         let (mut has_failed, mut empty_log) = (false, LogLimit::once_per(EMPTY_WARNING_INTERVAL));

@@ -21,6 +21,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while the check fails.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
+/// A round of inspections is followed by a pause of this many times its duration, which bounds its load.
+const INSPECTION_PAUSE: u32 = 9;
+
 const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
 const RETENTION_RETRY: Duration = Duration::from_secs(60);
 
@@ -57,6 +60,18 @@ async fn is_paused_everywhere(route: &str, health: &PgOutboxesHealth) -> bool {
         }
     }
     !readable.is_empty()
+}
+
+/// Finds out why events wait, in one outbox at a time. Outboxes without waiting events cost nothing.
+pub(super) async fn inspect(health: PgOutboxesHealth) {
+    loop {
+        let (started, waiting) = (Instant::now(), health.board().with_waiting_events());
+        for (id, (_, database, schema)) in waiting {
+            let result = Box::pin(database.inspect(&schema)).await;
+            health.board().on_inspected(id, result.map_err(|error| error.to_string()));
+        }
+        sleep(RECHECK_INTERVAL.max(started.elapsed() * INSPECTION_PAUSE)).await;
+    }
 }
 
 /// How long published events and dead letters are kept.

@@ -97,6 +97,7 @@ impl PgOutboxes {
                 self.health.clone(),
             ));
         }
+        jobs.spawn(jobs::inspect(self.health.clone()));
         jobs.spawn(jobs::expire(self.retention, self.health.clone()));
         let stop = self.health.shutdown();
         let stopping = pin!(async {

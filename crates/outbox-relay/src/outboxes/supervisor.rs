@@ -137,7 +137,7 @@ impl Supervisor {
                     self.found[source] = found;
                     self.reconcile();
                 }
-                self.health.board().set_discovery(source, problem);
+                self.health.board().set_discovery(source, problem, self.found[source].is_empty());
             }
             Message::Notice(site, schema, notice) => {
                 let Some(id) = self.sites.get(&site).and_then(|site| site.members.get(&schema)) else { return };

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;
 use super::health::PgRelayHealth;
+use crate::problems::{Component, Components};
 use crate::{Relay, RouteConfig, RouteError};
 
 /// The default polling interval while the doorbell is listening. Polling is then a fallback for missed notifications.
@@ -35,6 +36,7 @@ pub struct PgRelayBuilder {
     dead_letters: Option<Duration>,
     database_metrics: bool,
     crash_detection: bool,
+    components: Components,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
 }
@@ -51,6 +53,7 @@ impl PgRelayBuilder {
             dead_letters: None,
             database_metrics: true,
             crash_detection: true,
+            components: Components::default(),
             #[cfg(feature = "wal")]
             capture: None,
         }
@@ -129,11 +132,18 @@ impl PgRelayBuilder {
         self
     }
 
+    /// Includes another task in the relay's readiness, problems and metrics.
+    #[must_use]
+    pub fn with_component(mut self, component: Arc<dyn Component>) -> Self {
+        self.components.add(component);
+        self
+    }
+
     /// Builds the relay without connecting.
     ///
     /// # Errors
     /// Names the invalid setting, or every invalid route setting.
-    pub fn build(self) -> Result<PgRelay, Errors<ConfigError>> {
+    pub fn build(mut self) -> Result<PgRelay, Errors<ConfigError>> {
         let single = |error| vec![error];
         let store = Arc::new(self.store().map_err(single)?);
         let retention = self.retention().map_err(single)?;
@@ -153,8 +163,17 @@ impl PgRelayBuilder {
                 None => relay.route(config, publisher),
             };
         }
-        let relay = relay.build().map_err(|errors| errors.into_iter().map(route_error).collect::<Vec<_>>())?;
+        let mut relay = relay.build().map_err(|errors| errors.into_iter().map(route_error).collect::<Vec<_>>())?;
+        #[cfg(feature = "wal")]
+        if let Some(capture) = &capture {
+            self.components.add(Arc::new(capture.health()));
+        }
+        let components = Arc::new(std::mem::take(&mut self.components));
+        relay.report_problems(Arc::<Components>::clone(&components));
         let health = PgRelayHealth {
+            name: self.name.into(),
+            is_sampled: self.database_metrics,
+            components,
             relay: relay.health(),
             shutdown: CancellationToken::new(),
             doorbell: doorbell.as_ref().map(Doorbell::health),
@@ -174,8 +193,6 @@ impl PgRelayBuilder {
             health,
             #[cfg(feature = "admin")]
             database: self.database,
-            #[cfg(feature = "admin")]
-            name: self.name,
         })
     }
 

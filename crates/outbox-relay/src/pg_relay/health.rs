@@ -1,13 +1,16 @@
 //! Health checks and metrics of a running relay.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 #[cfg(feature = "wal")]
 use outbox_pg::wal::{CaptureError, CaptureHealth};
 use outbox_pg::{DoorbellHealth, LatestFigures, RetentionHealth};
 use tokio_util::sync::CancellationToken;
 
-use crate::metrics::{self, Outside, RetentionFigures};
+use crate::metrics::{self, DatabaseFigures, Outside, RetentionFigures};
+use crate::problems::rules::{self, Local, Stored};
+use crate::problems::{Code, Components, Problem};
 use crate::{RelayHealth, RouteHealth};
 
 /// A route is stuck if its loop has not run for this long. Exceeds the 20 s limit on database calls during a takeover.
@@ -16,11 +19,15 @@ pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// The health and metrics of a [`PgRelay`](crate::PgRelay). Cheap to clone; never accesses the database or a broker.
 #[derive(Debug, Clone)]
 pub struct PgRelayHealth {
+    pub(crate) name: Arc<str>,
     pub(crate) relay: RelayHealth,
     pub(crate) shutdown: CancellationToken,
     /// `None` when polling.
     pub(crate) doorbell: Option<DoorbellHealth>,
     pub(crate) figures: LatestFigures,
+    /// Whether a sampler updates `figures`.
+    pub(crate) is_sampled: bool,
+    pub(crate) components: Arc<Components>,
     /// `None` if no retention period is set.
     pub(crate) retention: Option<RetentionHealth>,
     #[cfg(feature = "wal")]
@@ -34,14 +41,48 @@ impl PgRelayHealth {
         self.shutdown.is_cancelled() || self.relay.routes().iter().all(is_route_live)
     }
 
-    /// Returns whether every route is ready, capture is working and shutdown has not begun, like `/readyz`.
+    /// Returns whether every route is ready, capture and other components work and shutdown has not begun, like `/readyz`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        #[cfg(feature = "wal")]
-        if self.capture_problem().is_some() {
-            return false;
+        !self.shutdown.is_cancelled()
+            && self.components.not_ready().is_none()
+            && self.relay.routes().iter().all(|route| route.status().not_ready().is_none())
+    }
+
+    /// Returns the outbox's problems, the most urgent first. Those that only the database shows are up to 30 s old, and
+    /// need [database metrics](crate::PgRelayBuilder::with_database_metrics).
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
+        let (figures, mut local) = (self.figures.get(), self.local());
+        let counts = DatabaseFigures::from(figures.clone());
+        if self.is_sampled && (figures.routing.is_none() || figures.pending.is_none()) {
+            local.problems.push(Problem::new(Code::Stale, "there is no recent sample of the database"));
         }
-        !self.shutdown.is_cancelled() && self.relay.routes().iter().all(|route| route.status().not_ready().is_none())
+        local.problems.extend(self.relay.unrouted().map(|event| {
+            Problem::new(Code::NoRoute, format!("no route matches `{}`", event.event_type))
+                .starting(Some(event.created_at))
+        }));
+        let stored = Stored {
+            routing: figures.routing,
+            oldest_age: counts.oldest_pending_age.unwrap_or_default(),
+            retrying: counts.retries_waiting.unwrap_or_default(),
+            blocked: counts.blocked_aggregates.unwrap_or_default(),
+            dead_letters: counts.dead_letters.unwrap_or_default(),
+            #[cfg(feature = "wal")]
+            capture: figures.capture,
+            ..Stored::default()
+        };
+        rules::derive(&stored, &local, SystemTime::now())
+    }
+
+    pub(crate) fn local(&self) -> Local {
+        let mut local = Local::of(&self.name, &self.relay);
+        local.problems.extend(self.components.problems().into_iter().map(|problem| problem.on_relay(&self.name)));
+        #[cfg(feature = "wal")]
+        {
+            local.captures = self.capture.is_some();
+        }
+        local
     }
 
     /// Returns the reason if WAL capture needs an operator. Routes keep publishing meanwhile.
@@ -76,7 +117,7 @@ impl PgRelayHealth {
             #[cfg(not(feature = "wal"))]
             capture: None,
         };
-        metrics::render(&self.relay, &outside)
+        metrics::render(&self.relay, &outside) + &metrics::problems(&self.problems()) + &self.components.metrics()
     }
 }
 

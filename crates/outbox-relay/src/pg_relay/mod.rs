@@ -48,8 +48,6 @@ pub struct PgRelay {
     health: PgRelayHealth,
     #[cfg(feature = "admin")]
     pub(crate) database: PgConfig,
-    #[cfg(feature = "admin")]
-    pub(crate) name: String,
 }
 
 impl PgRelay {

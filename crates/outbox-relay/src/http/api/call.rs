@@ -16,12 +16,14 @@ use utoipa::ToSchema;
 use super::access::{Access, Role};
 use super::error::ApiError;
 use super::limiter::Limiter;
+use crate::PgRelayHealth;
 use crate::admin::routes::RouteChanged;
 use crate::admin::{Action, AdminError, AdminService, Change, Limits, LocalConfig, RouteChange};
 use crate::escape::excerpt;
 use crate::http::auth::{Auth, User};
 use crate::http::deadline::Deadline;
 use crate::http::outboxes::Outboxes;
+use crate::problems::rules::Local;
 
 /// Request timeout. It exceeds the 20 s for which a change may wait for another operator's lock.
 const TIMEOUT: Duration = Duration::from_secs(25);
@@ -40,13 +42,14 @@ pub(crate) type Reply<T> = Result<Json<T>, ApiError>;
 /// The outbox or outboxes that the API serves.
 #[derive(Debug)]
 pub(crate) enum Target {
-    One(Box<PgConfig>),
+    /// The outbox, and its relay if one runs in this process.
+    One(Box<PgConfig>, Option<Box<PgRelayHealth>>),
     Many(Outboxes),
 }
 
-/// A request extension: the settings of the outbox that the request selects, out of many.
+/// A request extension: the name and settings of the outbox that the request selects, out of many.
 #[derive(Debug, Clone)]
-struct Selected(Arc<PgConfig>);
+struct Selected(String, Arc<PgConfig>);
 
 /// State shared by all requests.
 #[derive(Debug)]
@@ -71,7 +74,9 @@ impl Api {
         let outboxes = self.outboxes().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX))?;
         let unknown =
             || ApiError::new(StatusCode::NOT_FOUND, format!("outbox: `{}` is not being served", excerpt(name)));
-        request.extensions_mut().insert(Selected(Arc::new(outboxes.config(name).ok_or_else(unknown)?)));
+        request
+            .extensions_mut()
+            .insert(Selected(name.to_owned(), Arc::new(outboxes.config(name).ok_or_else(unknown)?)));
         Ok(())
     }
 
@@ -118,6 +123,7 @@ pub(crate) struct Changed {
 pub(crate) struct Call {
     api: Arc<Api>,
     database: PgConfig,
+    relay: Local,
     /// Extends the request timeout of the binary's listener. `None` if the router is mounted in an application.
     deadline: Option<Deadline>,
     /// The user name that the application has authenticated. It overrides the request's `actor` in the audit log.
@@ -130,12 +136,16 @@ impl FromRequestParts<Arc<Api>> for Call {
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
         let deadline = parts.extensions.get().map(|ConnectInfo::<Deadline>(deadline)| deadline.clone());
         let actor = parts.extensions.get::<User>().filter(|_| api.auth.is_external).map(|user| user.name.clone());
-        let database = match (&api.target, parts.extensions.get::<Selected>()) {
-            (Target::One(database), _) => PgConfig::clone(database),
-            (Target::Many(_), Some(Selected(database))) => PgConfig::clone(database),
+        let (database, relay) = match (&api.target, parts.extensions.get::<Selected>()) {
+            (Target::One(database, relay), _) => {
+                (PgConfig::clone(database), relay.as_ref().map(|relay| relay.local()).unwrap_or_default())
+            }
+            (Target::Many(many), Some(Selected(name, database))) => {
+                (PgConfig::clone(database), many.health.local(name))
+            }
             (Target::Many(_), None) => return Err(ApiError::new(StatusCode::BAD_REQUEST, NO_OUTBOX)),
         };
-        Ok(Self { api: Arc::clone(api), database, deadline, actor })
+        Ok(Self { api: Arc::clone(api), database, relay, deadline, actor })
     }
 }
 
@@ -143,6 +153,7 @@ impl Call {
     /// Returns the admin service. Await its operations through [`Self::run`], which applies the API's limits.
     pub(crate) fn admin(&self) -> AdminService {
         AdminService::new(Some(self.database.clone()), Limits::HTTP, Arc::clone(&self.api.local))
+            .with_relay(self.relay.clone())
     }
 
     pub(crate) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {

@@ -25,7 +25,7 @@ use crate::admin::response::{
 use crate::admin::routes::{RouteChanged, RouteList};
 use crate::escape::excerpt;
 use crate::failure::problem::Problem;
-use crate::http::outboxes::OutboxSummary;
+use crate::http::outboxes::OutboxList;
 
 /// Builds the router and the OpenAPI document from one list, so that every endpoint is documented.
 macro_rules! routes {
@@ -88,10 +88,10 @@ async fn status(call: Call, _: Query<NoFields>) -> Reply<Status> {
 }
 
 /// List the outboxes of a relay that serves many, worst first
-#[utoipa::path(get, path = "/outboxes", responses((status = OK, body = Items<OutboxSummary>)))]
-async fn list_outboxes(State(api): State<Arc<Api>>, _: Query<NoFields>) -> Reply<Items<OutboxSummary>> {
+#[utoipa::path(get, path = "/outboxes", responses((status = OK, body = OutboxList)))]
+async fn list_outboxes(State(api): State<Arc<Api>>, _: Query<NoFields>) -> Reply<OutboxList> {
     let outboxes = api.outboxes().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX))?;
-    Ok(Json(outboxes.health.outboxes().into()))
+    Ok(Json(OutboxList::from(&outboxes.health)))
 }
 
 /// Search events in any state

@@ -16,6 +16,7 @@ mod login;
 mod outboxes;
 mod overview;
 mod params;
+mod problems;
 mod route;
 mod routes;
 mod samples;

@@ -3,12 +3,13 @@
 use maud::{Markup, html};
 use outbox_core::wire::{percent_decode, percent_encode};
 
-use super::format;
 use super::layout::{Page, Reply};
 use super::params::{PAGE_SIZE, Params};
-use super::widgets::{Icon, Tone, badge, empty, heading, notice, pager, table, text};
+use super::widgets::{Icon, Tone, badge, empty, heading, pager, table, text};
+use super::{format, problems};
 use crate::admin::response::Count;
 use crate::outboxes::{OutboxState, OutboxStatus, PgOutboxesHealth};
+use crate::problems::Problem;
 
 /// The directory, below the console's, that holds a directory of pages for each outbox.
 pub(super) const DIRECTORY: &str = "outboxes/";
@@ -36,13 +37,10 @@ pub(super) fn page(health: &PgOutboxesHealth, params: &Params) -> Reply {
     let first = (skipped > 0).then(|| params.without("after").url("./"));
     let next = (end < matching.len()).then(|| params.with("after", end).url("./"));
     let total = format::number(all.len() as u64);
+    let details = |problem: &Problem| problem.scope.outbox.as_deref().map(directory);
     let body = html! {
-        (heading("Outboxes", format!("{total} in total, worst first. Counts can be several seconds old."), ""))
-        @match (health.problem(), failing) {
-            (Some(problem), _) => (notice(Tone::Bad, text(&problem))),
-            (None, 0) => (notice(Tone::Good, html! { strong { "No outbox is failing" } })),
-            (None, _) => (notice(Tone::Bad, html! { strong { "Failing: " (format::number(failing as u64)) " of " (total) } })),
-        }
+        (heading("Outboxes", format!("{total} in total and {failing} failing, worst first. Counts can be several seconds old."), ""))
+        (problems::list(&health.problems_with(&all), "No outbox is failing", details))
         .card {
             @if matching.is_empty() {
                 @let hint = if all.is_empty() { "Discovery has not found any yet." } else { "No name contains this text." };
@@ -57,7 +55,7 @@ pub(super) fn page(health: &PgOutboxesHealth, params: &Params) -> Reply {
     Ok(Page::new("Outboxes", body).live())
 }
 
-fn row(OutboxStatus { name, state, backlog, problem }: &OutboxStatus) -> [Markup; 6] {
+fn row(OutboxStatus { name, state, backlog, problems, .. }: &OutboxStatus) -> [Markup; 6] {
     let (tone, label) = match state {
         OutboxState::Starting => (Tone::Neutral, "Starting"),
         OutboxState::Sleeping => (Tone::Neutral, "Sleeping"),
@@ -69,7 +67,7 @@ fn row(OutboxStatus { name, state, backlog, problem }: &OutboxStatus) -> [Markup
     let count = |rows: u64| html! { (format::count(&Count { rows, exact: rows < outbox_pg::status::COUNT_LIMIT })) };
     [
         html! { a href=(directory(name)) { (text(name)) } },
-        html! { (badge(tone, label)) @if let Some(problem) = problem { small { (text(problem)) } } },
+        problems.first().map_or_else(|| badge(tone, label), problems::cell),
         count(backlog.pending),
         html! { @if backlog.pending > 0 { (format::duration(backlog.oldest_age.as_secs_f64())) } @else { "–" } },
         count(backlog.blocked),

@@ -83,7 +83,7 @@ pub(super) fn state(route: &Route) -> Markup {
 }
 
 /// The severity of a route's problem.
-pub(super) const fn tone(cause: Cause) -> Tone {
+const fn tone(cause: Cause) -> Tone {
     match cause {
         Cause::Rebalancing | Cause::BetweenTurns => Tone::Info,
         Cause::RelayLate | Cause::RowsLocked => Tone::Warn,

@@ -10,73 +10,29 @@ use outbox_pg::outboxes::{Backlog, Database, Notice};
 use outbox_pg::{PgConfig, SchemaName};
 use tokio::time::Instant;
 
+use super::entry::{Entry, Inspection};
+use super::status::{OutboxState, OutboxStatus};
 use crate::metrics::RetentionFigures;
 use crate::outboxes::awake::{self, End, Id};
+use crate::outboxes::discovery::Finder;
+use crate::problems::rules::{self, Local};
+use crate::problems::{Code, Problem, Severity};
 use crate::telemetry::{LINES, LogLimit, Reporter};
 use crate::{RelayHealth, RouteHealth};
 
 const NOT_CHECKED: &str = "not checked yet";
 
-/// What a relay is doing with an outbox.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OutboxState {
-    /// It has not been read yet.
-    Starting,
-    /// It has nothing that can be published now.
-    Sleeping,
-    /// It has work, and waits for its leases.
-    Waiting,
-    /// It has had work recently, and this process owns it.
-    Running,
-    /// Another process owns it.
-    Elsewhere,
-    /// It cannot be read, or some of its events cannot be delivered.
-    Failing,
-}
+/// An outbox's counts are stale after this long, plus twice the longest interval between its probes.
+const STALE_AFTER: Duration = Duration::from_secs(60);
+const STALE_AFTER_PER_OUTBOX: Duration = Duration::from_millis(20);
 
-impl OutboxState {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Starting, Self::Sleeping, Self::Waiting, Self::Running, Self::Elsewhere, Self::Failing];
-
-    /// Returns the stable, lowercase name used in metrics and the API.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Starting => "starting",
-            Self::Sleeping => "sleeping",
-            Self::Waiting => "waiting",
-            Self::Running => "running",
-            Self::Elsewhere => "elsewhere",
-            Self::Failing => "failing",
-        }
-    }
-}
-
-/// A snapshot of one outbox.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct OutboxStatus {
-    /// The outbox's name.
-    pub name: String,
-    /// What the relay is doing with it.
-    pub state: OutboxState,
-    /// Its event counts, which can be several seconds old.
-    pub backlog: Backlog,
-    /// Why it is failing.
-    pub problem: Option<String>,
-}
+type Places = HashMap<Id, (Arc<str>, Database, SchemaName)>;
 
 #[derive(Debug)]
-struct Entry {
-    name: Arc<str>,
-    database: Database,
-    schema: SchemaName,
-    state: OutboxState,
-    backlog: Backlog,
-    unreadable: Option<String>,
-    /// The reason why its last relay failed.
-    undeliverable: Option<String>,
+struct Source {
+    error: Option<String>,
+    is_empty: bool,
+    found_nothing: String,
 }
 
 #[derive(Debug)]
@@ -95,8 +51,9 @@ pub(in crate::outboxes) struct Board {
     invalid: BTreeMap<String, String>,
     relays: HashMap<Id, RelayHealth>,
     routes: Vec<Route>,
-    /// The current error of each source.
-    discovery: Vec<Option<String>>,
+    discovery: Vec<Source>,
+    relay: String,
+    poll_interval: Duration,
     heartbeat: Option<Instant>,
     log: LogLimit,
     pub(in crate::outboxes) has_crashed: bool,
@@ -104,7 +61,17 @@ pub(in crate::outboxes) struct Board {
 }
 
 impl Board {
-    pub(super) fn new<'a>(routes: impl Iterator<Item = &'a str>, sources: usize) -> Self {
+    pub(in crate::outboxes) fn new<'a>(
+        relay: &str,
+        routes: impl Iterator<Item = &'a str>,
+        finders: &[Finder],
+        poll_interval: Duration,
+    ) -> Self {
+        let source = |finder: &Finder| Source {
+            error: Some(NOT_CHECKED.to_owned()),
+            is_empty: true,
+            found_nothing: finder.found_nothing(),
+        };
         let route = |name| Route {
             ended: Reporter::new(name).health(),
             problem: Some(NOT_CHECKED.to_owned()),
@@ -115,7 +82,9 @@ impl Board {
             invalid: BTreeMap::new(),
             relays: HashMap::new(),
             routes: routes.map(route).collect(),
-            discovery: vec![Some(NOT_CHECKED.to_owned()); sources],
+            discovery: finders.iter().map(source).collect(),
+            relay: relay.to_owned(),
+            poll_interval,
             heartbeat: None,
             log: LogLimit::new(LINES),
             has_crashed: false,
@@ -128,10 +97,7 @@ impl Board {
     }
 
     pub(in crate::outboxes) fn add(&mut self, id: Id, name: &Arc<str>, database: &Database, schema: &SchemaName) {
-        let (name, database, schema) = (Arc::clone(name), database.clone(), schema.clone());
-        let (state, backlog) = (OutboxState::Starting, Backlog::default());
-        self.entries
-            .insert(id, Entry { name, database, schema, state, backlog, unreadable: None, undeliverable: None });
+        self.entries.insert(id, Entry::new(Arc::clone(name), database.clone(), schema.clone()));
     }
 
     pub(in crate::outboxes) fn remove(&mut self, id: Id) {
@@ -147,8 +113,9 @@ impl Board {
         self.invalid = invalid.into_iter().collect();
     }
 
-    pub(in crate::outboxes) fn set_discovery(&mut self, source: usize, problem: Option<String>) {
-        match change(&mut self.discovery[source], problem) {
+    pub(in crate::outboxes) fn set_discovery(&mut self, source: usize, problem: Option<String>, is_empty: bool) {
+        self.discovery[source].is_empty = is_empty;
+        match change(&mut self.discovery[source].error, problem) {
             Some(Some(error)) => tracing::warn!(error, "discovery failed; keeping the previous outboxes"),
             Some(None) => tracing::info!("discovery has recovered"),
             None => {}
@@ -176,11 +143,7 @@ impl Board {
             Notice::Ready => return,
             Notice::Failed(problem) => Some(problem),
             Notice::Seen { backlog, is_leased } => {
-                entry.backlog = backlog;
-                if entry.state != OutboxState::Running {
-                    entry.state = if is_leased { OutboxState::Elsewhere } else { OutboxState::Sleeping };
-                }
-                entry.undeliverable.take_if(|_| backlog.pending == 0 || entry.state == OutboxState::Elsewhere);
+                entry.on_seen(backlog, is_leased);
                 None
             }
         };
@@ -189,6 +152,10 @@ impl Board {
             Some(None) => tracing::info!(outbox = &*entry.name, "the outbox has recovered"),
             None => {}
         }
+    }
+
+    pub(in crate::outboxes) fn on_inspected(&mut self, id: Id, inspection: Inspection) {
+        self.entries.entry(id).and_modify(|entry| entry.on_inspected(inspection));
     }
 
     pub(in crate::outboxes) fn on_started(&mut self, id: Id, health: RelayHealth) {
@@ -207,11 +174,19 @@ impl Board {
     }
 
     /// Returns the outboxes whose last probe succeeded.
-    pub(in crate::outboxes) fn readable(&self) -> HashMap<Id, (Arc<str>, Database, SchemaName)> {
+    pub(in crate::outboxes) fn readable(&self) -> Places {
+        self.readable_if(|_| true)
+    }
+
+    pub(in crate::outboxes) fn with_waiting_events(&self) -> Places {
+        self.readable_if(Entry::has_waiting_events)
+    }
+
+    fn readable_if(&self, is_wanted: fn(&Entry) -> bool) -> Places {
         let is_readable = |entry: &Entry| entry.unreadable.is_none() && entry.state != OutboxState::Starting;
         self.entries
             .iter()
-            .filter(|(_, entry)| is_readable(entry))
+            .filter(|(_, entry)| is_readable(entry) && is_wanted(entry))
             .map(|(id, entry)| (*id, (Arc::clone(&entry.name), entry.database.clone(), entry.schema.clone())))
             .collect()
     }
@@ -225,11 +200,12 @@ impl Board {
     }
 
     pub(super) fn is_discovering(&self) -> bool {
-        self.discovery.iter().all(Option::is_none)
+        self.discovery.iter().all(|source| source.error.is_none())
     }
 
+    /// Returns why the relay is not ready.
     pub(super) fn problem(&self) -> Option<String> {
-        if let Some(problem) = self.discovery.iter().flatten().next() {
+        if let Some(problem) = self.discovery.iter().find_map(|source| source.error.as_ref()) {
             return Some(format!("discovery: {problem}"));
         }
         if let Some((route, problem)) =
@@ -248,23 +224,58 @@ impl Board {
         self.routes.iter().map(|route| (route.ended.name().to_owned(), problem(route))).collect()
     }
 
+    /// Returns the problems that belong to no single outbox.
+    pub(super) fn shared_problems(&self) -> Vec<Problem> {
+        let failure = |code, error: &str| Problem::new(if error == NOT_CHECKED { Code::Stale } else { code }, error);
+        let sources = self.discovery.iter().filter_map(|source| match &source.error {
+            Some(error) => Some(failure(Code::DiscoveryFailing, error)),
+            None => source.is_empty.then(|| Problem::new(Code::DiscoveryEmpty, &source.found_nothing)),
+        });
+        let destinations = self.destinations().into_iter().filter_map(|(route, error)| {
+            Some(failure(Code::BrokerUnavailable, &error?).on_route(&route).on_relay(&self.relay))
+        });
+        let mut problems: Vec<_> = sources.chain(destinations).collect();
+        rules::sort(&mut problems);
+        problems
+    }
+
     pub(super) fn statuses(&self) -> Vec<OutboxStatus> {
-        let status = |name: &str, state, backlog, problem: Option<String>| OutboxStatus {
-            name: name.to_owned(),
-            state: if problem.is_some() { OutboxState::Failing } else { state },
-            backlog,
-            problem,
+        let status = |name: &str, state, backlog, here: Option<String>, problems: Vec<Problem>| {
+            // Blocked events have their own count and alert.
+            let fails =
+                |problem: &&Problem| problem.code.severity() == Severity::Error && problem.code != Code::Blocked;
+            let problem = here.or_else(|| problems.iter().find(fails).map(Problem::to_string));
+            let state = if problem.is_some() { OutboxState::Failing } else { state };
+            OutboxStatus { name: name.to_owned(), state, backlog, problem, problems }
         };
+        let count = u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
+        let stale_after = STALE_AFTER + (4 * self.poll_interval).max(STALE_AFTER_PER_OUTBOX * count);
         let served = self.entries.iter().map(|(id, entry)| {
             let is_waiting = self.relays.get(id).is_some_and(|relay| !awake::is_owner(relay));
             let state = if is_waiting { OutboxState::Waiting } else { entry.state };
-            status(&entry.name, state, entry.backlog, self.problem_of(*id, entry))
+            let problems = entry.problems(self.local_of(*id, entry), stale_after);
+            status(&entry.name, state, entry.backlog, self.problem_of(*id, entry), problems)
         });
-        let invalid = self
-            .invalid
-            .iter()
-            .map(|(name, problem)| status(name, OutboxState::Failing, Backlog::default(), Some(problem.clone())));
+        let invalid = self.invalid.iter().map(|(name, cause)| {
+            let problems = vec![Problem::new(Code::DiscoveryFailing, cause)];
+            status(name, OutboxState::Failing, Backlog::default(), Some(cause.clone()), problems)
+        });
         served.chain(invalid).collect()
+    }
+
+    #[cfg(feature = "admin")]
+    pub(super) fn local(&self, name: &str) -> Local {
+        let found = self.entries.iter().find(|(_, entry)| &*entry.name == name);
+        found.map(|(id, entry)| self.local_of(*id, entry)).unwrap_or_default()
+    }
+
+    fn local_of(&self, id: Id, entry: &Entry) -> Local {
+        let relay = self.relays.get(&id);
+        let mut local = relay.map(|relay| Local::of(&self.relay, relay)).unwrap_or_default();
+        let failure = entry.undeliverable.as_ref().filter(|_| relay.is_none());
+        local.problems.extend(failure.map(|cause| Problem::new(Code::NoRelay, cause)));
+        local.problems.extend(entry.unreadable.as_ref().map(|cause| Problem::new(Code::DatabaseError, cause)));
+        local
     }
 
     /// Sums each route's counters over all relays so far, and its gauges over the running ones.
@@ -283,6 +294,7 @@ impl Board {
         self.routes.iter().enumerate().map(total).collect()
     }
 
+    /// Returns why this process cannot serve an outbox, which is all that its readiness depends on.
     fn problem_of(&self, id: Id, entry: &Entry) -> Option<String> {
         let undeliverable = || self.relays.get(&id).map_or_else(|| entry.undeliverable.clone(), awake::problem);
         entry.unreadable.clone().or_else(undeliverable)

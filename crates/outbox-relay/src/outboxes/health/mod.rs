@@ -1,6 +1,8 @@
 //! Health checks, metrics and the state of each outbox.
 
 mod board;
+mod entry;
+mod status;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -8,11 +10,12 @@ use outbox_pg::PgConfig;
 use outbox_pg::outboxes::Budget;
 use tokio_util::sync::CancellationToken;
 
-use self::board::Board;
-pub use self::board::{OutboxState, OutboxStatus};
+pub(super) use self::board::Board;
+pub use self::status::{OutboxState, OutboxStatus};
 use crate::metrics::outboxes::{MAX_NAMED, OutboxFigures, render};
 use crate::metrics::{DatabaseFigures, Outside};
 use crate::pg_relay::health::STUCK_AFTER;
+use crate::problems::{Problem, rules};
 
 /// The health and metrics of a [`PgOutboxes`](super::PgOutboxes). Cheap to clone; never accesses a database or a broker.
 #[derive(Debug, Clone)]
@@ -23,8 +26,8 @@ pub struct PgOutboxesHealth {
 }
 
 impl PgOutboxesHealth {
-    pub(super) fn new<'a>(budget: Budget, routes: impl Iterator<Item = &'a str>, sources: usize) -> Self {
-        Self { board: Arc::new(Mutex::new(Board::new(routes, sources))), budget, shutdown: CancellationToken::new() }
+    pub(super) fn new(budget: Budget, board: Board) -> Self {
+        Self { board: Arc::new(Mutex::new(board)), budget, shutdown: CancellationToken::new() }
     }
 
     /// Returns `false` if the relay is stuck or one of its tasks has failed, like `/livez`.
@@ -44,6 +47,29 @@ impl PgOutboxesHealth {
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         if self.shutdown.is_cancelled() { Some("shutting down".to_owned()) } else { self.board().problem() }
+    }
+
+    /// Returns the problems of discovery, the destinations and every outbox, the most urgent first.
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
+        self.problems_with(&self.outboxes())
+    }
+
+    pub(crate) fn problems_with(&self, outboxes: &[OutboxStatus]) -> Vec<Problem> {
+        let mut all = self.board().shared_problems();
+        for outbox in outboxes {
+            for mut problem in outbox.problems.iter().cloned() {
+                problem.scope.outbox = Some(outbox.name.clone());
+                all.push(problem);
+            }
+        }
+        rules::sort(&mut all);
+        all
+    }
+
+    #[cfg(feature = "admin")]
+    pub(crate) fn local(&self, name: &str) -> rules::Local {
+        self.board().local(name)
     }
 
     /// Returns every outbox, worst first: failing, then with blocked events, then by the age of the oldest pending
@@ -97,6 +123,7 @@ impl PgOutboxesHealth {
             is_discovering,
         };
         render(&routes, &Outside { database, retention, ..Outside::default() }, &figures)
+            + &crate::metrics::problems(&self.problems_with(&outboxes))
     }
 
     /// Returns each route's name and the reason why its destination is not reachable.

@@ -170,7 +170,7 @@ async function browseAsReader(page) {
  * @returns {Promise<void>}
  */
 async function recoverStuckEvent(page) {
-  await see(page, "1 blocked event");
+  await see(page, "1 event waiting for an operator");
   await see(page, markup, "[aria-label=Relays]");
   await checkAccessibility(page);
   await page.keyboard.press("/");

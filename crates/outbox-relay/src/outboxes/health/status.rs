@@ -1,0 +1,57 @@
+//! The state of one outbox, as operators see it.
+
+use outbox_pg::outboxes::Backlog;
+
+use crate::problems::Problem;
+
+/// What a relay is doing with an outbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OutboxState {
+    /// It has not been read yet.
+    Starting,
+    /// It has nothing that can be published now.
+    Sleeping,
+    /// It has work, and waits for its leases.
+    Waiting,
+    /// It has had work recently, and this process owns it.
+    Running,
+    /// Another process owns it.
+    Elsewhere,
+    /// It cannot be read, or some of its events cannot be delivered.
+    Failing,
+}
+
+impl OutboxState {
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Starting, Self::Sleeping, Self::Waiting, Self::Running, Self::Elsewhere, Self::Failing];
+
+    /// Returns the stable, lowercase name used in metrics and the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Sleeping => "sleeping",
+            Self::Waiting => "waiting",
+            Self::Running => "running",
+            Self::Elsewhere => "elsewhere",
+            Self::Failing => "failing",
+        }
+    }
+}
+
+/// A snapshot of one outbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OutboxStatus {
+    /// The outbox's name.
+    pub name: String,
+    /// What the relay is doing with it.
+    pub state: OutboxState,
+    /// Its event counts, which can be several seconds old.
+    pub backlog: Backlog,
+    /// Why it is failing.
+    pub problem: Option<String>,
+    /// Its problems, the most urgent first. Pauses and the reports of other relays are read only while events wait.
+    pub problems: Vec<Problem>,
+}

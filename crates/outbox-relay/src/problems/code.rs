@@ -1,0 +1,116 @@
+//! The kinds of problem. Their names are a public contract, which `docs/operations/monitoring.md` lists.
+
+/// How urgent a problem is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Severity {
+    /// It normally ends by itself.
+    Info,
+    /// It needs attention if it lasts.
+    Warning,
+    /// Events are not being delivered.
+    Error,
+}
+
+impl Severity {
+    /// Returns the stable, lowercase name.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warning => "warning",
+            Self::Error => "error",
+        }
+    }
+}
+
+macro_rules! codes {
+    ($($variant:ident = $name:literal, $severity:ident, $summary:literal, $remedy:literal;)*) => {
+        /// The kind of a problem.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        #[non_exhaustive]
+        pub enum Code {
+            $(#[doc = $summary] $variant,)*
+        }
+
+        impl Code {
+            /// Every code, the most urgent first.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Returns the stable name, such as `broker_unavailable`.
+            #[must_use]
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $name),* }
+            }
+
+            /// Returns how urgent such a problem is.
+            #[must_use]
+            pub const fn severity(self) -> Severity {
+                match self { $(Self::$variant => Severity::$severity),* }
+            }
+
+            /// Returns a short title.
+            #[must_use]
+            pub const fn summary(self) -> &'static str {
+                match self { $(Self::$variant => $summary),* }
+            }
+
+            /// Returns what an operator should do.
+            #[must_use]
+            pub const fn remedy(self) -> &'static str {
+                match self { $(Self::$variant => $remedy),* }
+            }
+
+            /// Returns the position in [`ALL`](Self::ALL).
+            pub(crate) const fn rank(self) -> usize {
+                self as usize
+            }
+        }
+    };
+}
+
+codes! {
+    DiscoveryFailing = "discovery_failing", Error, "Discovery is failing",
+        "Fix the source of outboxes. Those that it listed before are still served.";
+    NoRelay = "no_relay", Error, "No relay",
+        "Start a relay with this route. If one is running, it takes over within one lease period.";
+    BrokerUnavailable = "broker_unavailable", Error, "Broker unavailable",
+        "Restore the broker or the connection to it. Delivery resumes automatically and uses no attempts.";
+    DatabaseError = "database_error", Error, "Database error",
+        "Run `outbox-relay check --connect` with the relay's configuration.";
+    TopicPaused = "topic_paused", Error, "A topic of the route is paused",
+        "Fix the topic at the destination. If it refuses only one event, remove that with `events discard`.";
+    CaptureHalted = "capture_halted", Error, "Capture halted",
+        "Fix the cause; `outbox-relay wal status` shows the slot, which retains WAL meanwhile.";
+    CaptureStopped = "capture_stopped", Error, "Capture not running",
+        "Start a relay with `[capture]`, or fix the cause. Capture resumes automatically.";
+    IntakeFailing = "intake_failing", Error, "The consumer is not receiving",
+        "Fix the cause. Messages wait at the broker, and the consumer resumes automatically.";
+    Stalled = "stalled", Error, "Delivery has stalled",
+        "Look for a hanging destination or a locked table, and read the relays' logs.";
+    Blocked = "blocked", Error, "Blocked events",
+        "Fix the cause and retry them, or skip them so that their aggregates can continue.";
+    Stale = "stale", Warning, "Health is unknown",
+        "If this persists, run `outbox-relay check --connect`.";
+    DiscoveryEmpty = "discovery_empty", Warning, "A source lists no outboxes",
+        "Check the patterns, query or list in `[outboxes]`.";
+    RelayLate = "relay_late", Warning, "A relay is late",
+        "It has missed a lease renewal. If it has crashed, another relay takes over when the lease expires.";
+    RowsLocked = "rows_locked", Warning, "Sent rows are locked",
+        "End the transaction that locks them, or look for a rejected deletion in the relay's log.";
+    RoutePaused = "route_paused", Warning, "Route paused",
+        "Resume the route. Waiting uses no attempts.";
+    NoRoute = "no_route", Warning, "Unrouted events",
+        "Add a route for them and restart the relays, or discard them. `routes list` shows their types.";
+    Standby = "standby", Warning, "A relay is on standby",
+        "Finish the deploy. It starts once the relays with other routes have stopped.";
+    CleanupFailing = "cleanup_failing", Warning, "Source clean-up is failing",
+        "Fix the cause. Capture continues, and the source table grows meanwhile.";
+    Retrying = "retrying", Warning, "Retrying events",
+        "They are retried automatically. `retries list` shows their errors.";
+    DeadLetters = "dead_letters", Warning, "Dead letters",
+        "Fix the cause and redrive them, or discard them.";
+    Lagging = "lagging", Warning, "Delivery is behind",
+        "Events are being published. If the backlog does not shrink, look for a slow route.";
+    Rebalancing = "rebalancing", Info, "Rebalancing",
+        "A relay has left or joined. The others take its share within seconds.";
+}

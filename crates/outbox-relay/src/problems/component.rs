@@ -1,0 +1,117 @@
+//! Tasks beside the routes that report their own problems.
+
+use std::fmt::Debug;
+use std::panic::RefUnwindSafe;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use outbox_core::ReportedProblem;
+use tokio::time::Instant;
+
+use super::code::{Code, Severity};
+use super::problem::Problem;
+use crate::engine::ProblemSource;
+
+/// How long a component may keep the problem that it started with, such as not being connected, before it is listed.
+/// Otherwise every deploy would show one.
+const STARTUP: Duration = Duration::from_secs(10);
+
+/// A task whose health is part of its relay's, such as a consumer's intake. Add one with
+/// [`PgRelayBuilder::with_component`](crate::PgRelayBuilder::with_component). Its methods must not block.
+pub trait Component: Debug + Send + Sync + RefUnwindSafe + 'static {
+    /// Returns the current problems, at most one per code. One of [`Severity::Error`] makes the relay unready.
+    fn problems(&self) -> Vec<Problem>;
+
+    /// Returns lines in the Prometheus text format, to append to the relay's metrics.
+    fn metrics(&self) -> String {
+        String::new()
+    }
+}
+
+#[cfg(feature = "wal")]
+impl Component for outbox_pg::wal::CaptureHealth {
+    fn problems(&self) -> Vec<Problem> {
+        let code = if self.halted().is_some() { Code::CaptureHalted } else { Code::CaptureStopped };
+        let errors = [(code, self.problem()), (Code::CleanupFailing, self.cleanup_problem())];
+        errors.into_iter().filter_map(|(code, error)| Some(Problem::new(code, error?.to_string()))).collect()
+    }
+}
+
+/// The components of one relay.
+#[derive(Debug, Default)]
+pub(crate) struct Components {
+    all: Vec<Arc<dyn Component>>,
+    initial: Vec<Problem>,
+    started: OnceLock<Instant>,
+    /// When each current problem was first listed.
+    noticed: Mutex<Vec<(Code, Option<SystemTime>)>>,
+}
+
+impl Components {
+    pub(crate) fn add(&mut self, component: Arc<dyn Component>) {
+        self.initial.extend(component.problems());
+        self.all.push(component);
+    }
+
+    pub(crate) fn not_ready(&self) -> Option<Problem> {
+        self.current().find(|problem| problem.code.severity() == Severity::Error)
+    }
+
+    pub(crate) fn metrics(&self) -> String {
+        self.all.iter().map(|component| component.metrics()).collect()
+    }
+
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let is_starting = self.started.get_or_init(Instant::now).elapsed() < STARTUP;
+        let mut problems: Vec<_> =
+            self.current().filter(|problem| !(is_starting && self.initial.contains(problem))).collect();
+        let mut noticed = self.noticed.lock().unwrap_or_else(PoisonError::into_inner);
+        for problem in &mut problems {
+            let earlier = noticed.iter().find_map(|(code, since)| since.filter(|_| *code == problem.code));
+            problem.since = problem.since.or(earlier).or_else(|| Some(SystemTime::now()));
+        }
+        *noticed = problems.iter().map(|problem| (problem.code, problem.since)).collect();
+        problems
+    }
+
+    fn current(&self) -> impl Iterator<Item = Problem> {
+        self.all.iter().flat_map(|component| component.problems())
+    }
+}
+
+impl ProblemSource for Components {
+    fn reported(&self) -> Vec<ReportedProblem> {
+        let report = |problem: Problem| {
+            let mut reported = ReportedProblem::default();
+            reported.seconds = problem.since.and_then(|since| since.elapsed().ok()).unwrap_or_default().as_secs();
+            (reported.code, reported.cause) = (problem.code.as_str().to_owned(), problem.cause);
+            reported
+        };
+        self.problems().into_iter().map(report).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug)]
+    struct Connecting;
+
+    impl Component for Connecting {
+        fn problems(&self) -> Vec<Problem> {
+            vec![Problem::new(Code::IntakeFailing, "not connected yet")]
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn starting_component_is_unready_at_once_and_a_problem_only_later() {
+        let mut components = Components::default();
+        components.add(Arc::new(Connecting));
+        assert!(components.not_ready().is_some() && components.reported().is_empty());
+        tokio::time::advance(STARTUP).await;
+        let listed = components.problems();
+        assert!(listed[0].since.is_some());
+        assert_eq!(components.problems(), listed);
+    }
+}

@@ -1,0 +1,103 @@
+//! One problem, and its text and JSON forms.
+
+use std::fmt;
+use std::time::SystemTime;
+
+use outbox_core::rfc3339_micros;
+use serde::{Serialize, Serializer};
+
+use super::code::Code;
+
+/// Something that delays events or needs an operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Problem {
+    /// Its kind, which determines the severity and the remedy.
+    pub code: Code,
+    /// What it affects.
+    pub scope: Scope,
+    /// When it began, if that is known.
+    pub since: Option<SystemTime>,
+    /// The underlying error or observation.
+    pub cause: String,
+}
+
+/// What a problem affects. An absent field means all of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(feature = "admin", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct Scope {
+    /// The outbox's name, in a list that covers many.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outbox: Option<String>,
+    /// The route's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub route: Option<String>,
+    /// The name of the relay that has the problem.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub relay: Option<String>,
+}
+
+impl Problem {
+    /// Creates a problem of the whole outbox. The cause is stored and shown to operators, so it must contain no secret.
+    pub fn new(code: Code, cause: impl Into<String>) -> Self {
+        Self { code, scope: Scope::default(), since: None, cause: cause.into() }
+    }
+
+    pub(crate) fn on_route(mut self, route: &str) -> Self {
+        self.scope.route = Some(route.to_owned());
+        self
+    }
+
+    pub(crate) fn on_relay(mut self, relay: &str) -> Self {
+        self.scope.relay = Some(relay.to_owned());
+        self
+    }
+
+    pub(crate) fn starting(self, since: Option<SystemTime>) -> Self {
+        Self { since, ..self }
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [("outbox", &self.outbox), ("route", &self.route), ("relay", &self.relay)];
+        let parts = parts.into_iter().filter_map(|(kind, name)| Some(format!("{kind} {}", name.as_ref()?)));
+        f.write_str(&parts.collect::<Vec<_>>().join(", "))
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.code.as_str())?;
+        if self.scope != Scope::default() {
+            write!(f, " ({})", self.scope)?;
+        }
+        write!(f, ": {}", self.cause)
+    }
+}
+
+/// Something that delays events or needs an operator.
+#[derive(Serialize)]
+#[cfg_attr(feature = "admin", derive(utoipa::ToSchema), schema(as = Problem))]
+pub(crate) struct ProblemJson {
+    /// A stable name, such as `broker_unavailable`. New codes may be added.
+    code: &'static str,
+    /// `error`, `warning` or `info`.
+    severity: &'static str,
+    scope: Scope,
+    /// When it began, in RFC 3339 format; null if unknown.
+    since: Option<String>,
+    summary: &'static str,
+    cause: String,
+    remedy: &'static str,
+}
+
+impl Serialize for Problem {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { code, scope, since, cause } = self.clone();
+        let (severity, summary, remedy) = (code.severity().as_str(), code.summary(), code.remedy());
+        let since = since.map(rfc3339_micros);
+        ProblemJson { code: code.as_str(), severity, scope, since, summary, cause, remedy }.serialize(serializer)
+    }
+}

@@ -1,0 +1,286 @@
+//! Derives an outbox's problems from stored and local state. Pure.
+
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{Buckets, Condition};
+use outbox_pg::routes::{Backlog, Member, Routing};
+use outbox_pg::status::COUNT_LIMIT;
+
+use super::code::{Code, Severity};
+use super::problem::Problem;
+use crate::telemetry::UNREACHED;
+use crate::{DestinationState, RelayHealth, RouteStatus};
+
+/// An event that has waited this long is a problem, even if no cause is known.
+const LATE: Duration = Duration::from_secs(60);
+
+/// A relay takes a sleeping outbox within this time of its first event.
+const WAKEUP: Duration = Duration::from_secs(10);
+
+/// What the database says about an outbox.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Stored {
+    /// `None` if it was not read.
+    pub(crate) routing: Option<Routing>,
+    /// The pending events by type. Empty if they were not counted.
+    pub(crate) backlog: Vec<Backlog>,
+    pub(crate) oldest_age: Duration,
+    pub(crate) retrying: u64,
+    pub(crate) blocked: u64,
+    pub(crate) dead_letters: u64,
+    #[cfg(feature = "wal")]
+    pub(crate) capture: Option<outbox_pg::wal::CaptureStatus>,
+    /// The outbox is one of many, so it has a relay only while it has work.
+    pub(crate) may_sleep: bool,
+}
+
+/// What this process knows about an outbox. It is newer than anything stored.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Local {
+    relay: String,
+    routes: Vec<(String, RouteStatus)>,
+    pub(crate) problems: Vec<Problem>,
+    #[cfg(feature = "wal")]
+    pub(crate) captures: bool,
+}
+
+impl Local {
+    pub(crate) fn of(relay: &str, health: &RelayHealth) -> Self {
+        let routes = health.routes().iter().map(|route| (route.name().to_owned(), route.status()));
+        let routes = routes.filter(|(_, status)| !status.ended).collect();
+        Self { relay: relay.to_owned(), routes, ..Self::default() }
+    }
+}
+
+/// Returns the problems, the most urgent first.
+pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Problem> {
+    let waiting_since = now.checked_sub(stored.oldest_age).filter(|_| !stored.oldest_age.is_zero());
+    let mut problems = local.problems.clone();
+    problems.extend(local.routes.iter().flat_map(|(route, status)| of_status(&local.relay, route, status)));
+    let mut unrouted = 0;
+    if let Some(routing) = &stored.routing {
+        problems.extend(routing.members.iter().flat_map(|member| of_member(routing, member)));
+        problems.extend(routing.pauses.iter().map(|pause| {
+            Problem::new(Code::RoutePaused, &pause.reason).on_route(&pause.route).starting(Some(pause.since))
+        }));
+        problems
+            .extend(of_ownership(stored, routing, local).into_iter().map(|problem| problem.starting(waiting_since)));
+        unrouted = if routing.routes.is_some() { pending_on(stored, routing, None) } else { 0 };
+    }
+    for (code, count, state) in [
+        (Code::NoRoute, unrouted, "without a matching route"),
+        (Code::Retrying, stored.retrying, "waiting for a retry"),
+        (Code::Blocked, stored.blocked, "waiting for an operator"),
+        (Code::DeadLetters, stored.dead_letters, "failed permanently"),
+    ] {
+        problems.extend((count > 0).then(|| Problem::new(code, format!("{} {state}", events(count)))));
+    }
+    #[cfg(feature = "wal")]
+    problems.extend(of_capture(stored, local, &problems));
+    if stored.oldest_age > LATE && !problems.iter().any(|problem| holds_events(problem.code)) {
+        let is_stalled = stored.routing.as_ref().is_some_and(is_standing_still);
+        let cause = format!("the oldest event has waited {} s", stored.oldest_age.as_secs());
+        problems
+            .push(Problem::new(if is_stalled { Code::Stalled } else { Code::Lagging }, cause).starting(waiting_since));
+    }
+    sort(&mut problems);
+    // A relay in this process also has a stored report, which is older but may know when the problem began.
+    problems.dedup_by(|later, first| {
+        let is_same = (later.code, &later.scope) == (first.code, &first.scope);
+        first.since = first.since.or(later.since.filter(|_| is_same));
+        is_same
+    });
+    problems
+}
+
+pub(crate) fn sort(problems: &mut [Problem]) {
+    problems.sort_by(|one, other| (one.code.rank(), &one.scope).cmp(&(other.code.rank(), &other.scope)));
+}
+
+/// Whether nothing is being published. A relay that has just started or recovered has yet to measure its rate.
+fn is_standing_still(routing: &Routing) -> bool {
+    let is_steady = |member: &Member| member.is_standby || member.condition.destination_seconds >= WAKEUP.as_secs();
+    routing.published_per_minute() == 0 && routing.members.iter().all(is_steady)
+}
+
+/// Whether the problem explains why pending events wait.
+fn holds_events(code: Code) -> bool {
+    match code {
+        Code::CaptureHalted | Code::CaptureStopped | Code::IntakeFailing => false,
+        Code::RelayLate | Code::RowsLocked | Code::RoutePaused | Code::NoRoute | Code::Retrying | Code::Stale => true,
+        _ => code.severity() == Severity::Error,
+    }
+}
+
+/// Returns the problems that a relay has stored with its lease.
+pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
+    let Member { route, name, condition, .. } = member;
+    if member.is_standby {
+        return vec![standby(name, condition.difference.as_deref().unwrap_or_default())];
+    }
+    let report = member.report.clone().unwrap_or_default();
+    let ago = |seconds: u64| member.renewed.checked_sub(Duration::from_secs(seconds));
+    let is_paused = member.supports_pause && routing.pause_of(route).is_some();
+    let mut problems = of_condition((name, route), condition, report.locked, is_paused);
+    for problem in &mut problems {
+        let is_broker = problem.code == Code::BrokerUnavailable;
+        problem.since =
+            if is_broker { ago(condition.destination_seconds) } else { report.failing_seconds.and_then(ago) };
+    }
+    if member.is_late {
+        let late = Problem::new(Code::RelayLate, format!("relay {name} has missed a lease renewal"));
+        problems.push(late.on_route(route).on_relay(name).starting(ago(0)));
+    }
+    for reported in report.problems {
+        // A newer relay may have codes that this version lacks.
+        let code = Code::ALL.iter().copied().find(|code| code.as_str() == reported.code).unwrap_or(Code::Stale);
+        problems.push(Problem::new(code, reported.cause).on_relay(name).starting(ago(reported.seconds)));
+    }
+    problems
+}
+
+/// Returns the problems of a route in this process. Having just started is not one.
+fn of_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
+    let database_error = status.store_error.clone().filter(|error| error != UNREACHED);
+    let mut condition = Condition { database_error, ..Condition::default() };
+    match status.destination.clone() {
+        DestinationState::Paused(error) if status.owner => condition.destination_error = Some(error),
+        DestinationState::TopicsPaused(count, first) if status.owner => {
+            (condition.paused_topics, condition.paused_topic) = (count as u64, Some(first));
+        }
+        _ => {}
+    }
+    let mut problems = of_condition((relay, route), &condition, status.locked as u64, status.paused);
+    problems.extend(status.standby.as_ref().map(|difference| standby(relay, difference)));
+    problems
+}
+
+fn of_condition((relay, route): (&str, &str), condition: &Condition, locked: u64, is_paused: bool) -> Vec<Problem> {
+    // A paused route does not probe its topics, so their errors may be out of date.
+    let topic = condition.paused_topic.clone().filter(|_| !is_paused).map(|first| match condition.paused_topics {
+        0 | 1 => first,
+        count => format!("{first} (one of {count} paused topics)"),
+    });
+    let locks = (locked > 0).then(|| format!("relay {relay} cannot delete {locked} of the events that it has sent"));
+    let causes = [
+        (Code::BrokerUnavailable, condition.destination_error.clone()),
+        (Code::DatabaseError, condition.database_error.clone()),
+        (Code::TopicPaused, topic),
+        (Code::RowsLocked, locks),
+    ];
+    let problems = causes.into_iter().filter_map(|(code, cause)| Some(Problem::new(code, cause?)));
+    problems.map(|problem| problem.on_route(route).on_relay(relay)).collect()
+}
+
+fn standby(relay: &str, difference: &str) -> Problem {
+    Problem::new(Code::Standby, format!("other relays have different routes: {difference}")).on_relay(relay)
+}
+
+/// Returns a problem for each route whose buckets lack an owner.
+fn of_ownership(stored: &Stored, routing: &Routing, local: &Local) -> Vec<Problem> {
+    // An outbox also sleeps while its events wait for a retry or an operator.
+    let should_be_awake = stored.oldest_age > WAKEUP && stored.retrying + stored.blocked == 0;
+    let Some(routes) = &routing.routes else {
+        let is_missing = local.routes.is_empty() && (!stored.may_sleep || should_be_awake);
+        return Vec::from_iter(is_missing.then(|| Problem::new(Code::NoRelay, "no relay has run yet")));
+    };
+    let of_route = |route: &str| {
+        let members = routing.members.iter().filter(|member| member.route == route && !member.is_standby);
+        let owned = members.map(|member| member.buckets.len()).reduce(|one, other| one + other);
+        let here = local.routes.iter().find(|(name, status)| name == route && status.standby.is_none());
+        let has_work = || routing.pause_of(route).is_none() && pending_on(stored, routing, Some(route)) > 0;
+        let problem = match owned.max(here.map(|(_, status)| status.buckets)) {
+            Some(Buckets::COUNT..) => return None,
+            Some(owned) => Problem::new(Code::Rebalancing, format!("{} buckets have no owner", Buckets::COUNT - owned)),
+            None if stored.may_sleep && !(should_be_awake && has_work()) => return None,
+            None => Problem::new(Code::NoRelay, "no relay has a lease on the route"),
+        };
+        Some(problem.on_route(route))
+    };
+    routes.iter().filter_map(|(route, _)| of_route(route)).collect()
+}
+
+fn pending_on(stored: &Stored, routing: &Routing, route: Option<&str>) -> u64 {
+    let is_on_route = |group: &&Backlog| routing.route_of(&group.aggregate_type, &group.event_type) == route;
+    stored.backlog.iter().filter(is_on_route).map(|group| group.events).sum()
+}
+
+/// Returns what the database shows about capture, unless a relay has `reported` it. The database shows a gap or an idle
+/// slot, but only a relay knows why it cannot read the slot.
+#[cfg(feature = "wal")]
+fn of_capture(stored: &Stored, local: &Local, reported: &[Problem]) -> Vec<Problem> {
+    let Some(capture) = &stored.capture else { return Vec::new() };
+    let has = |code| reported.iter().any(|problem| problem.code == code);
+    let is_explained = local.captures || has(Code::CaptureHalted);
+    let code = if capture.gap_reason.is_some() { Code::CaptureHalted } else { Code::CaptureStopped };
+    let problem = capture.problem.as_ref().filter(|_| code == Code::CaptureHalted || !is_explained);
+    let causes = [(code, problem), (Code::CleanupFailing, capture.cleanup_problem.as_ref())];
+    causes
+        .into_iter()
+        .filter(|(code, _)| !has(*code))
+        .filter_map(|(code, cause)| Some(Problem::new(code, cause?)))
+        .collect()
+}
+
+fn events(count: u64) -> String {
+    match count {
+        1 => "1 event".to_owned(),
+        COUNT_LIMIT.. => format!("{COUNT_LIMIT} or more events"),
+        _ => format!("{count} events"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::{Filter, Routes};
+
+    use super::*;
+
+    fn waiting(seconds: u64) -> Stored {
+        let mut routing = Routing::default();
+        routing.routes = Routes::new([("orders", Filter::default())]).ok();
+        Stored { routing: Some(routing), oldest_age: Duration::from_secs(seconds), ..Stored::default() }
+    }
+
+    fn relay(change: fn(&mut RouteStatus)) -> Local {
+        let mut status = RouteStatus { owner: true, buckets: Buckets::COUNT, ..RouteStatus::default() };
+        change(&mut status);
+        Local { routes: vec![("orders".to_owned(), status)], ..Local::default() }
+    }
+
+    #[test]
+    fn waiting_events_always_have_a_problem_and_known_causes_take_precedence() {
+        use Code::*;
+        let new_tenant = |seconds| Stored { routing: Some(Routing::default()), may_sleep: true, ..waiting(seconds) };
+        let down = relay(|status| status.destination = DestinationState::Paused("refused".to_owned()));
+        let cases: [(Stored, Local, &[Code]); 13] = [
+            (waiting(59), relay(|_| ()), &[]),
+            (waiting(61), relay(|_| ()), &[Stalled]),
+            (Stored { dead_letters: 1, ..waiting(61) }, relay(|_| ()), &[Stalled, DeadLetters]),
+            (Stored { retrying: 1, ..waiting(61) }, relay(|_| ()), &[Retrying]),
+            (Stored { routing: None, ..waiting(61) }, Local::default(), &[Lagging]),
+            (waiting(61), down, &[BrokerUnavailable]),
+            (waiting(61), relay(|status| status.locked = 1), &[RowsLocked]),
+            (waiting(0), relay(|status| status.store_error = Some(UNREACHED.to_owned())), &[]),
+            (waiting(0), relay(|status| status.buckets = 32), &[Rebalancing]),
+            (waiting(0), relay(|status| status.standby = Some(String::new())), &[NoRelay, Standby]),
+            (Stored { may_sleep: true, ..waiting(0) }, Local::default(), &[]),
+            (new_tenant(9), Local::default(), &[]),
+            (new_tenant(11), Local::default(), &[NoRelay]),
+        ];
+        for (stored, local, expected) in cases {
+            let found: Vec<_> = derive(&stored, &local, SystemTime::now()).iter().map(|problem| problem.code).collect();
+            assert_eq!(found, expected, "{stored:?} {local:?}");
+        }
+    }
+
+    #[test]
+    fn codes_are_ordered_by_severity_and_documented() {
+        assert!(Code::ALL.is_sorted_by_key(|code| std::cmp::Reverse(code.severity())));
+        let page = include_str!("../../../../docs/operations/monitoring.md");
+        for code in Code::ALL {
+            let mut rows = page.lines().filter(|line| line.contains(&format!("| {} |", code.severity().as_str())));
+            assert!(rows.any(|row| row.contains(&format!("`{}`", code.as_str()))), "{code:?}");
+        }
+    }
+}
