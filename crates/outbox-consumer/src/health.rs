@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use outbox_relay::PgRelayHealth;
+use outbox_relay::problems::{Code, Component, Problem};
 
 use crate::skipped::{SkippedType, SkippedTypes};
 
@@ -25,23 +26,14 @@ pub struct ConsumerCounters {
 /// The health and metrics of a [`Consumer`](crate::Consumer). Cheap to clone; never accesses the database or the broker.
 #[derive(Debug, Clone)]
 pub struct ConsumerHealth {
-    name: Arc<str>,
     relay: PgRelayHealth,
-    counters: Arc<ConsumerCounters>,
+    intake: Arc<IntakeHealth>,
     skipped: SkippedTypes,
-    /// Why no events are being received.
-    intake: Arc<Mutex<Option<String>>>,
 }
 
 impl ConsumerHealth {
-    pub(crate) fn new(name: &str, relay: PgRelayHealth, skipped: SkippedTypes) -> Self {
-        Self {
-            name: name.into(),
-            relay,
-            counters: Arc::default(),
-            skipped,
-            intake: Arc::new(Mutex::new(Some(STARTING.to_owned()))),
-        }
+    pub(crate) const fn new(relay: PgRelayHealth, intake: Arc<IntakeHealth>, skipped: SkippedTypes) -> Self {
+        Self { relay, intake, skipped }
     }
 
     /// Returns `false` if the relay that calls the handlers has failed or is stuck. Outages do not affect liveness.
@@ -60,13 +52,13 @@ impl ConsumerHealth {
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         let handling = || self.relay.relay().routes().iter().find_map(|route| route.status().not_ready());
-        self.intake().clone().or_else(handling)
+        self.intake.problem().clone().or_else(handling)
     }
 
     /// Returns the counts of received messages.
     #[must_use]
     pub fn counters(&self) -> &ConsumerCounters {
-        &self.counters
+        &self.intake.counters
     }
 
     /// Returns the first 1,000 types of which this replica has skipped events.
@@ -84,8 +76,55 @@ impl ConsumerHealth {
     /// Renders the relay's metrics and the consumer's own in the Prometheus text format.
     #[must_use]
     pub fn metrics(&self) -> String {
-        let ConsumerCounters { received, duplicates, unhandled } = self.counters();
-        let mut text = self.relay.metrics();
+        self.relay.metrics()
+    }
+
+    /// Records why no events are being received, and logs the start and the end of each problem.
+    pub(crate) fn report(&self, problem: Option<String>) {
+        let was_failing =
+            std::mem::replace(&mut *self.intake.problem(), problem.clone()).is_some_and(|old| old != STARTING);
+        match (was_failing, problem) {
+            (false, Some(error)) => {
+                tracing::warn!(consumer = self.intake.name, error, "not receiving events; retrying")
+            }
+            (true, None) => tracing::info!(consumer = self.intake.name, "receiving events again"),
+            _ => {}
+        }
+    }
+}
+
+/// The intake's part of the relay's readiness, problems and metrics.
+#[derive(Debug)]
+pub(crate) struct IntakeHealth {
+    name: String,
+    counters: ConsumerCounters,
+    /// Why no events are being received.
+    problem: Mutex<Option<String>>,
+}
+
+impl IntakeHealth {
+    pub(crate) fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            counters: ConsumerCounters::default(),
+            problem: Mutex::new(Some(STARTING.to_owned())),
+        }
+    }
+
+    fn problem(&self) -> MutexGuard<'_, Option<String>> {
+        // Each update is one assignment, so poisoning can be ignored.
+        self.problem.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Component for IntakeHealth {
+    fn problems(&self) -> Vec<Problem> {
+        self.problem().iter().map(|cause| Problem::new(Code::IntakeFailing, cause)).collect()
+    }
+
+    fn metrics(&self) -> String {
+        let ConsumerCounters { received, duplicates, unhandled } = &self.counters;
+        let mut text = String::new();
         for (family, kind, help, value) in [
             ("received_total", "counter", "Messages received from the broker.", received.load(Relaxed)),
             ("duplicates_total", "counter", "Events dropped as duplicates.", duplicates.load(Relaxed)),
@@ -99,7 +138,7 @@ impl ConsumerHealth {
                 "receiving",
                 "gauge",
                 "1 while the consumer can receive and store events.",
-                self.intake().is_none().into(),
+                self.problem().is_none().into(),
             ),
         ] {
             // A consumer's name needs no escaping, and writing to a String cannot fail.
@@ -108,20 +147,5 @@ impl ConsumerHealth {
                 writeln!(text, "# HELP {family} {help}\n# TYPE {family} {kind}\n{family}{{route=\"{name}\"}} {value}"); // see above
         }
         text
-    }
-
-    /// Records why no events are being received, and logs the start and the end of each problem.
-    pub(crate) fn report(&self, problem: Option<String>) {
-        let was_failing = std::mem::replace(&mut *self.intake(), problem.clone()).is_some_and(|old| old != STARTING);
-        match (was_failing, problem) {
-            (false, Some(error)) => tracing::warn!(consumer = &*self.name, error, "not receiving events; retrying"),
-            (true, None) => tracing::info!(consumer = &*self.name, "receiving events again"),
-            _ => {}
-        }
-    }
-
-    fn intake(&self) -> MutexGuard<'_, Option<String>> {
-        // Each update is one assignment, so poisoning can be ignored.
-        self.intake.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -16,7 +16,7 @@ use crate::decoder::message::Message;
 use crate::decoder::{Decoder, Mapping, MappingResult};
 use crate::dispatcher::{Dispatcher, Statements};
 use crate::handler::{Handler, Handlers};
-use crate::health::ConsumerHealth;
+use crate::health::{ConsumerHealth, IntakeHealth};
 use crate::intake::{Intake, Store};
 use crate::upkeep::Upkeep;
 
@@ -203,8 +203,13 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             .route
             .with_filter(outbox_core::Filter::default())
             .with_publish_timeout(self.timeout + TRANSACTION_MARGIN);
-        let relay = PgRelay::builder(database).with_name(&self.name).route(route, Arc::new(dispatcher)).build()?;
-        let health = ConsumerHealth::new(&self.name, relay.health(), admission.skipped.clone());
+        let receiving = Arc::new(IntakeHealth::new(&self.name));
+        let relay = PgRelay::builder(database)
+            .with_name(&self.name)
+            .with_component(Arc::<IntakeHealth>::clone(&receiving))
+            .route(route, Arc::new(dispatcher))
+            .build()?;
+        let health = ConsumerHealth::new(relay.health(), receiving, admission.skipped.clone());
         let store = Store::new(Arc::clone(&pool), queue);
         let intake = Intake::new(self.subscriber, Arc::clone(&admission), self.max_backlog, store, health.clone());
         let upkeep = Upkeep {
