@@ -47,6 +47,8 @@ pub(super) struct Fetch {
     size: FetchSize,
     /// When to spill excess events to make room for a read. Set only while the queue is too full to read.
     shed_at: Option<Instant>,
+    /// The last forward read queued few events, so the next one probably needs little room.
+    is_skimming: bool,
     refilled_last: bool,
     swept_last: bool,
     was_full: bool,
@@ -68,6 +70,7 @@ impl Fetch {
             read_started: cx.now,
             size: FetchSize::new(cx.config.batch_size, cx.config.queue_events),
             shed_at: None,
+            is_skimming: false,
             refilled_last: false,
             swept_last: false,
             was_full: false,
@@ -136,13 +139,19 @@ impl Fetch {
         }
         if self.shed_at.take_if(|at| *at <= cx.now).is_some() {
             cx.queue.shed_prefetch();
+            self.is_skimming = true;
         }
         let active = cx.queue.active();
-        let has_room = self.size.is_low(active.events.saturating_mul(cx.share.divisor()))
-            && active.bytes < cx.share.bytes(cx.config.max_batch_bytes);
+        let has_bytes = active.bytes < cx.share.bytes(cx.config.max_batch_bytes);
+        let has_room = has_bytes && self.size.is_low(active.events.saturating_mul(cx.share.divisor()));
+        // Later events of spilled aggregates are not queued, so reads pass them without waiting for the publisher.
+        let may_skim = self.is_skimming
+            && has_bytes
+            && cx.queue.spilled_keys() > 0
+            && active.events < cx.share.events(cx.config.queue_events);
         self.shed_at = (is_flowing && !has_room).then(|| self.shed_at.unwrap_or(cx.now + MAX_PREFETCH_STALL));
         let is_useful = is_flowing || !cx.queue.has_ready() || cx.now - self.read_started >= OUTAGE_READ_INTERVAL;
-        let forward = self.next_read.is_some_and(|at| at <= cx.now) && has_room && is_useful && !is_full;
+        let forward = self.next_read.is_some_and(|at| at <= cx.now) && (has_room || may_skim) && is_useful && !is_full;
         // Refills alternate with reads of new events, and pages of the full sweep alternate with both, so that none
         // starves.
         let refill = cx.queue.wants_refill() && has_room && !(self.refilled_last && forward);
@@ -213,7 +222,9 @@ impl Fetch {
         self.has_backlog = !complete;
         let keyed = events.iter().map(|event| (event, cx.queue.key_of(event)));
         cx.recovery.inherit(keyed, complete && self.is_current(grant));
+        let queued = cx.queue.active().events;
         cx.queue.admit(events, &passed_over, cx.now);
+        self.is_skimming = cx.queue.active().events < queued + cx.share.events(cx.config.batch_size) / 2;
         if cx.queue.spilled_keys() == 0 {
             cx.store_succeeded(StoreCall::Refill);
         }

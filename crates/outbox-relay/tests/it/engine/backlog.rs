@@ -223,3 +223,17 @@ async fn ordered_batch_takes_an_equal_share_of_events_from_each_aggregate() {
     assert!(spans.iter().all(|span| *span <= 2_000), "no aggregate falls behind by more than a batch: {spans:?}");
     running.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_backlog_of_100_aggregates_does_not_delay_another() {
+    let store = MemoryStore::new();
+    let webhook = MemoryPublisher::new().with_capabilities(Capabilities::CAUTIOUS.with_max_requests(16));
+    let publisher = Arc::new(webhook.with_latency(50 * MILLI));
+    insert(&store, (0..40_000).map(|n| n % 100));
+    insert(&store, ["other"]);
+    let running = run(config(), &store, &publisher);
+    elapse(2 * SECOND).await;
+    assert!(publisher.delivered().iter().any(|event| event.aggregate_id == "other"));
+    assert_eq!(publisher.view(|view| view.inversions().len()), 0);
+    running.stop().await;
+}
