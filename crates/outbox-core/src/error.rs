@@ -58,6 +58,7 @@ pub struct PublishError {
     kind: ErrorKind,
     detail: String,
     topic: Option<String>,
+    destination_topic: Option<Box<str>>,
     is_ambiguous: bool,
     is_deferred: bool,
     source: Option<Arc<dyn Error + Send + Sync>>,
@@ -72,6 +73,7 @@ impl PublishError {
             kind,
             detail: sanitize(detail.into(), MAX_ERROR_BYTES),
             topic: None,
+            destination_topic: None,
             is_ambiguous: false,
             is_deferred: false,
             source: None,
@@ -111,6 +113,19 @@ impl PublishError {
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = Some(topic.into());
         self
+    }
+
+    /// Names the only one of the event's [destination topics](crate::Publisher::destination_topics) that failed.
+    #[must_use]
+    pub fn with_destination_topic(mut self, topic: &str) -> Self {
+        self.destination_topic = Some(topic.into());
+        self
+    }
+
+    /// Returns the value of [`with_destination_topic`](Self::with_destination_topic).
+    #[must_use]
+    pub fn destination_topic(&self) -> Option<&str> {
+        self.destination_topic.as_deref()
     }
 
     /// Marks a response that does not show whether the event, its topic or the destination is at fault, such as HTTP 500.

@@ -248,6 +248,14 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     /// Must be pure and cheap. If the topic cannot be rendered, return any string here and `Rejected` from `publish`.
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str>;
 
+    /// Returns the event's topic at each destination, if the publisher sends every event to several. The relay judges
+    /// an ambiguous failure that [names one](PublishError::with_destination_topic) by the other events with that topic.
+    /// Default: empty.
+    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
+        let _ = event;
+        Vec::new()
+    }
+
     /// Sends a batch and waits for the broker's acknowledgements.
     async fn publish(&self, events: &[Envelope]) -> PublishReport;
 

@@ -25,6 +25,10 @@ impl Destination {
         self.stats.name()
     }
 
+    pub(super) fn topic(&self, event: &Envelope) -> String {
+        format!("{}: {}", self.name(), self.publisher.topic(event))
+    }
+
     pub(super) fn can_batch_in_order(&self, event: &Envelope) -> bool {
         self.publisher.capabilities().keeps_order_in_batch || self.publisher.can_batch_in_order(event)
     }

@@ -115,7 +115,13 @@ impl FanOut {
         let mut outcomes: Vec<Outcome> = Vec::with_capacity(events.len());
         for (event, (acks, errors)) in events.iter().zip(states) {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
-            let errors = errors.into_iter().map(|(destination, error)| self.relabel(destination, event, error));
+            let is_alone = errors.len() == 1;
+            let errors = errors.into_iter().map(|(destination, mut error)| {
+                if is_alone && error.is_ambiguous() {
+                    error = error.with_destination_topic(&destination.topic(event));
+                }
+                self.relabel(destination, event, error)
+            });
             outcomes.push(match combine::errors(errors.collect()) {
                 Some(error) => {
                     stopped.insert(aggregate);
@@ -158,10 +164,6 @@ impl FanOut {
         let is_about_topic = error.topic().is_some_and(|topic| destination.publisher.topic(event) == topic);
         destination.label(if is_about_topic { error.with_topic(self.topic(event)) } else { error })
     }
-
-    fn list(&self, entry: impl Fn(&Destination) -> String) -> String {
-        self.destinations.iter().map(entry).collect::<Vec<_>>().join(", ")
-    }
 }
 
 /// Validates a destination's name, given the names before it.
@@ -192,7 +194,7 @@ impl Publisher for FanOut {
     fn describe(&self) -> String {
         let entry =
             |destination: &Destination| format!("{} ({})", destination.name(), destination.publisher.describe());
-        format!("{DESCRIPTION_PREFIX}{}", self.list(entry))
+        format!("{DESCRIPTION_PREFIX}{}", self.destinations.iter().map(entry).collect::<Vec<_>>().join(", "))
     }
 
     fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
@@ -201,7 +203,11 @@ impl Publisher for FanOut {
 
     /// Lists the event's topic at every destination, so two events share a topic only if they do so everywhere.
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        Cow::Owned(self.list(|destination| format!("{}: {}", destination.name(), destination.publisher.topic(event))))
+        Cow::Owned(self.destination_topics(event).join(", "))
+    }
+
+    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
+        self.destinations.iter().map(|destination| destination.topic(event)).collect()
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {

@@ -56,6 +56,10 @@ impl Publisher for TracedPublisher {
         self.inner.capabilities()
     }
 
+    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
+        self.inner.destination_topics(event)
+    }
+
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
         self.inner.topic(event)
     }

@@ -49,6 +49,9 @@ struct Failing {
     /// The topic on which another event must be acknowledged before this event is blamed. `None` if the connection
     /// failed, in which case any topic counts.
     topic: Option<Arc<str>>,
+    /// If only one destination of a fan-out failed: the latest acknowledged call with the event's topic there, which
+    /// counts like `topic`.
+    at_destination: Option<Arc<AtomicU64>>,
 }
 
 #[derive(Debug, Default)]
@@ -105,7 +108,8 @@ impl Evidence {
             Some(topic) => self.topics.get(topic).map_or(0, |topic| topic.accepted.load(Relaxed)),
             None => self.acks.accepted(),
         };
-        accepted > event.failed_after || now - event.since >= self.blame_after
+        let at_destination = event.at_destination.as_ref().map_or(0, |accepted| accepted.load(Relaxed));
+        accepted.max(at_destination) > event.failed_after || now - event.since >= self.blame_after
     }
 
     pub(super) fn has_failed(&self, id: i64) -> bool {
@@ -157,6 +161,17 @@ impl Evidence {
         }
     }
 
+    /// Records that the event's last failure was at only this one of its destination topics.
+    pub(super) fn failed_at(&mut self, id: i64, destination_topic: &str) {
+        if let Some(event) = self.events.get_mut(&id) {
+            event.at_destination = Some(self.acks.watch(&destination_topic.into()));
+        }
+    }
+
+    pub(super) fn accepted_at(&self, call: u64, destination_topics: &[String]) {
+        destination_topics.iter().for_each(|topic| self.acks.record(call, Some(topic)));
+    }
+
     /// Records a lost acknowledgement of an event that is suspected of breaking the connection.
     pub(super) fn lost(&mut self, id: i64, now: Instant) {
         self.remember(id, None, now);
@@ -168,7 +183,13 @@ impl Evidence {
         if since.is_some() || self.events.len() < MAX_ENTRIES {
             self.events.insert(
                 id,
-                Failing { since: since.unwrap_or(now), last: now, failed_after: self.acks.latest_call(), topic },
+                Failing {
+                    since: since.unwrap_or(now),
+                    last: now,
+                    failed_after: self.acks.latest_call(),
+                    topic,
+                    at_destination: None,
+                },
             );
         }
         self.prune(now);
@@ -188,6 +209,7 @@ impl Evidence {
 
 impl Drop for Evidence {
     fn drop(&mut self) {
+        self.events.clear();
         self.topics.clear();
         self.acks.prune();
     }

@@ -423,6 +423,10 @@ impl<'a> Dispatch<'a> {
         cx.window.acknowledged();
         let topic = self.topic_if(&flight.event, !self.topics.is_empty() || self.evidence.watches_topics());
         self.evidence.accepted(flight.event.id(), flight.event.call, topic.as_deref(), cx.now);
+        if topic.is_some() {
+            let topics = catch_unwind(AssertUnwindSafe(|| self.publisher.destination_topics(&flight.event.envelope)));
+            self.evidence.accepted_at(flight.event.call, &topics.unwrap_or_default());
+        }
         let paused = topic.and_then(|topic| self.topics.paused(&topic));
         if let Some(topic) = paused.filter(|topic| !failed_topics.contains(&**topic)) {
             self.resume(cx, &topic);
@@ -502,6 +506,9 @@ impl<'a> Dispatch<'a> {
     fn on_ambiguous(&mut self, cx: &mut Context<'_>, Ambiguous { mut flight, topic, error }: Ambiguous) {
         let (event, is_lost) = (&mut flight.event, error.kind() == ErrorKind::Unconfirmed);
         let verdict = self.evidence.failed(event.id(), event.call, &topic, cx.now);
+        if let Some(topic) = error.destination_topic() {
+            self.evidence.failed_at(event.id(), topic);
+        }
         // The failure affected no other event, so there is no need to isolate this one.
         event.clear_suspicion();
         event.paused_topic = true;

@@ -81,3 +81,25 @@ async fn metrics_name_each_destination() {
         assert!(scrape.lines().any(|line| line == sample), "{sample} is not in\n{scrape}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn ambiguous_failure_is_judged_by_the_topic_of_the_destination_that_failed() {
+    for (shares_url, dead_letters) in [(true, 1), (false, 0)] {
+        let store = MemoryStore::new();
+        let per_aggregate = || MemoryPublisher::new().with_topic(|event| event.aggregate_id.clone());
+        let shared = MemoryPublisher::new();
+        let (webhook, other) = if shares_url { (shared, per_aggregate()) } else { (per_aggregate(), shared) };
+        let webhook = webhook.with_script(|event, _| match &*event.aggregate_id {
+            "poison" => Scripted::Fail(PublishError::new(ErrorKind::Failed, "422").ambiguous()),
+            _ => Scripted::Confirm,
+        });
+        insert(&store, ["poison"]);
+        let running = run(config().with_max_attempts(2), &store, &pair(other, webhook).0);
+        for aggregate in 0..60 {
+            insert(&store, [aggregate]);
+            elapse(SECOND).await;
+        }
+        assert_eq!(store.view(|view| view.dead_letters().len()), dead_letters);
+        running.stop().await;
+    }
+}
