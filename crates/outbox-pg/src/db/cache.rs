@@ -8,6 +8,7 @@ use std::time::Duration;
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::PgConnection;
 use sqlx::{Connection as _, Executor as _, Row as _};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::db::connect::Connector;
@@ -137,12 +138,26 @@ pub(crate) struct Server {
     cache: Arc<Cache>,
     /// Set when a connection is found to reach several backends. Prepared statements are not used behind such a pooler.
     pub(crate) is_pooled: AtomicBool,
+    /// The start time of the server that the newest connection reached.
+    started: watch::Sender<Option<i64>>,
 }
 
 impl Server {
     pub(crate) fn new(connector: Connector, cache: &Arc<Cache>) -> Arc<Self> {
         let id = cache.next_server.fetch_add(1, Relaxed);
-        Arc::new(Self { id, connector, cache: Arc::clone(cache), is_pooled: AtomicBool::new(false) })
+        Arc::new(Self {
+            id,
+            connector,
+            cache: Arc::clone(cache),
+            is_pooled: AtomicBool::new(false),
+            started: watch::Sender::default(),
+        })
+    }
+
+    /// Completes when a later connection reaches another primary than the newest one has.
+    pub(crate) fn replaced(&self) -> impl Future<Output = ()> {
+        let mut started = self.started.subscribe();
+        async move { drop(started.changed().await) } // cannot fail, because `self` has the sender
     }
 
     /// Returns an idle connection that responds, or else a new one. Cancel safe.
@@ -191,7 +206,12 @@ impl Server {
         let failed = |error| store_error("connecting to the database", error);
         let mut connection = self.connector.connect().await?;
         let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/is_replica.sql"))).await.map_err(failed)?;
-        if row.try_get(0).map_err(failed)? { Err(replica()) } else { Ok(connection) }
+        if row.try_get(0).map_err(failed)? {
+            return Err(replica());
+        }
+        let started: i64 = row.try_get(1).map_err(failed)?;
+        self.started.send_if_modified(|known| known.replace(started).is_some_and(|known| known != started));
+        Ok(connection)
     }
 }
 

@@ -23,6 +23,9 @@ use crate::db::schema::SchemaName;
 /// for another call to return its connection.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(15);
 
+/// A call that has run for this long is abandoned once the primary has changed. It may be waiting for one that is frozen.
+const FAILOVER_GRACE: Duration = Duration::from_secs(3);
+
 /// Connections reserved for one route's reads, settles and write-backs, so that a stalled route cannot starve another.
 /// With only one, reads and settles would block each other.
 const WORK_PER_ROUTE: u32 = 2;
@@ -163,7 +166,15 @@ impl Sessions {
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, StoreError> {
         let record = |has_failed| self.pool.allowance.iter().for_each(|allowance| allowance.record(has_failed));
-        let error = match limited(deadline, std::pin::pin!(call)).await {
+        let (call, replaced) = (std::pin::pin!(call), self.pool.server.replaced());
+        let result = tokio::select! {
+            biased;
+            result = limited(deadline, call) => result,
+            () = async { tokio::time::sleep(FAILOVER_GRACE).await; replaced.await } => {
+                return Err(unavailable(format!("{operation}: no response, and the database has restarted or failed over")));
+            }
+        };
+        let error = match result {
             Some(Ok(value)) => {
                 record(false);
                 return Ok(value);

@@ -33,6 +33,27 @@ async fn host_list_follows_the_primary_through_a_failover() {
 }
 
 #[tokio::test]
+async fn call_to_an_unresponsive_primary_ends_when_another_call_reaches_its_successor() {
+    let [old, new] = [(); 2].map(|()| dedicated_server(Options::default()));
+    migrated(&old).await;
+    migrated(&new).await;
+    let proxy = FaultProxy::start(format!("127.0.0.1:{}", old.port())).await.unwrap();
+    let store = PgStore::new(&PgConfig::new(proxy.url_for(&old.url())), "test").unwrap();
+    let mut holder = PgConfig::new(old.url()).connect().await.unwrap();
+    sqlx::raw_sql("BEGIN; LOCK TABLE outbox.retries").execute(&mut holder).await.unwrap();
+    let fail_over = async {
+        while number(&mut holder, "SELECT count(*) FROM pg_locks WHERE NOT granted").await == 0 {}
+        proxy.set_upstream(format!("127.0.0.1:{}", new.port()));
+        assert!(
+            store.acquire(&Selection::everything("orders"), Duration::from_secs(60)).await.unwrap().owned().is_some()
+        );
+    };
+    let waiting = [(1, uuid::Uuid::nil().into())];
+    let error = tokio::join!(store.retry_states("orders", &waiting), fail_over).0.unwrap_err();
+    assert!(error.to_string().contains("the database has restarted or failed over"), "{error}");
+}
+
+#[tokio::test]
 async fn url_is_reloaded_on_every_connect_and_password_in_server_error_is_redacted() {
     let server = dedicated_server(Options::default());
     migrated(&server).await;
