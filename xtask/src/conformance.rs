@@ -32,7 +32,7 @@ Every publisher runs the checks in `outbox_testkit::publisher_suite` against the
 
 const SUBSTITUTES: &str = "
 `full_topic_does_not_affect_other_topics` uses a stub for SNS and SQS, the fake cluster of the krafka client for Kafka,
-and a classic queue in both RabbitMQ variants. The `fan out` variant combines in-memory publishers.
+and a classic queue in both RabbitMQ variants. The `fan out` and `transform` variants use in-memory publishers.
 ";
 
 const CLUSTERS: &str = "

@@ -101,18 +101,18 @@ impl HandlerPublisher {
         let handling = AssertUnwindSafe(async { (self.handler)(event.clone()).await }).catch_unwind();
         match tokio::time::timeout(self.timeout, handling).await {
             Ok(Ok(Ok(()))) => Ok(Receipt::confirmed()),
-            Ok(Ok(Err(error))) => Err(classify(error)),
+            Ok(Ok(Err(error))) => Err(classify("handler", error)),
             Ok(Err(panic)) => failure(ErrorKind::Failed, &format!("the handler panicked: {}", panic_text(&*panic))),
             Err(_) => failure(ErrorKind::Unconfirmed, &format!("the handler did not return within {:?}", self.timeout)),
         }
     }
 }
 
-/// Classifies a handler error. Anything other than a [`PublishError`] counts as a failed attempt.
-fn classify(error: HandlerError) -> PublishError {
+/// Classifies the error of a handler or transform. Anything other than a [`PublishError`] counts as a failed attempt.
+pub(crate) fn classify(source: &str, error: HandlerError) -> PublishError {
     match error.downcast::<PublishError>() {
         Ok(error) => *error,
-        Err(error) => PublishError::new(ErrorKind::Failed, "the handler failed").with_source(Cause(error)),
+        Err(error) => PublishError::new(ErrorKind::Failed, format!("the {source} failed")).with_source(Cause(error)),
     }
 }
 

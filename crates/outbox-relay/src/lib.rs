@@ -64,6 +64,7 @@
 //! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
 //! | Serve a schema or database per tenant | [`outboxes`] |
 //! | Send every event to several brokers | [`FanOut`] |
+//! | Change payloads or headers before they are sent | [`Transform`] |
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
 //! | Mount the console and the API in your application | [`http::AdminRouter`] |
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`problems`], [`metrics`] |
@@ -90,6 +91,7 @@ mod stdout;
 mod telemetry;
 #[cfg(feature = "traces")]
 pub mod traces;
+mod transform;
 mod wakeup;
 
 #[cfg(feature = "admin")]
@@ -126,6 +128,7 @@ pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
 pub use pg_relay::{PgRelay, builder::PgRelayBuilder, health::PgRelayHealth};
 pub use stdout::StdoutPublisher;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
+pub use transform::Transform;
 pub use wakeup::PollWakeup;
 
 #[cfg(feature = "kafka")]

@@ -1,5 +1,5 @@
 //! Runs the conformance suite against a fan-out to two memory publishers. The second one has the faults, and its
-//! deliveries are the ones that the checks inspect.
+//! deliveries are the ones that the checks inspect. The suite runs again with a transform in front of the fan-out.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -12,7 +12,7 @@ use outbox_core::{Capabilities, Envelope, ErrorKind, EventId, PublishError, Publ
 use outbox_testkit::memory::{MemoryPublisher, Scripted};
 use outbox_testkit::publisher_suite::{Arrived, FULL_EVENT_TYPE, Fault, PublisherHarness};
 
-use crate::FanOut;
+use crate::{FanOut, Transform};
 
 const CLAIMS: Capabilities =
     Capabilities::CAUTIOUS.keeping_order_in_batch().deduplicating().with_max_event_bytes(1 << 20);
@@ -82,14 +82,22 @@ impl Publisher for Faulty {
     }
 }
 
-struct Harness(Arc<Broker>);
+struct Harness {
+    broker: Arc<Broker>,
+    is_transformed: bool,
+}
 
 impl Harness {
+    fn wrap(&self, fan_out: FanOut) -> Arc<dyn Publisher> {
+        let fan_out = Arc::new(fan_out);
+        if self.is_transformed { Arc::new(Transform::new(fan_out, |_, _, _| Ok(()))) } else { fan_out }
+    }
+
     fn fan_out(&self, script: fn(&Envelope) -> Scripted) -> FanOut {
         let healthy = || MemoryPublisher::new().with_capabilities(CLAIMS);
         let publisher = Arc::new(healthy().with_script(move |event, _| script(event)));
-        self.0.publishers.lock().unwrap().push(Arc::clone(&publisher));
-        let faulty = Faulty { broker: Arc::clone(&self.0), publisher };
+        self.broker.publishers.lock().unwrap().push(Arc::clone(&publisher));
+        let faulty = Faulty { broker: Arc::clone(&self.broker), publisher };
         let destinations: [(&str, Arc<dyn Publisher>); 2] = [("old", Arc::new(healthy())), ("new", Arc::new(faulty))];
         FanOut::new(destinations).unwrap()
     }
@@ -118,36 +126,36 @@ impl PublisherHarness for Harness {
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {
-        Arc::new(self.fan_out(|_| Scripted::Confirm))
+        self.wrap(self.fan_out(|_| Scripted::Confirm))
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
-        Arc::new(self.fan_out(|_| Scripted::Confirm).with_publish_timeout(Duration::from_millis(200)))
+        self.wrap(self.fan_out(|_| Scripted::Confirm).with_publish_timeout(Duration::from_millis(200)))
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {
-        Some(Arc::new(self.fan_out(|event| topic_error(ErrorKind::Misconfigured, event))))
+        Some(self.wrap(self.fan_out(|event| topic_error(ErrorKind::Misconfigured, event))))
     }
 
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
-        Some(Arc::new(self.fan_out(|event| match event.event_type.as_str() {
+        Some(self.wrap(self.fan_out(|event| match event.event_type.as_str() {
             FULL_EVENT_TYPE => topic_error(ErrorKind::Throttled, event),
             _ => Scripted::Confirm,
         })))
     }
 
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
-        Some(Arc::new(self.fan_out(|_| Scripted::Fail(PublishError::new(ErrorKind::Failed, "no").ambiguous()))))
+        Some(self.wrap(self.fan_out(|_| Scripted::Fail(PublishError::new(ErrorKind::Failed, "no").ambiguous()))))
     }
 
     async fn arrived(&self, _count: usize) -> Vec<Arrived> {
-        let (publishers, sent) = (self.0.publishers.lock().unwrap(), self.0.sent.lock().unwrap());
+        let (publishers, sent) = (self.broker.publishers.lock().unwrap(), self.broker.sent.lock().unwrap());
         let delivered = publishers.iter().flat_map(|publisher| publisher.delivered());
         delivered.map(|message| arrived(&sent[&message.event_id])).collect()
     }
 
     async fn set_fault(&self, fault: Fault) -> bool {
-        *self.0.fault.lock().unwrap() = fault;
+        *self.broker.fault.lock().unwrap() = fault;
         true
     }
 
@@ -160,11 +168,23 @@ fn topic_error(kind: ErrorKind, event: &Envelope) -> Scripted {
     Scripted::Fail(PublishError::new(kind, "no").with_topic(event.event_type.as_str()))
 }
 
-fn setup() -> std::future::Ready<Option<Harness>> {
+fn setup(is_transformed: bool) -> std::future::Ready<Option<Harness>> {
     let broker = Broker { fault: Mutex::new(Fault::None), sent: Mutex::default(), publishers: Mutex::default() };
-    std::future::ready(Some(Harness(Arc::new(broker))))
+    std::future::ready(Some(Harness { broker: Arc::new(broker), is_transformed }))
 }
 
 mod fan_out {
-    outbox_testkit::publisher_suite!(super::setup);
+    async fn setup() -> Option<super::Harness> {
+        super::setup(false).await
+    }
+
+    outbox_testkit::publisher_suite!(setup);
+}
+
+mod transform {
+    async fn setup() -> Option<super::Harness> {
+        super::setup(true).await
+    }
+
+    outbox_testkit::publisher_suite!(setup);
 }

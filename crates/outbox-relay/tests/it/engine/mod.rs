@@ -31,5 +31,6 @@ mod retries;
 mod routes;
 mod row_locks;
 mod shutdown;
+mod transform;
 mod unconfirmed;
 mod unresponsive_topics;

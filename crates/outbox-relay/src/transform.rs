@@ -1,0 +1,138 @@
+//! A publisher that changes payloads and headers on their way to another.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use outbox_core::{
+    Capabilities, DestinationStats, Envelope, Headers, Outcome, Payload, PublishError, PublishReport, Publisher,
+};
+
+use crate::handler::{HandlerError, classify};
+
+type Change = dyn Fn(&Envelope, &mut Payload, &mut Headers) -> Result<(), HandlerError> + Send + Sync;
+
+/// Passes each event's payload and headers through a function, and publishes the result. The inner publisher keeps its
+/// ordered batches, topics, health check and statistics. Its size limit applies to the stored event and the result.
+///
+/// An error from the function uses an attempt, unless it is a [`PublishError`] of another kind, and the aggregate's
+/// later events wait. The outbox, dead letters and history keep the original event.
+///
+/// The function must not block, and can run several times for one event. Topic templates see its headers, so those
+/// that they use must be the same each time.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use outbox_core::{Payload, Publisher};
+/// use outbox_relay::Transform;
+///
+/// fn without_email(inner: Arc<dyn Publisher>) -> Transform {
+///     Transform::new(inner, |event, payload, headers| {
+///         let mut fields: serde_json::Map<_, _> = event.json()?;
+///         fields.remove("email");
+///         *payload = Payload::raw_json(serde_json::to_vec(&fields)?);
+///         headers.insert("redacted".into(), "true".into());
+///         Ok(())
+///     })
+/// }
+/// ```
+pub struct Transform {
+    inner: Arc<dyn Publisher>,
+    change: Box<Change>,
+    shrinks: bool,
+}
+
+impl Transform {
+    /// Wraps a publisher. `change` receives the stored event, and the copies of its payload and headers that are sent.
+    pub fn new(
+        inner: Arc<dyn Publisher>,
+        change: impl Fn(&Envelope, &mut Payload, &mut Headers) -> Result<(), HandlerError> + Send + Sync + 'static,
+    ) -> Self {
+        Self { inner, change: Box::new(change), shrinks: false }
+    }
+
+    /// Applies the size limit only to the result, for a function that compresses. The relay then reads events of any size
+    /// into memory.
+    #[must_use]
+    pub const fn shrinking(mut self) -> Self {
+        self.shrinks = true;
+        self
+    }
+
+    fn apply(&self, event: &Envelope) -> Result<Envelope, PublishError> {
+        let mut changed = event.clone();
+        (self.change)(event, &mut changed.payload, &mut changed.headers)
+            .map_err(|error| classify("transform", error))?;
+        Ok(changed)
+    }
+
+    async fn call(&self, events: &[Envelope], in_order: bool) -> PublishReport {
+        let is_ordered = in_order || self.inner.capabilities().keeps_order_in_batch;
+        let (mut stopped, mut changed, mut errors) = (HashSet::new(), Vec::new(), Vec::new());
+        for event in events {
+            let aggregate = (&event.aggregate_type, &event.aggregate_id);
+            let result = if stopped.contains(&aggregate) { Err(PublishError::deferred()) } else { self.apply(event) };
+            stopped.extend((is_ordered && result.is_err()).then_some(aggregate));
+            errors.push(result.map(|event| changed.push(event)).err());
+        }
+        let call = if in_order { self.inner.publish_in_order(&changed) } else { self.inner.publish(&changed) };
+        let mut sent = call.await.into_outcomes(changed.len()).into_iter();
+        let outcome = |error: Option<PublishError>| -> Option<Outcome> { error.map(Err).or_else(|| sent.next()) };
+        errors.into_iter().map_while(outcome).collect()
+    }
+}
+
+impl fmt::Debug for Transform {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transform").field("inner", &self.inner).finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
+impl Publisher for Transform {
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = self.inner.capabilities();
+        capabilities.max_event_bytes.take_if(|_| self.shrinks);
+        capabilities
+    }
+
+    fn describe(&self) -> String {
+        self.inner.describe()
+    }
+
+    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
+        self.inner.destination_stats()
+    }
+
+    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
+        Cow::Owned(self.inner.topic(self.apply(event).as_ref().unwrap_or(event)).into_owned())
+    }
+
+    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
+        self.inner.destination_topics(self.apply(event).as_ref().unwrap_or(event))
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        self.call(events, false).await
+    }
+
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        self.apply(event).is_ok_and(|event| self.inner.can_batch_in_order(&event))
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.call(events, true).await
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        self.inner.check().await
+    }
+
+    async fn close(&self) {
+        self.inner.close().await;
+    }
+}
