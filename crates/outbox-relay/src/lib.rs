@@ -49,6 +49,7 @@
 //! | `sns` | The Amazon SNS publisher, as [`sns`] | no |
 //! | `redis` | The Redis Streams publisher, as [`redis`] | no |
 //! | `webhook` | The HTTP webhook publisher, as [`webhook`] | no |
+//! | `subscriber` | The subscriber of each enabled broker, and [`url::subscriber`] | no |
 //! | `traces` | Span export to an OpenTelemetry collector ([`traces`]) | no |
 //! | `admin` | Probes, metrics, the HTTP API and the web console as an axum router ([`http`]); implies `wal` | no |
 //! | `cli` | The binary and its commands ([`cli`]); implies `admin` | no |
@@ -63,6 +64,7 @@
 //! | Configure filters, ordering, retries and memory limits | [`RouteConfig`] |
 //! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
 //! | Serve a schema or database per tenant | [`outboxes`] |
+//! | Choose the broker at run time | [`url`] |
 //! | Send every event to several brokers | [`FanOut`] |
 //! | Change payloads or headers before they are sent | [`Transform`] |
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
@@ -75,12 +77,15 @@
 //! The manual is in the repository's `docs` directory. Start with `guides/embedding.md`, and see
 //! `concepts/guarantees.md` for the exact delivery guarantees.
 
+#[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
+mod aws;
 mod config;
 mod engine;
 mod fan_out;
 mod handler;
 pub mod metrics;
 mod observer;
+mod options;
 #[cfg(feature = "postgres")]
 pub mod outboxes;
 #[cfg(feature = "postgres")]
@@ -92,6 +97,7 @@ mod telemetry;
 #[cfg(feature = "traces")]
 pub mod traces;
 mod transform;
+pub mod url;
 mod wakeup;
 
 #[cfg(feature = "admin")]

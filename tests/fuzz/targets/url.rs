@@ -31,6 +31,10 @@ fuzz_target!(|text: &str| {
         return;
     }
     let url = format!("{start}{before}{PASSWORD}{after}");
+    if let Err(error) = outbox_relay::url::publisher(&url) {
+        // What follows a webhook's `#` is an option, whose name may be shown.
+        assert!(!error.to_string().contains(PASSWORD) || (!is_login && before.contains('#')), "{url}: {error}");
+    }
     let mut variables = vec![(*name, url.as_str())];
     if *name != "OUTBOX__DATABASE__URL" {
         variables.push(("OUTBOX__DATABASE__URL", "postgres://localhost/app"));

@@ -92,7 +92,7 @@ fn rules() -> Vec<Rule> {
         });
         rules.push(Rule {
             package: "outbox-relay",
-            features: vec!["--no-default-features", "--features", feature],
+            features: vec!["--no-default-features", "--features", feature, "--features", "subscriber"],
             forbidden: [others(adapter), ALWAYS_FORBIDDEN.to_vec()].concat(),
             remedy: "a single-broker relay must not include other clients: put each behind its broker's feature",
         });

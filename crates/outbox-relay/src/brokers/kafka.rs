@@ -212,14 +212,10 @@ const KEYS: &[Key] = &[
 mod publisher {
     use std::sync::Arc;
 
-    use aws_credential_types::provider::ProvideCredentials as _;
-    use krafka::KrafkaError;
-    use krafka::auth::AwsMskIamCredentials;
     use outbox_core::Publisher;
     use outbox_kafka::{ConfigError, KafkaConfig, KafkaPublisher};
 
-    use crate::credentials::aws_credentials::AwsCredentials;
-    use crate::failure::{Failure, with_causes};
+    use crate::failure::Failure;
     use crate::settings::table::Diagnostics;
     use crate::settings::{DestinationSettings, Problem, Table, format_duration};
 
@@ -256,18 +252,8 @@ mod publisher {
         let mut config: KafkaConfig = table.config()?;
         config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let chain = Arc::new(AwsCredentials::new().with_region(config.aws_region.as_deref()));
-        let publisher = KafkaPublisher::connect_with(config, move |region| msk_credentials(Arc::clone(&chain), region));
+        let credentials = crate::aws::msk(&config);
+        let publisher = KafkaPublisher::connect_with(config, credentials);
         publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
-    }
-
-    async fn msk_credentials(chain: Arc<AwsCredentials>, region: String) -> krafka::Result<AwsMskIamCredentials> {
-        let found = chain.provide_credentials().await;
-        let found = found.map_err(|error| KrafkaError::auth(format!("no AWS credentials: {}", with_causes(&error))))?;
-        let credentials = AwsMskIamCredentials::new(found.access_key_id(), found.secret_access_key(), region);
-        Ok(match found.session_token() {
-            Some(token) => credentials.with_session_token(token),
-            None => credentials,
-        })
     }
 }

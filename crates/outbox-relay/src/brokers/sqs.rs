@@ -86,9 +86,8 @@ mod publisher {
     use std::sync::Arc;
 
     use outbox_core::Publisher;
-    use outbox_sqs::{ConfigError, SqsConfig, SqsPublisher};
+    use outbox_sqs::{ConfigError, SqsConfig};
 
-    use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::Failure;
     use crate::settings::{DestinationSettings, Problem, Table};
 
@@ -96,13 +95,7 @@ mod publisher {
         let mut config: SqsConfig = table.config()?;
         config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let publisher = match config.access_key_id {
-            Some(_) => SqsPublisher::connect(config),
-            None => {
-                let credentials = AwsCredentials::new().with_region(config.signing_region());
-                SqsPublisher::connect_with(config, credentials)
-            }
-        };
+        let publisher = crate::aws::sqs_publisher(config);
         let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
         Ok(Arc::new(publisher))
     }

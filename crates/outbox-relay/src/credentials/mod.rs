@@ -1,7 +1,5 @@
-//! Credentials that are obtained at run time: short-lived database passwords and the AWS credential chain.
+//! Short-lived database passwords, which are obtained at run time.
 
-#[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
-pub(crate) mod aws_credentials;
 mod command;
 #[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
 mod rds;

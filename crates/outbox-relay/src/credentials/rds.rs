@@ -11,7 +11,7 @@ use aws_sigv4::sign::v4;
 use outbox_core::wire::percent_encode;
 use outbox_pg::{Login, PasswordSource};
 
-use super::aws_credentials::AwsCredentials;
+use crate::aws::AwsCredentials;
 use crate::failure::with_causes;
 
 /// The longest token lifetime that RDS accepts.

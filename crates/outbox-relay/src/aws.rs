@@ -59,3 +59,50 @@ impl fmt::Debug for AwsCredentials {
         f.debug_struct("AwsCredentials").finish_non_exhaustive()
     }
 }
+
+/// Creates a publisher that uses the chain unless the config has an access key.
+#[cfg(feature = "sqs")]
+pub(crate) fn sqs_publisher(
+    config: outbox_sqs::SqsConfig,
+) -> Result<outbox_sqs::SqsPublisher, crate::Errors<crate::ConfigError>> {
+    let chain = AwsCredentials::new().with_region(config.signing_region());
+    match config.access_key_id {
+        Some(_) => outbox_sqs::SqsPublisher::connect(config),
+        None => outbox_sqs::SqsPublisher::connect_with(config, chain),
+    }
+}
+
+/// Creates a publisher that uses the chain unless the config has an access key.
+#[cfg(feature = "sns")]
+pub(crate) fn sns_publisher(
+    config: outbox_sns::SnsConfig,
+) -> Result<outbox_sns::SnsPublisher, crate::Errors<crate::ConfigError>> {
+    let chain = AwsCredentials::new().with_region(config.signing_region());
+    match config.access_key_id {
+        Some(_) => outbox_sns::SnsPublisher::connect(config),
+        None => outbox_sns::SnsPublisher::connect_with(config, chain),
+    }
+}
+
+#[cfg(feature = "kafka")]
+type MskCredentials = futures_util::future::BoxFuture<'static, krafka::Result<krafka::auth::AwsMskIamCredentials>>;
+
+/// Returns the function from which a Kafka client gets its credentials for a region.
+#[cfg(feature = "kafka")]
+pub(crate) fn msk(config: &outbox_kafka::KafkaConfig) -> impl Fn(String) -> MskCredentials + use<> {
+    let chain = std::sync::Arc::new(AwsCredentials::new().with_region(config.aws_region.as_deref()));
+    move |region| {
+        let chain = std::sync::Arc::clone(&chain);
+        Box::pin(async move {
+            let missing = outbox_core::PublishError::new(outbox_core::ErrorKind::Misconfigured, "no AWS credentials");
+            let found = chain.provide_credentials().await;
+            let found = found.map_err(|error| krafka::KrafkaError::auth(missing.with_source(error).report()))?;
+            let credentials =
+                krafka::auth::AwsMskIamCredentials::new(found.access_key_id(), found.secret_access_key(), region);
+            Ok(match found.session_token() {
+                Some(token) => credentials.with_session_token(token),
+                None => credentials,
+            })
+        })
+    }
+}

@@ -1,0 +1,39 @@
+//! Publishers and subscribers from a URL, for the brokers whose features are enabled.
+//!
+//! | Feature | Publisher | Subscriber |
+//! |---|---|---|
+//! | `rabbitmq` | `amqp[s]://host/vhost?exchange=orders` | `…?queue=billing` |
+//! | `nats` | `nats://host?topic=events.{event_type}`, or `tls://…` | `…?stream=EVENTS&consumer=billing` |
+//! | `kafka` | `kafka://host:9092,other:9092?topic=orders` | `…?topic=orders&group=billing` |
+//! | `redis` | `redis[s]://host?stream=orders` | `…?stream=orders&group=billing` |
+//! | `sqs` | `sqs+` and the queue's URL | The same |
+//! | `sns` | `sns+` and the topic's ARN | None |
+//! | `webhook` | `https://host/path?its=own#secret=whsec_…` | None |
+//! | None | `stdout:` | None |
+//!
+//! Options are the fields of the broker's config types, and `format` and `cloudevents_source`. They follow `?` or `#`. A
+//! webhook needs `#`, as does an AMQP URL with a query of its own. Percent-encode `&`, `#`, `@` and `%` in their values.
+//! AWS credentials default to the default credential chain. A URL has at most 64 KiB.
+//!
+//! ```
+//! use outbox_relay::{PgRelay, RouteConfig, postgres::PgConfig, url};
+//!
+//! # fn example(database: PgConfig) -> Result<PgRelay, Box<dyn std::error::Error>> {
+//! let publisher = url::publisher(&std::env::var("BROKER_URL")?)?;
+//! let relay = PgRelay::builder(database).route(RouteConfig::new("orders"), publisher).build()?;
+//! # Ok(relay)
+//! # }
+//! ```
+
+#[allow(dead_code, reason = "which parts are used depends on the enabled brokers")]
+mod parse;
+mod publisher;
+#[cfg(feature = "subscriber")]
+mod subscriber;
+
+pub use self::publisher::publisher;
+#[cfg(feature = "subscriber")]
+pub use self::subscriber::subscriber;
+
+#[cfg(test)]
+mod tests;

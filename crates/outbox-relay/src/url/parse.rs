@@ -1,0 +1,135 @@
+//! Splits a URL into its broker and options.
+
+use std::collections::BTreeMap;
+
+use outbox_core::wire::{Format, percent_decode};
+use outbox_core::{ConfigError, Errors, Redactor, is_percent_encoded};
+use serde::de::DeserializeOwned;
+
+use crate::options;
+
+const MAX_BYTES: usize = 64 * 1024;
+
+/// How a URL starts, its broker, the option that its address sets, and whether the address includes that start.
+const SCHEMES: [(&str, &str, &str, bool); 12] = [
+    ("amqp://", "rabbitmq", "url", true),
+    ("amqps://", "rabbitmq", "url", true),
+    ("nats://", "nats", "url", true),
+    ("tls://", "nats", "url", true),
+    ("kafka://", "kafka", "brokers", false),
+    ("redis://", "redis", "url", true),
+    ("rediss://", "redis", "url", true),
+    ("sqs+", "sqs", "queue_url", false),
+    ("sns+", "sns", "topic_arn", false),
+    ("http://", "webhook", "url", true),
+    ("https://", "webhook", "url", true),
+    ("stdout:", "stdout", "url", false),
+];
+
+const MALFORMED: &str = "options must be distinct `name=value` pairs, joined by `&`; percent-encode `?`, `#`, `&`, `@` and `%` in passwords and values";
+
+pub(super) type Result<T> = std::result::Result<T, Errors<ConfigError>>;
+
+pub(super) fn invalid(field: &'static str, problem: impl Into<String>) -> Errors<ConfigError> {
+    vec![ConfigError::new(field, problem)].into()
+}
+
+/// Parses a URL and passes it to `build`, whose errors are redacted.
+pub(super) fn with_url<T>(text: &str, build: fn(Url) -> Result<T>) -> Result<T> {
+    let url = Url::parse(text.trim())?;
+    let mut redactor = Redactor::default();
+    for (name, value) in &url.options {
+        if options::looks_secret(name) {
+            redactor.add(value)
+        } else if name.ends_with("url") {
+            redactor.add_urls(value)
+        }
+    }
+    let redact = |error: ConfigError| ConfigError::new(error.field, redactor.redact(&error.problem));
+    build(url).map_err(|errors| errors.into_iter().map(redact).collect::<Vec<_>>().into())
+}
+
+pub(super) struct Url {
+    pub(super) broker: &'static str,
+    pub(super) options: BTreeMap<String, String>,
+    /// The options that were asked for by name.
+    known: Vec<&'static str>,
+}
+
+impl Url {
+    fn parse(text: &str) -> Result<Self> {
+        if text.len() > MAX_BYTES {
+            return Err(invalid("url", format!("exceeds {MAX_BYTES} bytes")));
+        }
+        let Some((start, broker, key, keeps_start)) = SCHEMES.into_iter().find(|(start, ..)| text.starts_with(start))
+        else {
+            return Err(invalid(
+                "url",
+                format!("must start with one of {}", SCHEMES.map(|(start, ..)| start).join(" ")),
+            ));
+        };
+        let text = if keeps_start { text } else { &text[start.len()..] };
+        // Only these addresses can have a query of their own.
+        let keeps_query = broker == "webhook" || broker == "rabbitmq" && text.contains('#');
+        let (address, pairs) = text.split_once(|c| c == '#' || c == '?' && !keeps_query).unwrap_or((text, ""));
+        // An `@` here may end a password with an unescaped `?`, parts of which would then be quoted as options.
+        if pairs.contains(['@', '#']) || !is_percent_encoded(pairs) {
+            return Err(invalid("url", MALFORMED));
+        }
+        if !keeps_start && address.contains('@') {
+            return Err(invalid("url", format!("{broker} takes credentials as options, not before `@`")));
+        }
+        let address = if keeps_start { address } else { address.trim_end_matches('/') };
+        let mut options = BTreeMap::from_iter((!address.is_empty()).then(|| (key.to_owned(), address.to_owned())));
+        for pair in pairs.split('&').filter(|pair| !pair.is_empty()) {
+            let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || b"_-".contains(&byte));
+            let is_new = |(name, _): &(&str, &str)| is_name(name) && !options.contains_key(*name);
+            let (name, value) = pair.split_once('=').filter(is_new).ok_or_else(|| invalid("url", MALFORMED))?;
+            let value = String::from_utf8(percent_decode(value.as_bytes())).map_err(|_| invalid("url", MALFORMED))?;
+            options.insert(name.to_owned(), value);
+        }
+        Ok(Self { broker, options, known: Vec::new() })
+    }
+
+    /// Removes and parses an option.
+    pub(super) fn take<T: DeserializeOwned>(&mut self, name: &'static str) -> Result<Option<T>> {
+        self.known.push(name);
+        let text = self.options.remove(name);
+        let parsed = options::parse::<BTreeMap<String, T>>(text.iter().map(|text| (name, text.as_str())));
+        Ok(parsed.map_err(|error| vec![error])?.remove(name))
+    }
+
+    pub(super) fn require(&mut self, name: &'static str) -> Result<String> {
+        self.take(name)?.ok_or_else(|| invalid(name, format!("is missing; add the option `{name}=…` to the URL")))
+    }
+
+    pub(super) fn format(&mut self) -> Result<Format> {
+        match (self.take("format")?.unwrap_or_default(), self.take::<String>("cloudevents_source")?) {
+            (format, None) => Ok(format),
+            (format @ Format::CloudEvents(_), Some(source)) => {
+                format.with_source(&source).map_err(|error| invalid("cloudevents_source", error.to_string()))
+            }
+            _ => Err(invalid("cloudevents_source", "requires a CloudEvents format")),
+        }
+    }
+
+    /// Parses the remaining options.
+    pub(super) fn config<T: DeserializeOwned>(self) -> Result<T> {
+        options::parse(self.options.iter().map(|(name, text)| (name.as_str(), text.as_str()))).map_err(|mut error| {
+            if error.problem.starts_with(options::UNKNOWN) {
+                let others: Vec<_> = self
+                    .known
+                    .iter()
+                    .map(|name| format!(", {name}"))
+                    .filter(|name| !error.problem.contains(name))
+                    .collect();
+                error.problem += &others.concat();
+            }
+            vec![error].into()
+        })
+    }
+
+    pub(super) fn not_compiled_in(&self) -> Errors<ConfigError> {
+        invalid("url", format!("broker `{0}` is not compiled in; enable feature `{0}` of outbox-relay", self.broker))
+    }
+}

@@ -1,0 +1,76 @@
+//! Builds the publisher that a URL describes.
+
+use std::sync::Arc;
+
+use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
+use outbox_core::{ConfigError, Errors, Publisher};
+
+use super::parse::{self, Url, invalid, with_url};
+use crate::StdoutPublisher;
+
+/// Creates the publisher that a [URL](super) describes, without connecting.
+///
+/// # Errors
+/// Names each invalid option, or the missing Cargo feature. No error contains a secret.
+pub fn publisher(url: &str) -> Result<Arc<dyn Publisher>, Errors<ConfigError>> {
+    with_url(url, build)
+}
+
+fn build(mut url: Url) -> parse::Result<Arc<dyn Publisher>> {
+    let format = url.format()?;
+    if format == Format::Debezium && ["kafka", "nats", "rabbitmq"].contains(&url.broker) {
+        url.options.entry("topic".to_owned()).or_insert_with(|| DEBEZIUM_TOPIC.to_owned());
+    }
+    Ok(match url.broker {
+        #[cfg(feature = "rabbitmq")]
+        "rabbitmq" => {
+            let exchange = url.require("exchange");
+            let mut config: outbox_rabbitmq::RabbitMqConfig = url.config()?;
+            config.format = format;
+            config.exchange = exchange?;
+            Arc::new(outbox_rabbitmq::RabbitMqPublisher::connect(config)?)
+        }
+        #[cfg(feature = "nats")]
+        "nats" => {
+            let mut config: outbox_nats::NatsConfig = url.config()?;
+            config.format = format;
+            Arc::new(outbox_nats::NatsPublisher::connect(config)?)
+        }
+        #[cfg(feature = "kafka")]
+        "kafka" => {
+            let mut config: outbox_kafka::KafkaConfig = url.config()?;
+            config.format = format;
+            let credentials = crate::aws::msk(&config);
+            Arc::new(outbox_kafka::KafkaPublisher::connect_with(config, credentials)?)
+        }
+        #[cfg(feature = "redis")]
+        "redis" => {
+            let mut config: outbox_redis::RedisConfig = url.config()?;
+            config.format = format;
+            Arc::new(outbox_redis::RedisPublisher::connect(config)?)
+        }
+        #[cfg(feature = "sqs")]
+        "sqs" => {
+            let mut config: outbox_sqs::SqsConfig = url.config()?;
+            config.format = format;
+            Arc::new(crate::aws::sqs_publisher(config)?)
+        }
+        #[cfg(feature = "sns")]
+        "sns" => {
+            let mut config: outbox_sns::SnsConfig = url.config()?;
+            config.format = format;
+            Arc::new(crate::aws::sns_publisher(config)?)
+        }
+        #[cfg(feature = "webhook")]
+        "webhook" => {
+            let mut config: outbox_webhook::WebhookConfig = url.config()?;
+            config.format = format;
+            Arc::new(outbox_webhook::WebhookPublisher::connect(config)?)
+        }
+        "stdout" if format != Format::Plain || !url.options.is_empty() => {
+            return Err(invalid("url", "`stdout:` has no options"));
+        }
+        "stdout" => Arc::new(StdoutPublisher::new().map_err(|error| invalid("url", format!("stdout: {error}")))?),
+        _ => return Err(url.not_compiled_in()),
+    })
+}

@@ -1,0 +1,99 @@
+//! Tests of URLs, none of which connects.
+
+use super::publisher;
+
+const SECRET: &str = "hunterhunter";
+
+/// A feature, whether it is enabled, a URL and a part of its publisher's description.
+const URLS: [(&str, bool, &str, &str); 7] = [
+    (
+        "rabbitmq",
+        cfg!(feature = "rabbitmq"),
+        "amqp://u:SECRET@127.0.0.1/%2f?exchange=a%26b&channels=2&properties_from_headers=priority,app_id",
+        "a&b",
+    ),
+    (
+        "nats",
+        cfg!(feature = "nats"),
+        "nats://u:SECRET@127.0.0.1?topic=orders.{event_type}&confirm_timeout=2s",
+        "orders",
+    ),
+    (
+        "kafka",
+        cfg!(feature = "kafka"),
+        "kafka://127.0.0.1:1,[::1]:2/?format=debezium&tls=true&sasl=plain&username=1&password=SECRET",
+        "outbox.event",
+    ),
+    ("redis", cfg!(feature = "redis"), "redis://:SECRET@127.0.0.1/0?stream=17&max_len=5\n", "17"),
+    (
+        "sqs",
+        cfg!(feature = "sqs"),
+        "sqs+http://127.0.0.1:1/1/orders.fifo?region=eu-west-1&access_key_id=a&secret_access_key=SECRET",
+        "orders",
+    ),
+    (
+        "sns",
+        cfg!(feature = "sns"),
+        "sns+arn:aws:sns:eu-west-1:123456789012:orders?endpoint_url=http://127.0.0.1:1&access_key_id=a&secret_access_key=SECRET",
+        "orders",
+    ),
+    (
+        "webhook",
+        cfg!(feature = "webhook"),
+        r#"http://127.0.0.1:1/in?key=SECRET#signing=none&headers={"x-a":"b"}"#,
+        "127.0.0.1",
+    ),
+];
+
+#[tokio::test]
+async fn url_selects_the_broker_or_names_its_missing_feature() {
+    for (feature, is_enabled, url, described) in URLS {
+        match publisher(url) {
+            Ok(publisher) => {
+                assert!(is_enabled && publisher.describe().contains(described), "{}", publisher.describe())
+            }
+            Err(error) => {
+                assert!(!is_enabled && error.to_string().contains(&format!("feature `{feature}`")), "{url}: {error}")
+            }
+        }
+    }
+}
+
+#[cfg(all(feature = "rabbitmq", feature = "subscriber"))]
+#[test]
+fn errors_name_the_option() {
+    for (url, expected) in [
+        ("localhost", "url: must start with one of amqp://"),
+        ("amqp://localhost", "exchange: is missing"),
+        ("amqp://localhost?exchang=a", "exchang: unknown option; expected one of"),
+        ("amqp://localhost?exchange=a&channels=many", "channels: expected u16"),
+        ("amqp://localhost?exchange=a&channels=0", "channels: must be"),
+        ("amqp://localhost?exchange=a&heartbeat=5", "heartbeat: "),
+        ("amqp://localhost?exchange=a&exchange=b", "distinct `name=value` pairs"),
+        ("amqp://localhost?exchange=a&cloudevents_source=/a", "requires a CloudEvents format"),
+        ("kafka://u:p@localhost:1", "credentials as options"),
+    ] {
+        let error = publisher(url).unwrap_err().to_string();
+        assert!(error.contains(expected), "{url}: {error}");
+    }
+    let error = |url| super::subscriber(url).unwrap_err().to_string();
+    assert!(error("amqp://localhost").contains("queue: is missing"));
+    assert!(error("amqp://localhost?queue=a&prefech=1").contains("prefetch"));
+    assert!(error("stdout:").contains("no subscriber"));
+}
+
+#[tokio::test]
+async fn secret_with_unescaped_characters_never_appears_in_an_error() {
+    let (mut rng, pieces) =
+        (fastrand::Rng::with_seed(58), ["?", "#", "&", "@", "%", "/", ":", "a=", " ", "\u{e9}", "%ff"]);
+    let mut errors = 0;
+    for (.., url, _) in URLS.into_iter().cycle().take(700) {
+        let mut noise = || (0..rng.usize(..3)).map(|_| pieces[rng.usize(..pieces.len())]).collect::<String>();
+        let url = url.trim().replace("SECRET", &format!("{}{SECRET}!{}", noise(), noise())) + "&max_message_bytes=0B";
+        if let Err(error) = publisher(&url) {
+            errors += 1;
+            assert!(!format!("{error} {error:?}").contains(SECRET), "{url}: {error}");
+        }
+    }
+    assert!(errors > 600, "{errors}");
+}
