@@ -9,15 +9,14 @@
 //! | `src/bin/idempotent-consumer.rs` | A consumer that ignores duplicate deliveries |
 //! | `src/bin/modular-monolith.rs` | In-process event handling without a broker |
 //! | `src/bin/saga.rs` | Two services with typed handlers and a compensating action |
-//! | `src/broker/` | A publisher and a subscriber for each broker |
 //! | `src/consumer/` | A consumer for JSON Lines and for each broker |
 //! | `src/bin/demo/` | The end-to-end demo: `cargo xtask demo` |
 
-#[cfg(all(doctest, feature = "saga"))]
+#[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../README.md")]
 mod readme {}
 
-#[cfg(all(doctest, feature = "saga", feature = "idempotent-consumer"))]
+#[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/consuming.md")]
 mod consuming {}
 
@@ -25,7 +24,7 @@ mod consuming {}
 #[doc = include_str!("../../docs/guides/testing.md")]
 mod testing {}
 
-#[cfg(all(doctest, feature = "saga", feature = "sns", feature = "webhook"))]
+#[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/embedding.md")]
 mod embedding {}
 
@@ -37,8 +36,6 @@ mod outboxes {}
 #[doc = include_str!("../../docs/guides/writing-events.md")]
 mod writing_events {}
 
-#[cfg(feature = "saga")]
-pub mod broker;
 pub mod consumer;
 pub mod legacy_outbox;
 pub mod orders;

@@ -42,15 +42,10 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
 
 /// Returns the Cargo features that the relay and the demo need for these arguments.
 fn features(arguments: &[String]) -> String {
-    let is_custom = arguments.iter().any(|argument| argument == "--custom-relay");
     let is_ui = arguments.iter().any(|argument| argument == "--ui");
-    // `--custom-relay` needs the features of all brokers, because that example is a single file that uses every one.
-    let chosen = brokers::names()
-        .into_iter()
-        .filter(|name| is_custom || is_named(arguments, name) || is_ui && *name == "webhook");
+    let chosen = brokers::names().into_iter().filter(|name| is_named(arguments, name) || is_ui && *name == "webhook");
     let mut features = vec!["outbox-relay/cli".to_owned()];
     features.extend(chosen.map(|name| format!("outbox-examples/{name}")));
-    features.extend(is_custom.then(|| "outbox-examples/custom-relay".to_owned()));
     features.join(",")
 }
 
@@ -90,7 +85,6 @@ mod tests {
         assert_eq!(features(&words("--events 5")), "outbox-relay/cli");
         assert_eq!(features(&words("--broker=webhook")), "outbox-relay/cli,outbox-examples/webhook");
         assert_eq!(features(&words("--ui")), "outbox-relay/cli,outbox-examples/webhook");
-        let custom = features(&words("--custom-relay --broker nats"));
-        assert!(custom.contains("outbox-examples/sqs") && custom.ends_with("outbox-examples/custom-relay"), "{custom}");
+        assert_eq!(features(&words("--custom-relay --broker nats")), "outbox-relay/cli,outbox-examples/nats");
     }
 }

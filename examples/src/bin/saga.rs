@@ -1,14 +1,13 @@
 //! A saga: an order reserves stock and requests payment. If the payment is declined, the stock is released.
 //! Two services with separate databases talk through any broker:
-//! `saga (orders | payments) DATABASE_URL BROKER BROKER_URL SEND_TO RECEIVE_FROM`
+//! `saga (orders | payments) DATABASE_URL PUBLISH_URL SUBSCRIBE_URL`
 //! The `orders` service reads one order per line from standard input: `ORDER CENTS`
 
 use std::error::Error;
 
 use outbox_consumer::{Consumer, Context, HandlerResult};
-use outbox_examples::broker;
 use outbox_pg::{Outbox, PgConfig, migrate};
-use outbox_relay::{PgRelay, RouteConfig};
+use outbox_relay::{PgRelay, RouteConfig, url};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
@@ -72,10 +71,10 @@ async fn conclude(payment: Payment, cx: &mut Context) -> HandlerResult {
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let usage = "usage: saga (orders | payments) DATABASE_URL BROKER BROKER_URL SEND_TO RECEIVE_FROM";
-    let [service, database, kind, url, send_to, receive_from] = &arguments[..] else { return Err(usage.into()) };
+    let usage = "usage: saga (orders | payments) DATABASE_URL PUBLISH_URL SUBSCRIBE_URL";
+    let [service, database, send_to, receive_from] = &arguments[..] else { return Err(usage.into()) };
     let database = PgConfig::new(database);
-    let consumer = Consumer::builder(service, database.clone(), broker::subscriber(kind, url, receive_from).await?);
+    let consumer = Consumer::builder(service, database.clone(), url::subscriber(receive_from)?);
     let (tables, consumer) = match &**service {
         "orders" => (ORDERS, consumer.on(conclude)),
         "payments" => (PAYMENTS, consumer.on(pay)),
@@ -84,8 +83,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut connection = database.connect().await?;
     migrate::up(&mut connection, &database.schema).await?;
     sqlx::raw_sql(tables).execute(&mut connection).await?;
-    let relay =
-        PgRelay::builder(database).route(RouteConfig::new(service), broker::publisher(kind, url, send_to).await?);
+    let relay = PgRelay::builder(database).route(RouteConfig::new(service), url::publisher(send_to)?);
 
     // On Ctrl-C the consumer stops first, and then the relay.
     tokio::select! {

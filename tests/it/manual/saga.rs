@@ -20,7 +20,7 @@ async fn saga_keeps_balance_and_stock_consistent(broker: &str) {
     let program = binary().with_file_name("saga");
     let start = |service: &str, db: &Database, to: &Subscription, from: &Subscription| -> Child {
         let mut command = Command::new(&program);
-        command.args([service, &db.url(), broker, &to.url, &to.name, &from.name]).env_clear();
+        command.args([service, &db.url(), &to.urls()[0], &from.urls()[1]]).env_clear();
         command.envs([("AWS_REGION", "us-east-1"), ("AWS_ACCESS_KEY_ID", "demo"), ("AWS_SECRET_ACCESS_KEY", "demo")]);
         command.env("AWS_EC2_METADATA_DISABLED", "true");
         command.stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap()

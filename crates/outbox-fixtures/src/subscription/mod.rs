@@ -66,6 +66,32 @@ impl Subscription {
         on_broker!(&*self.broker, publisher(&self.url, &self.name))
     }
 
+    /// Returns the URLs of a publisher and of a subscriber that is replaced within seconds if it crashes.
+    #[must_use]
+    pub fn urls(&self) -> [String; 2] {
+        let Self { broker, url, name } = self;
+        let (address, publisher, subscriber) = match &**broker {
+            "kafka" => (
+                format!("kafka://{}?topic={name}", url.trim_start_matches("kafka://")),
+                String::new(),
+                format!("&group={name}&session_timeout=6s"),
+            ),
+            "nats" => (
+                format!("{url}?"),
+                format!("topic={name}.{{aggregate_type}}.{{event_type}}"),
+                format!("stream={name}&consumer=example&ack_wait=6s"),
+            ),
+            "rabbitmq" => (format!("{url}?"), format!("exchange={name}"), format!("queue={name}&heartbeat=2s")),
+            "redis" => (format!("{url}?stream={name}"), String::new(), "&group=example".to_owned()),
+            _ => (
+                format!("sqs+{}?region={}&endpoint_url={url}", sqs::queue_url(url, name), crate::sqs::REGION),
+                String::new(),
+                "&visibility_timeout=6s".to_owned(),
+            ),
+        };
+        [publisher, subscriber].map(|options| format!("{address}{options}"))
+    }
+
     /// Returns a new subscriber.
     #[must_use]
     pub fn subscriber(&self) -> Box<dyn Subscriber> {

@@ -42,7 +42,7 @@ fn config(url: &str, name: &str) -> SqsConfig {
 }
 
 /// Returns the URL of a queue from [`create`], or a well-formed URL for a missing queue.
-fn queue_url(url: &str, name: &str) -> String {
+pub(super) fn queue_url(url: &str, name: &str) -> String {
     let created = QUEUE_URLS.lock().unwrap().get(name).cloned();
     created.unwrap_or_else(|| format!("{}/000000000000/{name}", url.trim_end_matches('/')))
 }

@@ -40,6 +40,19 @@ impl BrokerKind {
         }
     }
 
+    /// The publisher's URL. The first setting is its address.
+    pub(crate) fn url(self, settings: &[(&str, String)]) -> String {
+        let Some(((_, address), options)) = settings.split_first() else { return "stdout:".to_owned() };
+        let scheme = match self {
+            Self::Sqs => "sqs+",
+            Self::Sns => "sns+",
+            Self::Kafka => "kafka://",
+            _ => "",
+        };
+        let options: Vec<_> = options.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        format!("{scheme}{address}#{}", options.join("&"))
+    }
+
     /// Creates a uniquely named destination. Standard output needs none.
     #[cfg_attr(
         not(any(

@@ -74,8 +74,7 @@ impl Relay {
         launch.reads_stdout = target.broker == BrokerKind::Stdout;
         if custom {
             launch.program = sibling_binary("custom-relay")?;
-            launch.arguments = vec![database.to_owned(), target.broker.name().to_owned()];
-            launch.arguments.extend(target.settings.iter().map(|(_, value)| value.clone()));
+            launch.arguments = vec![database.to_owned(), target.broker.url(&target.settings)];
         }
         Ok(relay)
     }
