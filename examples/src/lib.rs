@@ -6,6 +6,7 @@
 //! | `src/orders.rs` | Business code that writes data and its event in one transaction |
 //! | `src/legacy_outbox.rs` | The same service with a Debezium outbox table, for change data capture |
 //! | `src/bin/custom-relay.rs` | A custom relay binary for any broker |
+//! | `src/bin/journal-relay.rs` | The stock command line with a custom publisher and a transform |
 //! | `src/bin/idempotent-consumer.rs` | A consumer that ignores duplicate deliveries |
 //! | `src/bin/modular-monolith.rs` | In-process event handling without a broker |
 //! | `src/bin/saga.rs` | Two services with typed handlers and a compensating action |

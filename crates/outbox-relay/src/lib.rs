@@ -72,7 +72,7 @@
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`problems`], [`metrics`] |
 //! | React to published, retried and dead-lettered events | [`Observer`] |
 //! | Use a custom store, or publish the backlog and exit | [`Relay`], [`Relay::run_until_idle`] |
-//! | Support another broker | [`outbox_core::Publisher`] |
+//! | Support another broker | [`outbox_core::Publisher`], [`cli::Cli`] |
 //!
 //! The manual is in the repository's `docs` directory. Start with `guides/embedding.md`, and see
 //! `concepts/guarantees.md` for the exact delivery guarantees.

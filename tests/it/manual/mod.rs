@@ -2,6 +2,7 @@
 
 mod backup;
 mod idempotent_consumer;
+mod journal_relay;
 mod modular_monolith;
 mod producers;
 mod saga;

@@ -3,6 +3,7 @@
 //! To add a broker, write its file, list it in [`ALL`] and add a feature of the same name to `Cargo.toml`.
 
 mod aws;
+pub(crate) mod custom;
 mod kafka;
 mod nats;
 mod rabbitmq;
@@ -11,12 +12,14 @@ mod reloading;
 mod sns;
 mod sqs;
 mod stdout;
+mod transforms;
 mod webhook;
 
 use std::sync::Arc;
 
 use outbox_core::Publisher;
 
+pub(crate) use self::transforms::Transforms;
 use crate::FanOut;
 use crate::failure::Failure;
 use crate::settings::table::{Broker, State};
@@ -43,6 +46,7 @@ pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, Fa
     for destination in settings.destinations() {
         let built = match destination.broker.state() {
             State::Enabled { connect, .. } => reloading::connect(destination, connect),
+            State::Custom(factory) => reloading::connect(destination, move |table, _| factory.build(table)),
             // Configuration loading has already rejected this case.
             State::Disabled => Err(Failure::Failed(format!("{} is not compiled in", destination.broker.path()))),
         };

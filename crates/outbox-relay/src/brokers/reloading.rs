@@ -21,10 +21,11 @@ use crate::settings::{DestinationSettings, Table};
 /// default `probe_max`, so a route whose credentials were revoked recovers as quickly as from any other outage.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-type Connect = fn(&Table, &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure>;
-
 /// Builds a publisher that is rebuilt when its credential files change. Must be called within a Tokio runtime.
-pub(super) fn connect(settings: &DestinationSettings, connect: Connect) -> Result<Arc<dyn Publisher>, Failure> {
+pub(super) fn connect(
+    settings: &DestinationSettings,
+    connect: impl Fn(&Table, &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> + Send + 'static,
+) -> Result<Arc<dyn Publisher>, Failure> {
     let build = move |settings: &DestinationSettings| {
         connect(&settings.broker, settings).map(|publisher| Client { publisher, redactor: settings.broker.redactor() })
     };

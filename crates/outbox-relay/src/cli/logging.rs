@@ -7,7 +7,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::brokers;
+use crate::settings::table::Broker;
 use crate::settings::{Log, LogFormat};
 
 /// Crates that follow `log.level`, in addition to each broker's `log_targets`. Drivers log from `warn` only, because
@@ -19,10 +19,10 @@ const OWN_TARGETS: &[&str] = &["outbox_core", "outbox_pg", "outbox_relay"];
 const MUTED_TARGETS: &[&str] = &["sqlx_postgres::options"];
 
 /// Installs the global subscriber. Later calls have no effect.
-pub(crate) fn start(log: Log) {
+pub(crate) fn start(log: Log, brokers: &[Broker]) {
     let drivers = LevelFilter::from_level(log.level.min(Level::WARN));
-    let own = OWN_TARGETS.iter().chain(brokers::ALL.iter().flat_map(|broker| broker.log_targets));
-    let muted = MUTED_TARGETS.iter().chain(brokers::ALL.iter().flat_map(|broker| broker.muted_log_targets));
+    let own = OWN_TARGETS.iter().chain(brokers.iter().flat_map(|broker| broker.log_targets));
+    let muted = MUTED_TARGETS.iter().chain(brokers.iter().flat_map(|broker| broker.muted_log_targets));
     let filter = Targets::new()
         .with_default(drivers)
         .with_targets(own.map(|target| (*target, LevelFilter::from_level(log.level))))

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::server::Server;
 use self::traces::Tracer;
-use crate::brokers;
+use crate::brokers::{self, Transforms};
 use crate::failure::{Failure, with_causes};
 use crate::http::AdminRouter;
 use crate::outboxes::PgOutboxes;
@@ -22,14 +22,14 @@ use crate::settings::{Problem, Settings, Wakeup};
 use crate::{ConfigError, Errors, PgRelay, RunError};
 
 /// Runs until a signal. The database and brokers may be unavailable at startup.
-pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
+pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<(), Failure> {
     let shutdown = signals::shutdown_token()?;
     let server = match settings.admin.listen {
         Some(address) => Some(Server::bind(address, ", or \"off\" for no probes").await?),
         None => None,
     };
     let traces = Tracer::start(settings.traces.as_ref())?;
-    let relay = AnyRelay::build(&settings, &traces)?;
+    let relay = AnyRelay::build(&settings, publishers(&settings, &traces, transforms)?)?;
     let (name, version) = (&settings.name, env!("CARGO_PKG_VERSION"));
     let listen = server.as_ref().map_or_else(|| "off".to_owned(), |server| server.address.to_string());
     let console = server.as_ref().map(Server::console_url);
@@ -86,10 +86,10 @@ enum AnyRelay {
 }
 
 impl AnyRelay {
-    fn build(settings: &Settings, traces: &Tracer) -> Result<Self, Failure> {
-        let Some(many) = &settings.outboxes else { return Ok(Self::One(Box::new(build_relay(settings, traces)?))) };
+    fn build(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<Self, Failure> {
+        let Some(many) = &settings.outboxes else { return Ok(Self::One(Box::new(build_relay(settings, publishers)?))) };
         let mut relay = outboxes::builder(settings, many);
-        for (route, publisher) in settings.routes.iter().zip(publishers(settings, traces)?) {
+        for (route, publisher) in settings.routes.iter().zip(publishers) {
             relay = relay.route(route.config.clone(), publisher);
         }
         Ok(Self::Many(Box::new(relay.build().map_err(invalid)?)))
@@ -106,8 +106,18 @@ impl AnyRelay {
     }
 }
 
-fn publishers(settings: &Settings, traces: &Tracer) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
-    brokers::connect_routes(settings, |publisher, destination| traces.wrap(publisher, destination))
+fn publishers(
+    settings: &Settings,
+    traces: &Tracer,
+    mut transforms: Transforms,
+) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
+    let publishers = brokers::connect_routes(settings, |publisher, destination| traces.wrap(publisher, destination))?;
+    Ok(settings
+        .routes
+        .iter()
+        .zip(publishers)
+        .map(|(route, publisher)| transforms.apply(&route.config.name, publisher))
+        .collect())
 }
 
 fn invalid(errors: Errors<ConfigError>) -> Failure {
@@ -115,7 +125,7 @@ fn invalid(errors: Errors<ConfigError>) -> Failure {
 }
 
 /// Maps the settings onto the library's builder.
-fn build_relay(settings: &Settings, traces: &Tracer) -> Result<PgRelay, Failure> {
+fn build_relay(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<PgRelay, Failure> {
     let missing = || Failure::Config(vec![Problem::new("database.url", "is missing")]);
     let mut relay = PgRelay::builder(settings.database.pg.clone().ok_or_else(missing)?)
         .with_name(&settings.name)
@@ -134,7 +144,7 @@ fn build_relay(settings: &Settings, traces: &Tracer) -> Result<PgRelay, Failure>
     if let Some(capture) = &settings.capture {
         relay = relay.with_capture(capture.clone());
     }
-    for (route, publisher) in settings.routes.iter().zip(publishers(settings, traces)?) {
+    for (route, publisher) in settings.routes.iter().zip(publishers) {
         relay = relay.route(route.config.clone(), publisher).with_destination(&route.config.name, route.destination());
     }
     relay.build().map_err(invalid)

@@ -175,18 +175,24 @@ fn broker(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<Problem>) -> Opt
 
 fn validate(lookup: &Lookup<'_>, scope: Scope, destination: &DestinationSettings, problems: &mut Vec<Problem>) {
     let table = &destination.broker;
-    if table.entry().is_line_stream && destination.format != Format::Plain {
+    let is_custom = matches!(table.state(), State::Custom(_));
+    if (table.entry().is_line_stream || is_custom) && destination.format != Format::Plain {
         let problem = lookup.problem(&scope.path("format"), format!("{} supports only `plain`", table.name()));
         problems.push(problem.remedy(if scope.destination.is_some() { "set it to `plain`" } else { "leave it out" }));
     }
-    if let State::Enabled { check, connect, .. } = table.state() {
-        for (name, problem) in check(table, destination) {
-            problems.push(lookup.problem(&scope.path(&format!("{}.{name}", table.name())), problem));
+    let validated = match table.state() {
+        State::Enabled { check, connect, .. } => {
+            for (name, problem) in check(table, destination) {
+                problems.push(lookup.problem(&scope.path(&format!("{}.{name}", table.name())), problem));
+            }
+            // Building the publisher validates its configuration without connecting.
+            connect(table, destination).map(drop)
         }
-        // Building the publisher validates its configuration without connecting. Ignore failures other than
-        // configuration errors, because startup builds the publisher again and reports them.
-        if let Err(Failure::Config(own)) = connect(table, destination) {
-            problems.extend(own.into_iter().map(|problem| lookup.with_origin(problem)));
-        }
+        State::Custom(factory) => factory.validate(table),
+        State::Disabled => Ok(()),
+    };
+    // Ignore failures other than configuration errors, because startup builds the publisher again and reports them.
+    if let Err(Failure::Config(own)) = validated {
+        problems.extend(own.into_iter().map(|problem| lookup.with_origin(problem)));
     }
 }

@@ -55,6 +55,8 @@ pub(crate) enum Kind {
     CommaSeparated,
     /// A program and its arguments, which are never shown. As a variable or flag: a JSON array.
     Command,
+    /// Any TOML value, which a custom publisher's config type validates. As a variable or flag: text or JSON.
+    Any,
 }
 
 /// The field of [`RouteConfig`] that a key sets. The key's default is read from that field instead of being repeated.
@@ -138,7 +140,7 @@ impl Key {
     /// Parses a value. The error never quotes a secret.
     pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
         match self.kind {
-            Kind::Text | Kind::Secret | Kind::Path | Kind::Tables => Ok(Value::Text(text.to_owned())),
+            Kind::Text | Kind::Secret | Kind::Path | Kind::Tables | Kind::Any => Ok(Value::Text(text.to_owned())),
             Kind::Switch => {
                 text.parse().map(Value::Switch).map_err(|_| format!("`{text}` is neither `true` nor `false`"))
             }

@@ -240,6 +240,10 @@ impl Layers {
                 value if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::Tables)) => {
                     Raw::Bare(json(value).to_string())
                 }
+                value if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::Any)) => {
+                    let json = json(value);
+                    Raw::Bare(json.as_str().map_or_else(|| json.to_string(), str::to_owned))
+                }
                 DeValue::Table(below)
                     if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::SecretTable)) =>
                 {
@@ -295,8 +299,7 @@ impl Layers {
     }
 }
 
-/// Converts nested TOML tables to JSON. Only strings, booleans and decimal integers are valid in them, so any other
-/// scalar becomes a float, which validation then rejects.
+/// Converts a TOML value to JSON. A number that JSON cannot hold becomes text.
 fn json(value: &DeValue<'_>) -> serde_json::Value {
     match value {
         DeValue::String(text) => text.as_ref().into(),
@@ -305,11 +308,14 @@ fn json(value: &DeValue<'_>) -> serde_json::Value {
         DeValue::Table(table) => {
             table.iter().map(|(key, item)| (key.get_ref().to_string(), json(item.get_ref()))).collect()
         }
-        other => {
-            let decimal = other.as_integer().filter(|number| number.radix() == 10);
-            let integer = decimal.and_then(|number| number.as_str().parse::<i64>().ok());
-            integer.map_or_else(|| 0.0_f64.into(), serde_json::Value::from)
+        DeValue::Integer(number) => {
+            i64::from_str_radix(number.as_str(), number.radix()).map_or_else(|_| number.as_str().into(), Into::into)
         }
+        DeValue::Float(number) => {
+            let finite = number.as_str().parse().ok().and_then(serde_json::Number::from_f64);
+            finite.map_or_else(|| number.as_str().into(), Into::into)
+        }
+        DeValue::Datetime(time) => time.to_string().into(),
     }
 }
 
@@ -349,7 +355,7 @@ fn misplaced(registry: &Registry, path: &Path, origin: &Origin) -> Option<Proble
 }
 
 /// Whether `route.<name>` is anything but a broker table.
-fn is_route_key(registry: &Registry, name: &str) -> bool {
+pub(super) fn is_route_key(registry: &Registry, name: &str) -> bool {
     let own = format!("route.{name}");
     matches!(name, "match" | "destination") || registry.find(&own).is_some() || reserved_key(&own).is_some()
 }

@@ -203,6 +203,11 @@ impl DestinationSettings {
     }
 }
 
+/// Whether `[route.<name>]` would collide with a route's own keys.
+pub(crate) fn is_route_key(name: &str) -> bool {
+    layers::is_route_key(&Registry::new(&[], &[]), name)
+}
+
 /// Loads and validates the configuration against the given publisher registry.
 ///
 /// # Errors

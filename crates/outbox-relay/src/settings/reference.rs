@@ -83,7 +83,7 @@ fn page() -> String {
 
 fn kind(key: &Key) -> String {
     match key.kind {
-        Kind::Text => "text".to_owned(),
+        Kind::Text | Kind::Any => "text".to_owned(),
         Kind::SecretUrl => "URL, secret".to_owned(),
         Kind::Secret => "text, secret".to_owned(),
         Kind::Switch => "`true` or `false`".to_owned(),

@@ -17,7 +17,7 @@ pub(crate) struct Registry {
 
 /// The names of the brokers whose feature is enabled.
 pub(crate) fn compiled_in(brokers: &[Broker]) -> Vec<&'static str> {
-    brokers.iter().filter(|broker| matches!(broker.state, State::Enabled { .. })).map(|broker| broker.name).collect()
+    brokers.iter().filter(|broker| !matches!(broker.state, State::Disabled)).map(|broker| broker.name).collect()
 }
 
 /// Every key, with broker keys last.

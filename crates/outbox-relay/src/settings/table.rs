@@ -17,7 +17,7 @@ use super::{DestinationSettings, Problem, Value, secret_file};
 use crate::failure::{Failure, with_causes};
 
 /// An entry of the publisher registry: everything that the binary needs to know about one broker.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Broker {
     /// The name of both its `[route.<name>]` table and its Cargo feature.
     pub(crate) name: &'static str,
@@ -51,6 +51,14 @@ pub(crate) type BuildResult = Result<Arc<dyn Publisher>, Failure>;
 /// Warnings about a destination, or the reason why it is unusable.
 pub(crate) type Diagnostics = Pin<Box<dyn Future<Output = Result<Vec<String>, PublishError>> + Send>>;
 
+/// Builds a publisher that a custom binary has registered.
+pub(crate) trait Factory: fmt::Debug + Sync {
+    /// Validates the table without building the publisher, which only `run` and `check` do.
+    fn validate(&self, table: &Table) -> Result<(), Failure>;
+
+    fn build(&self, table: &Table) -> BuildResult;
+}
+
 /// Whether the broker is compiled in.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum State {
@@ -62,6 +70,7 @@ pub(crate) enum State {
         /// Additional checks for `check --connect`.
         examine: Option<fn(&Table, &DestinationSettings) -> Diagnostics>,
     },
+    Custom(&'static dyn Factory),
     /// The binary was built without the broker's feature.
     #[allow(dead_code, reason = "unused if all brokers are compiled in")]
     Disabled,

@@ -5,13 +5,14 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use super::output::{Output, print};
-use crate::brokers;
+use crate::brokers::custom;
 use crate::failure::Failure;
 use crate::settings::compiled_in;
+use crate::settings::table::{Broker, State};
 
-pub(super) fn init(broker: &str, path: Option<&Path>, output: Output) -> Result<(), Failure> {
+pub(super) fn init(brokers: &[Broker], broker: &str, path: Option<&Path>, output: Output) -> Result<(), Failure> {
     let path = path.unwrap_or(Path::new("outbox.toml"));
-    create(path, &render(broker, &compiled_in(brokers::ALL))?).map_err(|error| {
+    create(path, &render(brokers, broker, &compiled_in(brokers))?).map_err(|error| {
         Failure::Failed(match error.kind() {
             io::ErrorKind::AlreadyExists => format!("{path:?} already exists; choose another file with --config"),
             _ => format!("cannot create {path:?}: {error}"),
@@ -21,14 +22,15 @@ pub(super) fn init(broker: &str, path: Option<&Path>, output: Output) -> Result<
     print(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": broker }))
 }
 
-fn render(broker: &str, available: &[&str]) -> Result<String, Failure> {
-    let Some(entry) = brokers::ALL.iter().find(|entry| entry.name == broker) else {
+fn render(brokers: &[Broker], broker: &str, available: &[&str]) -> Result<String, Failure> {
+    let Some(entry) = brokers.iter().find(|entry| entry.name == broker) else {
         return Err(Failure::Usage(format!("unknown broker {broker:?}; available: {}", available.join(", "))));
     };
     if !available.contains(&broker) {
         return Err(Failure::Usage(format!("this binary lacks {broker}; reinstall it with --features cli,{broker}")));
     }
-    Ok(format!("{}{}", include_str!("header.toml"), (entry.init_template)()))
+    let table = if let State::Custom(_) = entry.state { custom::template(entry) } else { (entry.init_template)() };
+    Ok(format!("{}{table}", include_str!("header.toml")))
 }
 
 /// Creates a file that only its owner can read, since it may hold credentials.
@@ -44,12 +46,15 @@ fn create(path: &Path, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::brokers::ALL;
 
     #[test]
     fn every_broker_has_a_config_template_that_is_available_only_with_its_cargo_feature() {
-        for name in brokers::ALL.iter().map(|broker| broker.name) {
-            assert!(render(name, &[name]).unwrap().contains(&format!("[route.{name}]")));
-            assert!(matches!(render(name, &[]), Err(Failure::Usage(text)) if text.ends_with(&format!("cli,{name}"))));
+        for name in ALL.iter().map(|broker| broker.name) {
+            assert!(render(ALL, name, &[name]).unwrap().contains(&format!("[route.{name}]")));
+            assert!(
+                matches!(render(ALL, name, &[]), Err(Failure::Usage(text)) if text.ends_with(&format!("cli,{name}")))
+            );
         }
     }
 }

@@ -1,0 +1,89 @@
+//! A relay binary with every stock command, a publisher of its own and a transform. Its configuration:
+//!
+//! ```toml
+//! [[route]]
+//! name = "orders"
+//! [route.journal]
+//! path = "orders.journal"
+//! ```
+
+use std::borrow::Cow;
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use outbox_core::{
+    Capabilities, Envelope, ErrorKind, Headers, Payload, PublishError, PublishReport, Publisher, Receipt,
+};
+use outbox_relay::HandlerError;
+use outbox_relay::cli::Cli;
+
+fn main() -> ExitCode {
+    Cli::new().publisher("journal", Journal::new).transform("orders", add_region).run()
+}
+
+fn add_region(_: &Envelope, _: &mut Payload, headers: &mut Headers) -> Result<(), HandlerError> {
+    headers.insert("region".to_owned(), "eu".to_owned());
+    Ok(())
+}
+
+#[derive(serde::Deserialize)]
+struct JournalConfig {
+    path: PathBuf,
+}
+
+/// Appends a line for each event to an existing file.
+#[derive(Debug)]
+struct Journal {
+    path: PathBuf,
+    is_closed: AtomicBool,
+}
+
+impl Journal {
+    fn new(config: JournalConfig) -> io::Result<Self> {
+        Ok(Self { path: std::path::absolute(config.path)?, is_closed: AtomicBool::new(false) })
+    }
+
+    async fn append(&self, lines: String) -> Result<(), PublishError> {
+        if self.is_closed.load(Relaxed) {
+            return Err(PublishError::new(ErrorKind::Unavailable, "the journal is closed"));
+        }
+        let path = self.path.clone();
+        let unconfirmed = || PublishError::new(ErrorKind::Unconfirmed, "cannot write the journal");
+        let write = move || {
+            let unavailable =
+                |error| PublishError::new(ErrorKind::Unavailable, "cannot open the journal").with_source(error);
+            let mut file = std::fs::File::options().append(true).open(path).map_err(unavailable)?;
+            file.write_all(lines.as_bytes())
+                .and_then(|()| file.sync_data())
+                .map_err(|error| unconfirmed().with_source(error))
+        };
+        tokio::task::spawn_blocking(write).await.map_err(|error| unconfirmed().with_source(error))?
+    }
+}
+
+#[async_trait::async_trait]
+impl Publisher for Journal {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::CAUTIOUS
+    }
+
+    fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
+        self.path.to_string_lossy()
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        let line = |event: &Envelope| format!("{} {:?} {:?}\n", event.event_id, event.headers, event.payload.data());
+        let outcome = self.append(events.iter().map(line).collect()).await.map(|()| Receipt::confirmed());
+        events.iter().map(|_| outcome.clone()).collect()
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        self.append(String::new()).await
+    }
+
+    async fn close(&self) {
+        self.is_closed.store(true, Relaxed);
+    }
+}
