@@ -60,6 +60,7 @@ pub(crate) struct OwnershipSql {
     count_members: Arc<str>,
     take: Arc<str>,
     renew: Arc<str>,
+    standing: Arc<str>,
     give_back: Arc<str>,
     release: Arc<str>,
     forget_deaths: Arc<str>,
@@ -81,6 +82,7 @@ impl OwnershipSql {
             count_members: schema.sql(include_str!("sql/count_members.sql")),
             take: schema.sql(include_str!("sql/take_buckets.sql")),
             renew: schema.sql(include_str!("sql/renew.sql")),
+            standing: schema.sql(include_str!("sql/standing.sql")),
             give_back: schema.sql(include_str!("sql/give_back.sql")),
             release: schema.sql(include_str!("sql/release.sql")),
             forget_deaths: schema.sql(include_str!("sql/forget_deaths.sql")),
@@ -320,30 +322,38 @@ pub(super) async fn renew(
         {
             condition = marker.added_to(&condition);
         }
-        // Each field is inserted at the start of the JSON object. The destination is added last, because `renew.sql`
-        // expects it to be the first field.
+        // Each field is inserted at the start of the JSON object. The destination is added last, because
+        // `standing.sql` expects it to be the first field.
         if let Some(destination) = destination {
             condition = destination.added_to(&condition);
         }
-        let standing: Option<(i64, i64, Option<i64>, i64, bool, bool)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
+        let renewed: Option<(bool, bool)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
             .persistent(false)
             .bind(ownership.owner)
             .bind(ownership.lease.as_secs_f64())
-            .bind(bucket_numbers(ownership))
             .bind(condition)
-            .bind(destination.map(|destination| &destination.digest))
             .fetch_optional(session.connection())
             .await?;
-        session.commit().await?;
-        let standing = standing.map(|(relays, sharing, before, free, differs, paused)| {
-            pauses.set(ownership.route(), paused);
-            if let Some(destination) = destination {
-                destination.report_mismatch(ownership.route(), differs);
-            }
+        let Some((is_shared, paused)) = renewed else { return session.commit().await.map(|()| Renewal::Lost) };
+        // A route's only owner has nothing to rebalance, and planning that query costs more than the renewal.
+        let (mut standing, mut differs) = (Standing { relays: 1, share: Buckets::COUNT, free: 0 }, false);
+        if is_shared || ownership.tokens.len() < Buckets::COUNT {
+            let query = sqlx::query_as(AssertSqlSafe(&*sql.standing))
+                .persistent(false)
+                .bind(ownership.owner)
+                .bind(bucket_numbers(ownership))
+                .bind(destination.map(|destination| &destination.digest));
+            let (relays, sharing, before, free, has_other): (i64, i64, Option<i64>, i64, bool) =
+                query.fetch_one(session.connection()).await?;
             let share = fair_share(count(sharing), before.map(count), ownership.tokens.len());
-            Standing { relays: count(relays), share, free: count(free) }
-        });
-        Ok(standing.map_or(Renewal::Lost, Renewal::Held))
+            (standing, differs) = (Standing { relays: count(relays), share, free: count(free) }, has_other);
+        }
+        session.commit().await?;
+        pauses.set(ownership.route(), paused);
+        if let Some(destination) = destination {
+            destination.report_mismatch(ownership.route(), differs);
+        }
+        Ok(Renewal::Held(standing))
     };
     sessions.within("renewing the lease", deadline, renewal).await
 }

@@ -3,7 +3,7 @@
 -- "key/server start time/background PIDs", and the suspects, each as "ID/renewal time". A suspect is a relay whose lock
 -- is missing although its marker was written since the server last started. The PIDs are needed because recovery from a
 -- backend crash keeps the start time but replaces all background processes. The marker is matched as text, for the
--- reason given in renew.sql.
+-- reason given in standing.sql.
 -- Index: none (one row per relay and route). Locks: AccessShareLock.
 WITH held AS MATERIALIZED (
   SELECT objid::text AS key
