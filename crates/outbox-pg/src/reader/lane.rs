@@ -42,8 +42,9 @@ const LOW_RATE_EVENTS: usize = 50;
 const QUICK_EVENTS: usize = 64;
 const QUICK_BYTES: usize = 4 * 1024 * 1024;
 
-/// While the watermark is behind the sequence, a read is sampled at least this often.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// While the watermark is at least this many IDs behind the sequence, a read is sampled at least this often. With the
+/// short interval alone, every event of a quiet outbox would pay for a sample.
+const SAMPLE_INTERVALS: [(i64, Duration); 2] = [(32, Duration::from_secs(5)), (1, Duration::from_secs(60))];
 
 /// The maximum number of rows in one page of a full sweep.
 const SWEEP_PAGE: i64 = 10_000;
@@ -175,8 +176,9 @@ impl PgLane {
 
     /// Returns the bounds of the next read if it can be a quick one.
     fn quick_bounds(&self) -> Option<QuickBounds> {
-        let is_behind = self.cursor.watermark().final_through() < self.epoch.sequence();
-        let is_sample_due = is_behind && self.sampled_at.elapsed() >= SAMPLE_INTERVAL;
+        let behind = self.epoch.sequence().saturating_sub(self.cursor.watermark().final_through());
+        let is_sample_due =
+            SAMPLE_INTERVALS.iter().any(|(ids, interval)| behind >= *ids && self.sampled_at.elapsed() >= *interval);
         (self.is_low_rate && !self.read_limit.is_slow() && !is_sample_due).then(|| self.cursor.quick_bounds())?
     }
 
