@@ -21,6 +21,7 @@ fn unit(family: &Family) -> &'static str {
         _ if name.ends_with("_bytes") => "bytes",
         "outbox_capture_halted" | "outbox_wal_slot_active" | "outbox_route_paused" => "0, 1",
         _ if name.ends_with("_transactions") => "transactions",
+        "outbox_problems" => "problems",
         "outbox_breaker_state" => "0, 1, 2",
         "outbox_events_pending_estimated" | "outbox_listener_up" | "outbox_config_standby" => "0, 1",
         _ if name.ends_with("_rows") => "rows",
