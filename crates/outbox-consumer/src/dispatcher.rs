@@ -20,7 +20,7 @@ use tracing::Instrument as _;
 
 use crate::admission::Admission;
 use crate::context::Context;
-use crate::failure::{classify, is_conflict, outage, unavailable};
+use crate::failure::{classify, incomplete, is_conflict, outage, unavailable};
 use crate::handler::{Erased, Handlers};
 
 /// How often a transaction is repeated after a conflict before that uses an attempt.
@@ -97,7 +97,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             Err(_) => return failed(format!("the handler did not return within {:?}", self.timeout)),
         }
         // This statement also fails if the handler ignored an SQL error, after which COMMIT would silently roll back.
-        if !queue.complete(&mut cx.tx, event).await? {
+        if !queue.complete(&mut cx.tx, event).await.map_err(incomplete)? {
             return Ok(Receipt::duplicate());
         }
         // If the response is lost, the retry finds that the event is gone.

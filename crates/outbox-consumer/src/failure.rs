@@ -13,6 +13,8 @@ const OUTAGE_STATES: [&str; 5] = ["0800", "53100", "53300", "57P", "25006"];
 /// A serialization failure and a deadlock.
 const CONFLICT_STATES: [&str; 2] = ["40001", "40P01"];
 
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
 fn causes(error: &HandlerError) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(Some(&**error as &(dyn Error + 'static)), |&error| error.source())
 }
@@ -47,6 +49,17 @@ pub(crate) fn classify(error: HandlerError) -> PublishError {
         if text.contains(&cause) { text } else { format!("{text}: {cause}") }
     });
     PublishError::new(ErrorKind::Failed, detail)
+}
+
+/// Converts a failure to remove a handled event from the local queue. A missing privilege is the event's fault only if
+/// other events succeed, as when its handler has changed the role.
+pub(crate) fn incomplete(error: sqlx::Error) -> HandlerError {
+    if !has_state(&error, &[INSUFFICIENT_PRIVILEGE]) {
+        return error.into();
+    }
+    PublishError::new(ErrorKind::Failed, format!("cannot remove the event from the local queue: {error}"))
+        .ambiguous()
+        .into()
 }
 
 pub(crate) fn unavailable(error: impl Display) -> PublishError {
