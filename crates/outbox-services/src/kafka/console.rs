@@ -1,4 +1,8 @@
-//! Reads records with Kafka's console consumer, which is independent of the Rust client under test.
+//! Runs Kafka's command-line clients, which are independent of the Rust client under test.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use super::{find, record_count};
 use crate::java::{self, Profile};
@@ -25,4 +29,19 @@ pub fn console_consumer(address: &str, topic: &str) -> Result<Vec<String>> {
         return Err(ServiceError::new(format!("the console consumer read {} of {count} records: {log}", lines.len())));
     }
     Ok(lines)
+}
+
+/// Builds a command that writes `rate` numbered records per second with the Java client's default settings, until it is
+/// killed. It runs in `dir`, and prints a line of JSON at startup and for each record's outcome.
+///
+/// # Errors
+/// Fails if Kafka is not installed or `dir` is not writable.
+pub fn verifiable_producer(brokers: &str, topic: &str, rate: u32, dir: &Path) -> Result<Command> {
+    // The tool disables retries, and with them idempotence. Restore the client's default.
+    fs::write(dir.join("producer.properties"), format!("retries={}\n", i32::MAX))
+        .map_err(|error| ServiceError::with_context("can't write the producer's configuration", error))?;
+    let mut command = java::command(&find()?, dir, &Profile::FastStart, "org.apache.kafka.tools.VerifiableProducer");
+    command.args(["--bootstrap-server", brokers, "--topic", topic, "--throughput", &rate.to_string()]);
+    command.args(["--command-config", "producer.properties"]);
+    Ok(command)
 }

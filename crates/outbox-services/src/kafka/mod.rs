@@ -16,7 +16,7 @@ pub use admin::{Partition, create_topic, describe_topic, record_count};
 pub use binaries::{HOME_VARIABLE, OLDEST_VERSION, VERSION, find};
 pub use broker::Kafka;
 pub use config::Options;
-pub use console::console_consumer;
+pub use console::{console_consumer, verifiable_producer};
 pub use security::Security;
 pub use shared::{shared, shared_or_skip};
 
