@@ -105,6 +105,9 @@ pub struct NatsConfig {
     /// Maximum unacknowledged events across all calls, 1 to 65536. A low value limits throughput; a high value causes
     /// timeouts on a slow stream. Default [`DEFAULT_MAX_IN_FLIGHT`].
     pub max_in_flight: usize,
+    /// Whether to send several events of an aggregate at once to streams with `allow_batched`. If `false`, each
+    /// aggregate delivers one event per round trip. Default `true`.
+    pub ordered_batches: bool,
 }
 
 impl Default for NatsConfig {
@@ -130,6 +133,7 @@ impl Default for NatsConfig {
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             max_in_flight: DEFAULT_MAX_IN_FLIGHT,
+            ordered_batches: true,
         }
     }
 }
@@ -145,6 +149,7 @@ impl fmt::Debug for NatsConfig {
             .field("connect_timeout", &self.connect_timeout)
             .field("max_message_bytes", &self.max_message_bytes)
             .field("max_in_flight", &self.max_in_flight)
+            .field("ordered_batches", &self.ordered_batches)
             .finish_non_exhaustive()
     }
 }
@@ -274,6 +279,13 @@ impl NatsConfig {
     #[must_use]
     pub const fn with_max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
+        self
+    }
+
+    /// Enables or disables [ordered batches](Self::ordered_batches).
+    #[must_use]
+    pub const fn with_ordered_batches(mut self, enabled: bool) -> Self {
+        self.ordered_batches = enabled;
         self
     }
 

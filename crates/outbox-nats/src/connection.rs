@@ -4,6 +4,7 @@
 //! they fail, the client closes and the next call opens a new session. This reloads credentials and certificates,
 //! exposes the cause of the failure, and prevents messages buffered for a dead connection from being sent hours later.
 
+mod elections;
 mod monitor;
 mod pending;
 mod session;

@@ -17,7 +17,7 @@ pub(crate) enum Fault<'a> {
     TimedOut,
     /// The message was sent, but the connection was lost before the acknowledgement.
     Lost,
-    /// No stream captures the subject.
+    /// No stream captures the subject, or its stream has no leader.
     NoStream,
     /// JetStream rejected the message with this error.
     JetStream(&'a ApiError),

@@ -5,6 +5,7 @@
 
 mod aggregates;
 mod streams;
+mod unacknowledged;
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -16,6 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::aggregates::BatchableAggregates;
 use self::streams::{BatchStreams, SubjectSupport};
+use self::unacknowledged::UnacknowledgedEvents;
 use crate::batch::{BatchResult, Progress, Support};
 use crate::config::NatsConfig;
 use crate::connection::{Expected, Reply, Session};
@@ -28,6 +30,7 @@ use crate::transmit::{SendResult, Transmitter};
 pub(crate) struct BatchState {
     batch_streams: BatchStreams,
     aggregates: BatchableAggregates,
+    unacknowledged: UnacknowledgedEvents,
 }
 
 impl BatchState {
@@ -35,6 +38,7 @@ impl BatchState {
     pub(crate) fn can_batch<'a>(&self, event: &Envelope, subject: impl FnOnce() -> Cow<'a, str>) -> bool {
         !self.batch_streams.are_unsupported()
             && self.aggregates.contains(event)
+            && !self.unacknowledged.contains(event)
             && self.batch_streams.get(&subject()) != SubjectSupport::Unsupported
     }
 
@@ -46,6 +50,8 @@ impl BatchState {
     /// Makes an aggregate eligible for batching if the stream stored all of its events in this call and reported none
     /// as a duplicate.
     pub(crate) fn after_send(&self, events: &[Envelope], results: &[(usize, SendResult)]) {
+        let acknowledged = results.iter().filter(|(_, result)| matches!(result, SendResult::Completed(Ok(_))));
+        self.unacknowledged.remove(acknowledged.map(|(index, _)| &events[*index]));
         if !self.batch_streams.are_unsupported() {
             let events_where = |is_new: bool| {
                 let matching = results.iter().filter(move |(_, result)| {
@@ -89,13 +95,13 @@ pub(crate) struct OrderedCall<'a> {
 
 impl OrderedCall<'_> {
     pub(crate) async fn run(self) -> PublishReport {
-        let Self { transmitter, state, session, events, send_by, .. } = self;
+        let Self { transmitter, state, session, events, .. } = self;
         let mut report = PublishReport::unfilled(events.len());
         let Plan { ordinary, batches, trials } = self.plan(&mut report);
         state.before_send(events);
+        state.unacknowledged.insert(batches.values().flatten().map(|item| &events[item.index]));
         let batches = batches.into_values().chain(trials).map(|items| self.publish_batch(items));
-        let (mut results, batched) =
-            join(transmitter.publish_each(session, ordinary, send_by), join_all(batches)).await;
+        let (mut results, batched) = join(self.publish_each(ordinary), join_all(batches)).await;
         results.extend(batched.into_iter().flatten());
         state.after_send(events, &results);
         transmitter.report(session, results, &mut report).await;
@@ -120,7 +126,10 @@ impl OrderedCall<'_> {
                     continue;
                 }
             };
-            let can_batch = session.receives_batch_replies() && message.bytes() <= session.max_payload();
+            let can_batch = config.ordered_batches
+                && !state.unacknowledged.contains(event)
+                && session.receives_batch_replies()
+                && message.bytes() <= session.max_payload();
             let support =
                 if can_batch { state.batch_streams.get(&message.subject) } else { SubjectSupport::Unsupported };
             let has_room = |stream| plan.batches.get(stream).map_or(0, Vec::len) < config.max_in_flight;
@@ -140,6 +149,11 @@ impl OrderedCall<'_> {
             }
         }
         plan
+    }
+
+    async fn publish_each(self, messages: Vec<(usize, Message)>) -> Vec<(usize, SendResult)> {
+        let encode = |index: usize| self.encoder.encode(&self.events[index]);
+        self.transmitter.publish_each(self.session, messages, &encode, self.send_by).await
     }
 
     async fn publish_batch(self, mut items: Vec<Item>) -> Vec<(usize, SendResult)> {
@@ -171,7 +185,7 @@ impl OrderedCall<'_> {
             };
             results.push((index, outcome));
         }
-        results.extend(transmitter.publish_each(session, resend, send_by).await);
+        results.extend(self.publish_each(resend).await);
         results
     }
 

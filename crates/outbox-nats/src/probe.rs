@@ -1,5 +1,7 @@
 //! The health check and stream lookups, which query the JetStream API without publishing an event.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outbox_core::PublishError;
 use serde::Deserialize;
@@ -16,6 +18,9 @@ use crate::topic::subject_filter;
 const STREAM_NAMES: &str = "$JS.API.STREAM.NAMES";
 /// The API subject that returns the account's JetStream information.
 const ACCOUNT_INFO: &str = "$JS.API.INFO";
+/// How long to wait for that information. It only shows that the server responds, and the relay publishes nothing after
+/// a failover until the check has passed.
+const ACCOUNT_INFO_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -36,18 +41,18 @@ struct StreamNames {
 /// user lacks permission to receive replies.
 pub(crate) async fn probe(session: &Session, subject: Option<&str>, config: &NatsConfig) -> Result<(), PublishError> {
     let deadline = Instant::now() + config.connect_timeout;
-    let halfway = Instant::now() + config.connect_timeout / 2;
-    let api_call = match subject {
+    let half = config.connect_timeout / 2;
+    let (api, body, wait) = match subject {
         // Serialize as JSON, because a subject may contain quotation marks or backslashes.
-        Some(subject) => (STREAM_NAMES, serde_json::json!({ "subject": subject }).to_string()),
-        None => (ACCOUNT_INFO, String::new()),
+        Some(subject) => (STREAM_NAMES, serde_json::json!({ "subject": subject }).to_string(), half),
+        None => (ACCOUNT_INFO, String::new(), half.min(ACCOUNT_INFO_TIMEOUT)),
     };
-    match request(session, api_call.0, Bytes::from(api_call.1), halfway).await? {
+    match request(session, api, Bytes::from(body), Instant::now() + wait).await? {
         Some(reply) => check_stream_names(reply, subject, session, config),
         // The JetStream API does not respond during a leader election, although streams may be healthy. Send a message
         // to the session's own inbox to find out whether the connection still works.
         None => match echo(session, deadline).await? {
-            Some(_) => Ok(()),
+            Some(reply) => check_stream_names(reply, None, session, config),
             None => {
                 session.abandon();
                 let waited = config.connect_timeout;
@@ -130,7 +135,7 @@ async fn echo(session: &Session, deadline: Instant) -> Result<Option<Reply>, Pub
 }
 
 /// Returns the error text, including the fix, for a subject that no stream captures.
-pub(crate) fn no_stream(subject: &str) -> String {
+fn no_stream(subject: &str) -> String {
     format!("no stream captures the subject `{subject}`; add it to the subjects of a stream")
 }
 
@@ -155,7 +160,7 @@ fn check_stream_names(
     let payload = match reply {
         Reply::Raw { payload, .. } => payload,
         Reply::RepliesDenied(_) => return Err(connection_error(Fault::RepliesDenied, session)),
-        Reply::PublishDenied(_) | Reply::Event(_) | Reply::Batch(_) => return Ok(()),
+        Reply::PublishDenied(_) | Reply::Event(_) | Reply::Batch(_) | Reply::LeaderChanged => return Ok(()),
     };
     let names = serde_json::from_slice::<StreamNames>(&payload).unwrap_or_default();
     let (Some(subject), None, Some(_)) = (subject, names.error, names.total) else { return Ok(()) };
@@ -191,6 +196,9 @@ pub(crate) async fn discarding_streams(session: &Session, config: &NatsConfig) -
 
 /// Lists the streams that capture any of the template's subjects and do not accept batches.
 pub(crate) async fn unbatched_streams(session: &Session, config: &NatsConfig) -> Result<Vec<String>, PublishError> {
+    if !config.ordered_batches {
+        return Ok(Vec::new());
+    }
     streams_where(session, config, |stream| stream["config"]["allow_batched"] != true).await
 }
 

@@ -74,7 +74,7 @@ impl NatsPublisher {
     }
 
     /// Lists the streams that may receive this publisher's events and lack `allow_batched`, which limits each aggregate
-    /// to one event per round trip. Empty if the user lacks permission to list streams.
+    /// to one event per round trip. Empty if `ordered_batches` is off or the user lacks permission to list streams.
     ///
     /// # Errors
     /// Returns the same errors as [`Publisher::check`].
@@ -137,14 +137,15 @@ impl Publisher for NatsPublisher {
         };
         let send_by = Instant::now() + self.config.confirm_timeout;
         self.batch_state.before_send(events);
-        let results = self.transmitter.publish_each(&session, messages, send_by).await;
+        let encode = |index: usize| self.encoder.encode(&events[index]);
+        let results = self.transmitter.publish_each(&session, messages, &encode, send_by).await;
         self.batch_state.after_send(events, &results);
         self.transmitter.report(&session, results, &mut report).await;
         report
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.batch_state.can_batch(event, || self.topic(event))
+        self.config.ordered_batches && self.batch_state.can_batch(event, || self.topic(event))
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {

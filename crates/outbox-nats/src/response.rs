@@ -10,10 +10,11 @@ pub(crate) const NO_RESPONDERS: u16 = 503;
 pub(crate) enum Response {
     /// A stream has stored the message. `duplicate` is set if it had already seen the ID within its duplicate window.
     Stored {
+        stream: String,
         duplicate: bool,
     },
     Error(ApiError),
-    /// No stream captures the subject.
+    /// No stream captures the subject, or its stream has no leader.
     NoStream,
 }
 
@@ -51,7 +52,8 @@ pub(crate) fn parse(status: Option<u16>, payload: &[u8]) -> Option<Response> {
         // JetStream always sets `err_code`. An error without one comes from another service that uses the same format.
         Some(api_error) if api_error.err_code == 0 => None,
         Some(api_error) => Some(Response::Error(api_error)),
-        None => (!ack.stream.is_empty() && ack.seq > 0).then_some(Response::Stored { duplicate: ack.duplicate }),
+        None => (!ack.stream.is_empty() && ack.seq > 0)
+            .then_some(Response::Stored { stream: ack.stream, duplicate: ack.duplicate }),
     }
 }
 
@@ -63,7 +65,7 @@ mod tests {
     fn parser_accepts_jetstream_acks_and_errors_but_not_replies_from_other_services() {
         let check =
             |status, payload: &str, expected| assert_eq!(parse(status, payload.as_bytes()), expected, "{payload}");
-        let stored = |duplicate| Some(Response::Stored { duplicate });
+        let stored = |duplicate| Some(Response::Stored { stream: "ORDERS".to_owned(), duplicate });
         check(None, r#"{"stream":"ORDERS","seq":5}"#, stored(false));
         check(None, r#"{"stream":"ORDERS","domain":"hub","seq":5,"duplicate":true}"#, stored(true));
         let api_error = ApiError { code: 503, err_code: 10077, description: "maximum messages exceeded".to_owned() };

@@ -14,7 +14,7 @@ use crate::config::NatsConfig;
 use crate::connection::{Expected, Reply, Session};
 use crate::encode::Message;
 use crate::error::{Fault, classify, closed, rejected};
-use crate::probe::{self, Diagnosis, no_stream};
+use crate::probe::{self, Diagnosis};
 use crate::response::Response;
 
 /// Timeout for the stream lookup that diagnoses missing acknowledgements. It adds to the duration of a publish with
@@ -30,6 +30,8 @@ pub(crate) enum SendResult {
     Completed(Outcome),
     /// The message was sent and the connection is up, but no acknowledgement arrived in time.
     TimedOut(Message),
+    /// The message was sent, but a leader change may have lost it or its acknowledgement.
+    Interrupted(Message),
 }
 
 /// Sends the messages of all concurrent publish calls on one publisher, with at most `max_in_flight` unacknowledged.
@@ -82,13 +84,26 @@ impl Transmitter {
     }
 
     /// Sends the messages in order, without the batch protocol, and waits for their acknowledgements.
+    ///
+    /// Sending consumes a message, so `encode` recreates the one at an index to resend it after a leader change.
     pub(crate) async fn publish_each(
         &self,
         session: &Session,
         messages: Vec<(usize, Message)>,
+        encode: &(dyn Fn(usize) -> Result<Message, PublishError> + Sync),
         send_by: Instant,
     ) -> Vec<(usize, SendResult)> {
-        let send = |(index, message)| async move { (index, self.publish_one(session, message, send_by).await) };
+        let send = |(index, mut message)| async move {
+            loop {
+                message = match self.publish_one(session, message, send_by).await {
+                    SendResult::Interrupted(_) if Instant::now() < send_by => match encode(index) {
+                        Ok(message) => message,
+                        Err(error) => return (index, SendResult::Completed(Err(error))),
+                    },
+                    result => return (index, result),
+                };
+            }
+        };
         messages.into_iter().map(send).collect::<FuturesUnordered<_>>().collect().await
     }
 
@@ -103,7 +118,7 @@ impl Transmitter {
         for (index, result) in results {
             match result {
                 SendResult::Completed(outcome) => report.set(index, outcome),
-                SendResult::TimedOut(message) => timed_out.push((index, message)),
+                SendResult::TimedOut(message) | SendResult::Interrupted(message) => timed_out.push((index, message)),
             }
         }
         if !timed_out.is_empty() {
@@ -135,8 +150,8 @@ impl Transmitter {
             Err(_) => return SendResult::TimedOut(message),
         };
         let outcome = match reply {
-            Reply::Event(Response::Stored { duplicate: true }) => Ok(Receipt::duplicate()),
-            Reply::Event(Response::Stored { duplicate: false }) => Ok(Receipt::confirmed()),
+            Reply::Event(Response::Stored { duplicate: true, .. }) => Ok(Receipt::duplicate()),
+            Reply::Event(Response::Stored { duplicate: false, .. }) => Ok(Receipt::confirmed()),
             Reply::Event(Response::NoStream) => Err(self.error_for(Fault::NoStream, &message, session)),
             Reply::Event(Response::Error(api_error)) => {
                 Err(self.error_for(Fault::JetStream(&api_error), &message, session))
@@ -146,6 +161,7 @@ impl Transmitter {
                 Err(classified_error(Fault::PublishDenied, &message, detail))
             }
             Reply::RepliesDenied(_) => Err(self.error_for(Fault::RepliesDenied, &message, session)),
+            Reply::LeaderChanged => return SendResult::Interrupted(message),
             // Raw and batch replies are never delivered to the sender of a single event. If one were, it would not be
             // an acknowledgement, so report a timeout.
             Reply::Raw { .. } | Reply::Batch(_) => Err(self.error_for(Fault::TimedOut, &message, session)),
@@ -209,7 +225,9 @@ impl Transmitter {
             Fault::Lost => {
                 format!("the connection was lost before the acknowledgement{}", session.server_error_suffix())
             }
-            Fault::NoStream => no_stream(subject),
+            Fault::NoStream => format!(
+                "no stream responded on `{subject}`: either its stream has no leader, or no stream has this subject"
+            ),
             Fault::JetStream(api_error) => {
                 let (code, text) = (api_error.err_code, &api_error.description);
                 let (bytes, headers) = (message.bytes(), message.header_bytes);

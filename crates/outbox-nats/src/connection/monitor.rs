@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_nats::{ClientError, Event, ServerError};
 
+use super::elections::ADVISORIES;
 use super::pending::PendingReplies;
 use crate::batch;
 use crate::error::{Denial, parse_denial};
@@ -37,6 +38,10 @@ impl Monitor {
                     self.batch_replies_denied.store(true, Ordering::Relaxed);
                     self.pending.deny_batches();
                 }
+                Some(Denial::Subscription(ADVISORIES)) => tracing::info!(
+                    subject = ADVISORIES,
+                    "no permission to subscribe; a stream leader change can delay events by confirm_timeout"
+                ),
                 Some(Denial::Subscription(_)) => {
                     // A denied subscription stays inactive even if permission is granted later, so end the session.
                     self.record_error(server_error);

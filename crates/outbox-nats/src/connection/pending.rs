@@ -1,13 +1,16 @@
 //! Matches replies to the messages in flight, using the token in each reply subject.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::batch::{BatchResult, Progress, Support};
 use crate::response::{self, Response};
+
+/// The set of known streams is cleared at this size. Acknowledgements refill it.
+const MAX_STREAMS: usize = 10_000;
 
 /// The reply to a message, or the server error that prevents one.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,6 +27,8 @@ pub(crate) enum Reply {
     PublishDenied(String),
     /// The server denied the subscription to the reply inbox. Holds the server's error text.
     RepliesDenied(String),
+    /// A stream has a new leader, so the acknowledgement may never arrive.
+    LeaderChanged,
 }
 
 /// The kind of reply that the sender of a message is waiting for.
@@ -49,12 +54,15 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(crate) struct PendingReplies {
     state: Mutex<State>,
+    stream_known: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     next_token: u64,
     entries: HashMap<u64, Entry>,
+    /// The streams that have acknowledged a message.
+    streams: HashSet<String>,
 }
 
 /// Waits for one reply. Dropping the waiter removes its entry.
@@ -92,6 +100,9 @@ impl PendingReplies {
                 None => return,
             },
         };
+        if let Reply::Event(Response::Stored { stream, .. }) = &reply {
+            self.record_stream(&mut state, stream);
+        }
         Self::resolve(&mut state, token, reply);
     }
 
@@ -101,7 +112,41 @@ impl PendingReplies {
         if let Some(Entry { expects: Expected::Batch(progress), .. }) = state.entries.get_mut(&token)
             && let Some(batch_result) = progress.reply(position, status, payload)
         {
+            if let Support::Stream(stream) = &batch_result.support {
+                self.record_stream(&mut state, stream);
+            }
             Self::resolve(&mut state, token, Reply::Batch(batch_result));
+        }
+    }
+
+    fn record_stream(&self, state: &mut State, stream: &str) {
+        if !state.streams.contains(stream) {
+            if state.streams.len() >= MAX_STREAMS {
+                state.streams.clear();
+            }
+            state.streams.insert(stream.to_owned());
+            self.stream_known.notify_one();
+        }
+    }
+
+    /// Waits for the session's first acknowledgement. Only one task may call this, once.
+    pub(super) async fn until_stream_is_known(&self) {
+        self.stream_known.notified().await;
+    }
+
+    pub(super) fn knows_stream(&self, stream: &str) -> bool {
+        self.lock().streams.contains(stream)
+    }
+
+    pub(super) fn next_token(&self) -> u64 {
+        self.lock().next_token
+    }
+
+    /// Reports a leader change to the events and batches registered before `token`. Their streams are not known yet.
+    pub(super) fn interrupt_before(&self, token: u64) {
+        let mut state = self.lock();
+        for (_, entry) in state.entries.extract_if(|own, entry| *own < token && entry.expects != Expected::AnyMessage) {
+            let _ = entry.sender.send(Reply::LeaderChanged);
         }
     }
 
@@ -184,7 +229,10 @@ mod tests {
         pending.deliver(lookup.token(), None, Bytes::from_static(b"?"));
         pending.deliver(77, None, Bytes::new());
         assert_eq!(first.reply().await, Some(Reply::Event(Response::NoStream)));
-        assert_eq!(second.reply().await, Some(Reply::Event(Response::Stored { duplicate: false })));
+        assert_eq!(
+            second.reply().await,
+            Some(Reply::Event(Response::Stored { stream: "S".to_owned(), duplicate: false }))
+        );
         let expected = Reply::Raw { status: None, payload: Bytes::from_static(b"?") };
         assert_eq!(lookup.reply().await, Some(expected));
         assert_eq!(entry_count(&pending), 0);

@@ -11,6 +11,7 @@ use futures_util::stream::{Select, StreamExt, select};
 use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
 
+use super::elections;
 use super::monitor::Monitor;
 use super::pending::{Expected, Waiter};
 use crate::batch;
@@ -20,12 +21,13 @@ use crate::error::Fault;
 /// The interval at which the connection state is polled while the client reconnects.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A client and its reply inbox. Dropping the session stops the reader task and fails all pending replies.
+/// A client and its reply inbox. Dropping the session stops its tasks and fails all pending replies.
 pub(crate) struct Session {
     client: Client,
     inbox: String,
     monitor: Arc<Monitor>,
     reader: JoinHandle<()>,
+    elections: JoinHandle<()>,
 }
 
 impl Session {
@@ -36,7 +38,8 @@ impl Session {
         let replies = client.subscribe(format!("{inbox}.*")).await?;
         let batch_replies = client.subscribe(format!("{inbox}.*.*.*.*.*.{}", batch::SUFFIX)).await?;
         let reader = tokio::spawn(read_replies(select(replies, batch_replies), inbox.len() + 1, Arc::clone(&monitor)));
-        Ok(Self { client, inbox, monitor, reader })
+        let elections = tokio::spawn(elections::watch(client.clone(), Arc::clone(&monitor.pending)));
+        Ok(Self { client, inbox, monitor, reader, elections })
     }
 
     /// Whether the session is usable, either now or after the client has reconnected.
@@ -168,9 +171,10 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // Aborting the reader task drops the only other handle to the client. That closes the connection, unless the
+        // Aborting the tasks drops the only other handles to the client. That closes the connection, unless the
         // application supplied the client.
         self.reader.abort();
+        self.elections.abort();
         self.monitor.end();
     }
 }

@@ -1,9 +1,12 @@
-//! Tracks which aggregates may be batched: those whose next events are known not to have been sent before.
+//! Tracks which aggregates may be batched: those whose latest event was just stored as new.
 //!
 //! Batching a resent event could lose it. A batch silently skips a message whose ID the stream's leader has seen, and
 //! after a leader change that includes IDs of messages that were never committed. A single-message publish reports an
-//! error in that case. Events are sent in order, so once an aggregate's event is stored for the first time, its later
-//! events have not been sent before either.
+//! error in that case.
+//!
+//! This publisher's own resends are [known exactly](super::unacknowledged). Those of events that another process sent
+//! are inferred: a leader sees an aggregate's events in order, so if one ID is new to it, the later ones are too. The
+//! inference fails if the leader changes before the next batch, or if the duplicate window ends between the two IDs.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

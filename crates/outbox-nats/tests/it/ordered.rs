@@ -1,6 +1,10 @@
 //! Ordered batches: after any failure, the stream has stored a prefix of each aggregate's events.
 
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
 use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher};
+use outbox_nats::NatsPublisher;
 use outbox_testkit::services::nats::Version;
 use serde_json::{Value, json};
 
@@ -129,4 +133,53 @@ async fn publisher_sends_single_messages_if_it_may_not_subscribe_to_batch_replie
     let events = aggregate_events("one", [300; 5]);
     assert_eq!(drain(&namespace.publisher(), &events).await, (5, None));
     assert_stored(&namespace, &events).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disabling_ordered_batches_sends_one_event_per_call() {
+    let namespace = batching(json!({})).await;
+    let publisher = NatsPublisher::connect(namespace.config().with_ordered_batches(false)).unwrap();
+    let events = aggregate_events("one", [300; 5]);
+    assert_eq!(drain(&publisher, &events).await, (5, None));
+    assert!(!publisher.can_batch_in_order(&events[0]));
+    assert_stored(&namespace, &events).await;
+}
+
+/// A core NATS subscriber plays the old leader, which receives messages and never answers.
+#[tokio::test(flavor = "multi_thread")]
+async fn events_lost_in_a_leader_change_are_resent_singly_without_waiting_for_the_timeout() {
+    for ordered_batches in [true, false] {
+        let namespace = batching(json!({})).await;
+        let config = namespace.config().with_confirm_timeout(Duration::from_secs(3600));
+        let publisher = NatsPublisher::connect(config.with_ordered_batches(ordered_batches)).unwrap();
+        let (events, stream) = (aggregate_events("one", [300; 10]), &namespace.prefix);
+        drain(&publisher, &events[..1]).await;
+
+        let client = namespace.jetstream.client();
+        let mut old_leader = client.subscribe(namespace.subject()).await.unwrap();
+        set_stream(&namespace, "UPDATE", json!({ "subjects": [format!("{stream}.unused")] })).await;
+        let elect = async {
+            let first = old_leader.next().await.unwrap();
+            // On a slow machine, the aggregate may have been idle for too long to be batched.
+            let is_batch = first.reply.unwrap().ends_with("$FI");
+            if is_batch {
+                old_leader.by_ref().take(4).count().await;
+            }
+            set_stream(&namespace, "UPDATE", json!({})).await;
+            let advisory = format!("$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{stream}");
+            // The publisher subscribes in the background, so repeat the advisory until the event is resent.
+            loop {
+                client.publish(advisory.clone(), "{}".into()).await.unwrap();
+                if tokio::time::timeout(Duration::from_secs(5), old_leader.next()).await.is_ok() {
+                    return is_batch;
+                }
+            }
+        };
+        let (outcomes, is_batch) = tokio::join!(in_order(&publisher, &events[1..6]), elect);
+        assert!(outcomes[0].is_ok() && error(&outcomes[1]).is_deferred(), "{outcomes:?}");
+        let (calls, failure) = drain(&publisher, &events[2..]).await;
+        assert_eq!(failure, None);
+        assert!(!is_batch || calls > 4, "the other four events of the lost batch must be sent singly");
+        assert_stored(&namespace, &events).await;
+    }
 }

@@ -20,7 +20,9 @@ async fn missing_stream_pauses_the_topic_until_created() {
             let error = error(&outcome);
             let subject = namespace.subject();
             assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(subject.as_str())));
-            let expected = format!("no stream captures the subject `{subject}`; add it to the subjects of a stream");
+            let expected = format!(
+                "no stream responded on `{subject}`: either its stream has no leader, or no stream has this subject"
+            );
             assert_eq!(error.report(), expected);
             assert_eq!(error.topic(), Some(&*publisher.topic(&batch[0])));
         }

@@ -144,6 +144,13 @@ const KEYS: &[Key] = &[
         Default::Is("1000"),
         "Maximum number of unacknowledged events: 1 to 65536.",
     ),
+    key(
+        NATS,
+        "ordered_batches",
+        Kind::Switch,
+        Default::Is("true"),
+        "Send several events of an aggregate at once to streams with `allow_batched`. If `false`, each aggregate delivers one event per round trip.",
+    ),
 ];
 
 #[cfg(feature = "nats")]

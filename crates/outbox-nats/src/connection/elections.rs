@@ -1,0 +1,39 @@
+//! Interrupts messages whose acknowledgements a leader change has lost.
+//!
+//! A leader that steps down or crashes does not answer the messages it holds, and the connection stays up. The only
+//! notice is its successor's advisory. If that is denied or lost, the messages time out instead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::Client;
+use futures_util::StreamExt as _;
+use tokio::time::sleep;
+
+use super::pending::PendingReplies;
+
+/// The last token is the stream's name.
+pub(super) const ADVISORIES: &str = "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*";
+
+/// A leader announces itself before it subscribes to the stream's subjects, so messages can be lost for a little longer.
+const TAKEOVER: Duration = Duration::from_millis(100);
+
+/// Time for unaffected messages to be acknowledged, so that they are not resent.
+const GRACE: Duration = Duration::from_millis(150);
+
+/// Runs until the client closes.
+pub(super) async fn watch(client: Client, pending: Arc<PendingReplies>) {
+    // A session that publishes no events, such as a subscriber's, should not need the permission.
+    pending.until_stream_is_known().await;
+    let Ok(mut advisories) = client.subscribe(ADVISORIES).await else { return };
+    while let Some(advisory) = advisories.next().await {
+        let stream = advisory.subject.as_str().rsplit('.').next().unwrap_or_default();
+        if pending.knows_stream(stream) {
+            tracing::info!(stream, "stream leader changed; resending unacknowledged events");
+            sleep(TAKEOVER).await;
+            let token = pending.next_token();
+            sleep(GRACE).await;
+            pending.interrupt_before(token);
+        }
+    }
+}

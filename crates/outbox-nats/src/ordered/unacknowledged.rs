@@ -1,0 +1,44 @@
+//! Tracks the events that were sent in a batch and not acknowledged, so that they are never batched again.
+//!
+//! A former leader can keep their IDs without having stored them. If it is re-elected, it skips them in a batch and
+//! still counts them as stored, even if another leader has stored their predecessors as new in the meantime.
+
+use std::collections::HashSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use outbox_core::{Envelope, EventId};
+
+/// The set is cleared at this size, which is twice the relay's largest window. Only events that never return, because
+/// they were deleted or another relay took them over, accumulate.
+const MAX_EVENTS: usize = 200_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct UnacknowledgedEvents(Mutex<HashSet<EventId>>);
+
+impl UnacknowledgedEvents {
+    fn ids(&self) -> MutexGuard<'_, HashSet<EventId>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn contains(&self, event: &Envelope) -> bool {
+        self.ids().contains(&event.event_id)
+    }
+
+    /// Call this before sending, so that the events are remembered if the call is cancelled.
+    pub(crate) fn insert<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
+        let mut ids = self.ids();
+        if ids.len() >= MAX_EVENTS {
+            ids.clear();
+        }
+        ids.extend(events.map(|event| event.event_id));
+    }
+
+    pub(crate) fn remove<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
+        let mut ids = self.ids();
+        if !ids.is_empty() {
+            for event in events {
+                ids.remove(&event.event_id);
+            }
+        }
+    }
+}
