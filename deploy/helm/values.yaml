@@ -12,6 +12,10 @@ migrate:
   enabled: true
   # Name of a Secret whose database_url entry is a login with the outbox_migrator role. Relays do not need that role.
   secret: outbox-migrate
+  # The job runs as RELEASE-migrate, which does not inherit the relays' annotations.
+  serviceAccount:
+    # For RDS IAM authentication on EKS, set an IAM role that trusts this account: eks.amazonaws.com/role-arn
+    annotations: {}
 
 image:
   # No image is published. Build one with deploy/docker/Dockerfile.

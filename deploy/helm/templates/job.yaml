@@ -19,6 +19,7 @@ spec:
       labels: *labels
     spec:
       restartPolicy: Never
+      serviceAccountName: {{ .Release.Name }}-migrate
       {{- include "outbox-relay.pod" . | nindent 6 }}
       containers:
         - name: migrate

@@ -18,6 +18,7 @@ spec:
       labels: *labels
     spec:
       restartPolicy: Never
+      serviceAccountName: outbox-relay-migrate
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true

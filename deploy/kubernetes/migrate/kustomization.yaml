@@ -2,7 +2,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: outbox
-resources: [../config, job.yaml]
+resources: [../config, serviceaccount.yaml, job.yaml]
 images:
   # Replace with your image.
   - { name: outbox-relay, newName: outbox-relay }
