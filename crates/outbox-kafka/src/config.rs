@@ -126,6 +126,9 @@ pub struct KafkaConfig {
     /// [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
+    /// Whether to send several events of an aggregate per round trip. With `false`, a busy aggregate is slower, but
+    /// lowering a topic's size limit cannot reorder events. Default `true`.
+    pub ordered_batches: bool,
     /// The smallest `max.message.bytes` of the topics, at least 2 KiB. It enables ordered batches when the publisher
     /// lacks permission to read that setting. A value that is too high can break order. Default none.
     #[serde(deserialize_with = "some_bytes")]
@@ -189,6 +192,7 @@ impl Default for KafkaConfig {
             confirm_timeout: DEFAULT_CONFIRM_TIMEOUT,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
+            ordered_batches: true,
             topic_max_bytes: None,
             compression: Compression::default(),
             tls: false,
@@ -276,6 +280,13 @@ impl KafkaConfig {
     #[must_use]
     pub const fn with_max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
+        self
+    }
+
+    /// Enables or disables ordered batches.
+    #[must_use]
+    pub const fn with_ordered_batches(mut self, enabled: bool) -> Self {
+        self.ordered_batches = enabled;
         self
     }
 

@@ -2,6 +2,8 @@
 
 mod producers;
 mod session;
+mod topics;
+mod upkeep;
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ pub(crate) use self::session::{QUOTA_EXCEEDED, Session, with_timeout};
 use crate::auth::security;
 use crate::config::{KafkaConfig, split_scheme};
 use crate::error::closed;
+use crate::ordered::limits::Limits;
 use crate::tls::{TLS_RELOAD_INTERVAL, with_client_certificate_hint};
 
 /// Holds the current session and opens a new one when necessary.
@@ -27,6 +30,8 @@ pub(crate) struct ConnectionManager {
     client: Option<Kafka>,
     /// The settings for Amazon MSK IAM authentication, which hold the application's AWS credentials provider.
     msk_iam: Option<AuthConfig>,
+    /// The size limits of topics, which the current session refreshes.
+    pub(crate) limits: Arc<Limits>,
     state: Mutex<ManagerState>,
 }
 
@@ -40,7 +45,7 @@ struct ManagerState {
 
 impl ConnectionManager {
     pub(crate) fn new(client: Option<Kafka>, msk_iam: Option<AuthConfig>) -> Self {
-        Self { client, msk_iam, state: Mutex::default() }
+        Self { client, msk_iam, limits: Arc::default(), state: Mutex::default() }
     }
 
     /// Returns the current session, connecting if necessary. Concurrent callers share one connection attempt.
@@ -66,6 +71,7 @@ impl ConnectionManager {
         match self.open(config).await {
             Ok(session) => {
                 let session = Arc::new(session);
+                upkeep::start(&session, Arc::clone(&self.limits), config);
                 state.session = Some(Arc::clone(&session));
                 state.failed = None;
                 tracing::info!(brokers = %config.brokers.join(","), "connected to kafka");

@@ -6,6 +6,7 @@ mod connection;
 mod converter;
 mod encode;
 mod error;
+mod hedge;
 mod ordered;
 mod pacer;
 mod probe;

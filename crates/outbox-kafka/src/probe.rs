@@ -9,6 +9,7 @@ use outbox_core::{ErrorKind, PublishError};
 
 use crate::config::KafkaConfig;
 use crate::connection::{Session, with_timeout};
+use crate::hedge::hedged;
 
 /// Health checks look up this topic on brokers without `DescribeCluster`. It does not need to exist.
 const PROBE_TOPIC: &str = "outbox-health-check";
@@ -21,9 +22,9 @@ pub(crate) async fn probe(session: &Session, topic: Option<&str>, config: &Kafka
             found.and_then(|found| found.into_iter().try_for_each(|(_, found)| found.map(drop)))
         }
         None => {
-            let options = DescribeClusterOptions::default().timeout(config.connect_timeout);
+            let options = || DescribeClusterOptions::default().timeout(config.connect_timeout);
             let request = async {
-                match session.admin.describe_cluster(options).await {
+                match hedged(|| session.admin.describe_cluster(options())).await {
                     // A denied `DescribeCluster` counts as success: publishing does not need that permission, and the
                     // denial proves that the cluster responds.
                     Ok(_) | Err(KrafkaError::Broker { code: ErrorCode::ClusterAuthorizationFailed, .. }) => Ok(()),

@@ -21,7 +21,7 @@ use crate::config::{KafkaConfig, SaslMechanism};
 use crate::connection::ConnectionManager;
 use crate::encode::encode;
 use crate::error::{closed, unavailable};
-use crate::ordered::limits::{self, Limits};
+use crate::ordered::limits;
 use crate::probe::{check_cluster, probe};
 use crate::topic;
 use crate::transmit::{Item, transmit};
@@ -43,7 +43,6 @@ pub struct KafkaPublisher {
 struct Shared {
     config: KafkaConfig,
     connection: ConnectionManager,
-    limits: Limits,
 }
 
 impl KafkaPublisher {
@@ -107,7 +106,7 @@ impl KafkaPublisher {
         connection: ConnectionManager,
         worker: Option<Worker>,
     ) -> Self {
-        let shared = Arc::new(Shared { config, connection, limits: Limits::default() });
+        let shared = Arc::new(Shared { config, connection });
         Self { shared, template, calls: TaskTracker::new(), worker }
     }
 
@@ -120,7 +119,7 @@ impl KafkaPublisher {
         let template = self.template.clone();
         self.on_worker(|shared| async move {
             let (session, config) = (shared.connection.session(&shared.config).await?, &shared.config);
-            if config.topic_max_bytes.is_some() {
+            if !config.ordered_batches || config.topic_max_bytes.is_some() {
                 return Ok(Vec::new());
             }
             let listed = session.admin.list_topics(ListTopicsOptions::default().timeout(config.connect_timeout)).await;
@@ -222,7 +221,7 @@ impl Publisher for KafkaPublisher {
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        !self.shared.limits.is_unavailable(&self.topic(event))
+        self.shared.connection.limits.may_batch(&self.topic(event), &self.shared.config)
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
@@ -259,7 +258,7 @@ impl fmt::Debug for KafkaPublisher {
 impl Shared {
     async fn send(&self, items: Vec<Item>, deadline: Instant) -> Vec<Outcome> {
         match self.connection.session(&self.config).await {
-            Ok(session) => transmit(&session, &self.limits, &items, deadline, &self.config).await,
+            Ok(session) => transmit(&session, &self.connection.limits, &items, deadline, &self.config).await,
             Err(error) => vec![Err(error); items.len()],
         }
     }

@@ -111,7 +111,7 @@ impl Call<'_> {
         let (start, items) = (range.start, &self.items[range]);
         let topics: HashSet<&str> = items.iter().map(|item| item.record.topic.as_str()).collect();
         let usable: Vec<&str> = topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect();
-        unusable.extend(self.session.refresh_topics(usable, self.config).await);
+        unusable.extend(self.session.prepare_topics(usable, self.config).await);
         let is_first = |item: &Item| item.previous.is_none_or(|at| earlier.get(at).is_some_and(Result::is_ok));
         let mut queued = self.queue_ordered_batches(items, start, is_first, unusable).await;
 
@@ -125,6 +125,9 @@ impl Call<'_> {
             let stage = if kind_of(at) == ProducerKind::Batched { Stage::Queued } else { Stage::QueuedAlone };
             let queued = queued.unwrap_or_else(|| Err(PublishError::deferred()));
             let (outcome, was_rejected) = self.await_outcome(queued, &item.record, stage).await;
+            if was_rejected {
+                self.limits.invalidate(&item.record.topic);
+            }
             if was_rejected && is_first(item) {
                 suspects.push(at);
             }
@@ -164,7 +167,7 @@ impl Call<'_> {
             return queued;
         }
         let (mut batches, mut placed) = (Batches::default(), vec![None::<Partition<'_>>; items.len()]);
-        seal(producer);
+        seal(&producer);
         for (at, item @ Item { record, previous }) in items.iter().enumerate().take(MAX_ORDERED_RECORDS) {
             let Some(&(partitions, limit)) = topics.get(&record.topic) else { continue };
             let number = KeyHash(self.config.partitioner).partition(&record.topic, record.key.as_deref(), partitions);
@@ -179,7 +182,7 @@ impl Call<'_> {
                 }
             }
         }
-        seal(producer);
+        seal(&producer);
         queued
     }
 
@@ -212,7 +215,7 @@ impl Call<'_> {
             queued.push(outcome);
         }
         if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
-            seal(producer);
+            seal(&producer);
         }
         queued
     }
@@ -334,3 +337,8 @@ fn is_delivery_timeout(outcome: &Outcome) -> bool {
                 .is_some_and(|cause| matches!(cause.downcast_ref(), Some(KrafkaError::DeliveryTimeout { .. })))
     })
 }
+
+#[cfg(test)]
+mod client_contract;
+#[cfg(test)]
+mod tests;

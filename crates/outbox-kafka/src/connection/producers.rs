@@ -1,10 +1,12 @@
 //! The producers of one session. They differ in how records share batches and requests.
 
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use krafka::producer::{Acks, Producer, ProducerBuilder, murmur2};
 use krafka::{CloseOptions, Kafka, PartitionId};
 use tokio::sync::OnceCell;
+use tokio::time::timeout;
 
 use crate::config::{Compression, KafkaConfig, Partitioner};
 use crate::ordered::MAX_PIECE_BYTES;
@@ -35,6 +37,8 @@ pub(crate) enum ProducerKind {
 }
 
 impl ProducerKind {
+    const ALL: [Self; 3] = [Self::Batched, Self::Single, Self::Large];
+
     /// Returns this kind, or `Large` if a record of this size does not fit into a normal request.
     pub(crate) const fn for_size(self, bytes: usize) -> Self {
         if bytes > MAX_REQUEST_BYTES - REQUEST_OVERHEAD_BYTES { Self::Large } else { self }
@@ -44,7 +48,7 @@ impl ProducerKind {
 /// Creates each producer on first use.
 pub(crate) struct Producers {
     kafka: Kafka,
-    by_kind: [OnceCell<Producer>; 3],
+    by_kind: [OnceCell<Mutex<Arc<Producer>>>; 3],
 }
 
 impl Producers {
@@ -52,12 +56,33 @@ impl Producers {
         Self { kafka, by_kind: Default::default() }
     }
 
-    pub(crate) async fn get(&self, kind: ProducerKind, config: &KafkaConfig) -> krafka::Result<&Producer> {
-        self.by_kind[kind as usize].get_or_try_init(|| Box::pin(self.builder(kind, config).build())).await
+    pub(crate) async fn get(&self, kind: ProducerKind, config: &KafkaConfig) -> krafka::Result<Arc<Producer>> {
+        let create = || async { Box::pin(self.builder(kind, config).build()).await.map(Arc::new).map(Mutex::new) };
+        let slot = self.by_kind[kind as usize].get_or_try_init(create).await?;
+        Ok(Arc::clone(&lock(slot)))
     }
 
-    pub(crate) fn existing(&self, kind: ProducerKind) -> Option<&Producer> {
-        self.by_kind[kind as usize].get()
+    pub(crate) fn existing(&self, kind: ProducerKind) -> Option<Arc<Producer>> {
+        self.by_kind[kind as usize].get().map(|slot| Arc::clone(&lock(slot)))
+    }
+
+    /// Replaces each producer that has retried a batch.
+    ///
+    /// Once a krafka 0.28.1 producer has waited for a partition without a leader, it wakes every millisecond for the
+    /// rest of its life, because it never clears `next_refresh_at`. Retries are the only visible sign. Order does not
+    /// depend on the producer: a record shares its predecessor's batch or waits for its acknowledgement.
+    pub(crate) async fn renew(&self, config: &KafkaConfig) {
+        for kind in ProducerKind::ALL {
+            let has_retried = |slot: &&Mutex<Arc<Producer>>| lock(slot).metrics().producer.retries > 0;
+            let Some(slot) = self.by_kind[kind as usize].get().filter(has_retried) else { continue };
+            let building = Box::pin(self.builder(kind, config).build());
+            let Ok(Ok(new)) = timeout(config.connect_timeout, building).await else { return };
+            let old = std::mem::replace(&mut *lock(slot), Arc::new(new));
+            // Queued records are still delivered. A producer that a call is using stops when the call drops it.
+            if let Some(old) = Arc::into_inner(old) {
+                close(&old, 2 * config.confirm_timeout).await;
+            }
+        }
     }
 
     fn builder(&self, kind: ProducerKind, config: &KafkaConfig) -> ProducerBuilder {
@@ -93,12 +118,19 @@ impl Producers {
     }
 
     pub(crate) async fn close(&self, limit: Duration) {
-        let closing = self.by_kind.iter().filter_map(OnceCell::get).map(|producer| async move {
-            if let Err(error) = producer.close_with(CloseOptions::new().timeout(limit)).await {
-                tracing::warn!(%error, "closed a kafka producer with events still in flight");
-            }
-        });
+        let producers = ProducerKind::ALL.map(|kind| self.existing(kind));
+        let closing: Vec<_> = producers.iter().flatten().map(|producer| close(producer, limit)).collect();
         futures_util::future::join_all(closing).await;
+    }
+}
+
+fn lock(slot: &Mutex<Arc<Producer>>) -> MutexGuard<'_, Arc<Producer>> {
+    slot.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn close(producer: &Producer, limit: Duration) {
+    if let Err(error) = producer.close_with(CloseOptions::new().timeout(limit)).await {
+        tracing::warn!(%error, "closed a kafka producer with events still in flight");
     }
 }
 

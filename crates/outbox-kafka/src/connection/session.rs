@@ -3,28 +3,25 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use krafka::admin::{AdminClient, DescribeTopicsOptions, ListTopicsOptions, TopicDescription};
 use krafka::producer::Producer;
 use krafka::{Kafka, KrafkaError};
 use outbox_core::{ErrorKind, PublishError};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::producers::{ProducerKind, Producers};
+use super::topics::Topics;
 use crate::config::KafkaConfig;
 use crate::error::{Stage, classify, unavailable, with_remedy};
+use crate::hedge::hedged;
 use crate::pacer::Pacer;
-
-/// The age at which a topic's cached partition count is refreshed. It stays below 5 s, the documented time within which
-/// the publisher starts using added partitions.
-const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
 
 pub(crate) const QUOTA_EXCEEDED: &str =
     "kafka is throttling this client because it exceeds a quota (producer_byte_rate or request_percentage)";
-/// The maximum number of topics whose metadata is cached to save a request per batch. A full cache is cleared.
-const MAX_CACHED_TOPICS: usize = 10_000;
 
 pub(super) const NO_CONNECTION: &str = "no connection to kafka";
 
@@ -32,10 +29,9 @@ pub(super) const NO_CONNECTION: &str = "no connection to kafka";
 pub(crate) struct Session {
     kafka: Kafka,
     pub(crate) admin: AdminClient,
-    producers: Producers,
+    pub(super) producers: Producers,
     pub(crate) pacer: Pacer,
-    /// For each usable topic, the time at which its metadata was last fetched.
-    described_topics: Mutex<HashMap<String, Instant>>,
+    topics: Mutex<Topics>,
     /// Set after a request got no response. A health check must then run before more records are queued. Otherwise they
     /// would wait in the client for an unavailable broker, and it would be unknown whether they were sent.
     probe_required: AtomicBool,
@@ -56,13 +52,17 @@ impl Session {
             kafka,
             producers,
             pacer: Pacer::new(),
-            described_topics: Mutex::default(),
+            topics: Mutex::default(),
             probe_required: AtomicBool::new(false),
             broken: AtomicBool::new(false),
         })
     }
 
-    pub(crate) async fn producer(&self, kind: ProducerKind, config: &KafkaConfig) -> Result<&Producer, PublishError> {
+    pub(crate) async fn producer(
+        &self,
+        kind: ProducerKind,
+        config: &KafkaConfig,
+    ) -> Result<Arc<Producer>, PublishError> {
         match self.producers.existing(kind) {
             Some(producer) => Ok(producer),
             None => {
@@ -76,20 +76,15 @@ impl Session {
         self.pacer.observe(self.kafka.metrics().connections.throttle_delay_ms)
     }
 
-    /// Fetches metadata for uncached and stale topics, and returns an error for each topic that is unusable.
-    pub(crate) async fn refresh_topics<'t>(
+    /// Fetches metadata for topics without a trusted partition count, and returns an error for each unusable one.
+    pub(crate) async fn prepare_topics<'t>(
         &self,
         topics: impl IntoIterator<Item = &'t str>,
         config: &KafkaConfig,
     ) -> HashMap<String, PublishError> {
         let requested_at = Instant::now();
-        let stale: HashSet<&str> = {
-            let described_topics = self.described_topics();
-            topics
-                .into_iter()
-                .filter(|topic| described_topics.get(*topic).is_none_or(|at| requested_at - *at >= MAX_TOPIC_AGE))
-                .collect()
-        };
+        let stale: HashSet<&str> =
+            topics.into_iter().filter(|topic| !self.topics().try_use(topic, requested_at)).collect();
         if stale.is_empty() {
             return HashMap::new();
         }
@@ -101,11 +96,40 @@ impl Session {
         for (topic, partitions) in found {
             let synced = async { self.sync_partition_count(&topic, partitions?, config).await };
             match synced.await {
-                Ok(()) => self.cache_topic(topic, requested_at),
+                Ok(()) => self.topics().insert(topic, requested_at),
                 Err(error) => drop(unusable.insert(topic, error)),
             }
         }
         unusable
+    }
+
+    /// Confirms the partition counts of active topics. A topic that has changed is left for the next publish to look
+    /// up. A missing response changes nothing, because the partition leaders may still be available.
+    pub(super) async fn refresh_topics(&self, config: &KafkaConfig) {
+        let (requested_at, topics) = (Instant::now(), self.active_topics());
+        let Ok(found) = self.request_topics(&topics, config).await else { return };
+        let Some(producer) = self.producers.existing(ProducerKind::Batched) else { return };
+        for (topic, described) in found {
+            let cached = producer.partitions_for(&topic).now_or_never().and_then(Result::ok).map(|all| all.len());
+            match described {
+                Ok(described) if cached == Some(described.partitions.len()) => {
+                    self.topics().confirm(&topic, requested_at)
+                }
+                Err(error) if classify(&error, Stage::Preparing).kind == ErrorKind::Unavailable => {}
+                _ => self.invalidate_topic(&topic),
+            }
+        }
+    }
+
+    /// Sends no request if `topics` is empty.
+    async fn request_topics(
+        &self,
+        topics: &[String],
+        config: &KafkaConfig,
+    ) -> Result<HashMap<String, krafka::Result<TopicDescription>>, PublishError> {
+        let options = || DescribeTopicsOptions::default().timeout(config.connect_timeout);
+        let request = hedged(|| self.admin.describe_topics(topics, options()));
+        with_timeout(request, config.connect_timeout, "cannot fetch topic metadata").await
     }
 
     /// Refreshes the client's cached partition count of `topic` if it differs from `count`. The client never does this
@@ -148,9 +172,8 @@ impl Session {
         topics: &HashSet<&str>,
         config: &KafkaConfig,
     ) -> Result<Vec<(String, Result<usize, PublishError>)>, PublishError> {
-        let options = DescribeTopicsOptions::default().timeout(config.connect_timeout);
-        let request = self.admin.describe_topics(topics, options);
-        let found = with_timeout(request, config.connect_timeout, "cannot fetch topic metadata").await;
+        let topics: Vec<String> = topics.iter().copied().map(str::to_owned).collect();
+        let found = self.request_topics(&topics, config).await;
         let found = found.inspect_err(|_| self.require_probe()).map_err(|error| self.attribute_to_quota(error))?;
         let partition_count = |(topic, found): (String, krafka::Result<TopicDescription>)| {
             let found = found.map(|topic| topic.partitions.len()).map_err(|error| self.topic_error(&topic, error));
@@ -206,19 +229,15 @@ impl Session {
     }
 
     pub(crate) fn invalidate_topic(&self, topic: &str) {
-        self.described_topics().remove(topic);
+        self.topics().remove(topic);
     }
 
-    fn cache_topic(&self, topic: String, described: Instant) {
-        let mut described_topics = self.described_topics();
-        if described_topics.len() >= MAX_CACHED_TOPICS {
-            described_topics.clear();
-        }
-        described_topics.insert(topic, described);
+    pub(super) fn active_topics(&self) -> Vec<String> {
+        self.topics().active(Instant::now())
     }
 
-    fn described_topics(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        self.described_topics.lock().unwrap_or_else(PoisonError::into_inner)
+    fn topics(&self) -> MutexGuard<'_, Topics> {
+        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) async fn close(&self, limit: Duration) {

@@ -3,16 +3,18 @@
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use krafka::admin::{AdminClient, ConfigEntry, ConfigResource, DescribeConfigsOptions};
+use tokio::time::Instant;
 
 use crate::config::KafkaConfig;
+use crate::hedge::hedged;
 
 /// The topic settings that limit the size of a batch. A broker rejects a batch that exceeds either one.
 const SETTINGS: [&str; 2] = ["max.message.bytes", "segment.bytes"];
 
-/// The age at which a cached limit is refreshed.
+/// The age at which a cached limit is no longer trusted. The manual asks for a 5 s pause after lowering a limit.
 const MAX_AGE: Duration = Duration::from_secs(4);
 
 /// The delay before retrying a failed lookup. The usual cause is a missing privilege, which the broker logs each time.
@@ -21,45 +23,91 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The cache is cleared when it holds this many topics.
 const MAX_TOPICS: usize = 10_000;
 
-/// A cache of each topic's maximum batch size, if known, and the time at which to read it again.
+/// A cache of each topic's maximum batch size.
 #[derive(Debug, Default)]
-pub(crate) struct Limits(Mutex<HashMap<String, (Option<usize>, Instant)>>);
+pub(crate) struct Limits(Mutex<HashMap<String, Lookup>>);
+
+#[derive(Debug)]
+struct Lookup {
+    result: Result<usize, Failure>,
+    requested_at: Instant,
+}
+
+impl Lookup {
+    fn limit(&self, config: &KafkaConfig) -> Option<usize> {
+        let recent = self.result.as_ref().ok().filter(|_| self.requested_at.elapsed() < MAX_AGE);
+        recent.copied().or(config.topic_max_bytes)
+    }
+
+    /// Whether the lookup failed for a lasting reason, unlike a failover or timeout.
+    fn is_refused(&self) -> bool {
+        self.result.as_ref().is_err_and(|failure| !failure.is_transient)
+    }
+
+    fn is_due(&self) -> bool {
+        !self.is_refused() || self.requested_at.elapsed() >= RETRY_DELAY
+    }
+}
 
 impl Limits {
-    fn topics(&self) -> MutexGuard<'_, HashMap<String, (Option<usize>, Instant)>> {
+    fn topics(&self) -> MutexGuard<'_, HashMap<String, Lookup>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the topic has no known limit because a recent lookup failed.
-    pub(crate) fn is_unavailable(&self, topic: &str) -> bool {
-        self.topics().get(topic).is_some_and(|(limit, due)| limit.is_none() && Instant::now() < *due)
+    /// Whether [`get`](Self::get) may return a limit for the topic.
+    pub(crate) fn may_batch(&self, topic: &str, config: &KafkaConfig) -> bool {
+        config.ordered_batches && self.topics().get(topic).is_none_or(|lookup| lookup.limit(config).is_some())
     }
 
-    /// Returns the maximum batch size of each topic, after refreshing stale entries. Omits topics with no known limit.
+    /// Returns the maximum batch size of each topic that can use ordered batches. Waits only for uncached topics.
     pub(crate) async fn get<'t>(
         &self,
         admin: &AdminClient,
         topics: Vec<&'t str>,
         config: &KafkaConfig,
     ) -> HashMap<&'t str, usize> {
-        let now = Instant::now();
-        let is_due = |topic: &&str| self.topics().get(*topic).is_none_or(|(_, due)| *due <= now);
-        let due: Vec<&str> = topics.iter().copied().filter(is_due).collect();
-        for (topic, described) in describe(admin, &due, config).await {
-            let (limit, mut known) = (described.as_ref().ok().copied().or(config.topic_max_bytes), self.topics());
+        if !config.ordered_batches {
+            return HashMap::new();
+        }
+        let uncached: Vec<&str> = topics.iter().copied().filter(|topic| !self.topics().contains_key(*topic)).collect();
+        self.look_up(admin, &uncached, config).await;
+        let known = self.topics();
+        topics.into_iter().filter_map(|topic| Some((topic, known.get(topic)?.limit(config)?))).collect()
+    }
+
+    /// Reads the cached limits of the `active` topics again, and evicts all others.
+    pub(crate) async fn refresh(&self, admin: &AdminClient, active: &[String], config: &KafkaConfig) {
+        let due: Vec<&str> = {
+            let mut known = self.topics();
+            *known = active.iter().filter_map(|topic| known.remove_entry(topic)).collect();
+            active.iter().map(String::as_str).filter(|topic| known.get(*topic).is_some_and(Lookup::is_due)).collect()
+        };
+        self.look_up(admin, &due, config).await;
+    }
+
+    /// Discards a limit that may have been lowered, so that it is read again before the next ordered batch.
+    pub(crate) fn invalidate(&self, topic: &str) {
+        let mut known = self.topics();
+        if known.get(topic).is_some_and(|lookup| lookup.result.is_ok()) {
+            known.remove(topic);
+        }
+    }
+
+    async fn look_up(&self, admin: &AdminClient, topics: &[&str], config: &KafkaConfig) {
+        let requested_at = Instant::now();
+        for (topic, result) in describe(admin, topics, config).await {
+            let mut known = self.topics();
             if known.len() >= MAX_TOPICS {
                 known.clear();
             }
-            // A transient error, such as a failover, does not indicate a missing privilege, so it is retried sooner.
-            let is_persistent = described.as_ref().is_err_and(|failure| !failure.is_transient);
-            let previous = known
-                .insert(topic.to_owned(), (limit, Instant::now() + if is_persistent { RETRY_DELAY } else { MAX_AGE }));
-            if let (Err(failure), None, None | Some((Some(_), _))) = (described, limit, previous) {
+            if let (Err(failure), None) = (&result, config.topic_max_bytes)
+                && !failure.is_transient
+                && !known.get(topic).is_some_and(Lookup::is_refused)
+            {
                 tracing::info!("{}", failure.advice(topic));
             }
+            known.insert(topic.to_owned(), Lookup { result, requested_at });
         }
-        let known = self.topics();
-        topics.into_iter().filter_map(|topic| Some((topic, known.get(topic)?.0?))).collect()
     }
 }
 
@@ -95,7 +143,8 @@ pub(crate) async fn describe<'t>(
     let options = DescribeConfigsOptions::default()
         .config_names(SETTINGS.map(str::to_owned).into())
         .timeout(config.connect_timeout);
-    let described = admin.describe_configs(topics.iter().map(|topic| ConfigResource::topic(*topic)), options).await;
+    let resources: Vec<ConfigResource> = topics.iter().map(|topic| ConfigResource::topic(*topic)).collect();
+    let described = hedged(|| admin.describe_configs(resources.clone(), options.clone())).await;
     let limit = |topic: &str| match described.as_ref().map(|topics| topics.get(&ConfigResource::topic(topic))) {
         Err(error) | Ok(Some(Err(error))) => Err(Failure::of(error)),
         Ok(entries) => entries
@@ -109,4 +158,28 @@ fn smallest_limit(entries: &[ConfigEntry]) -> Option<usize> {
     let [message, segment] =
         SETTINGS.map(|name| entries.iter().find(|entry| entry.name == name)?.value.as_deref()?.parse::<usize>().ok());
     Some(message?.min(segment.unwrap_or(usize::MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    use krafka::testing::FakeBroker;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn old_limit_is_neither_used_nor_waited_for() {
+        let broker = FakeBroker::start_in_memory(1);
+        let admin = broker.kafka().connect().await.unwrap().admin();
+        let (limits, config) = (Limits::default(), KafkaConfig::default());
+        limits.topics().insert("t".to_owned(), Lookup { result: Ok(10_000), requested_at: Instant::now() });
+        assert_eq!(limits.get(&admin, vec!["t"], &config).await["t"], 10_000);
+
+        tokio::time::advance(MAX_AGE).await;
+        assert!(limits.get(&admin, vec!["t"], &config).await.is_empty());
+        assert!(!limits.may_batch("t", &config));
+        // The fake broker lacks `DescribeConfigs`, so every lookup is refused.
+        assert!(!limits.topics()["t"].is_refused());
+        limits.refresh(&admin, &["t".to_owned()], &config).await;
+        assert!(limits.topics()["t"].is_refused());
+    }
 }

@@ -124,3 +124,29 @@ async fn only_the_first_event_is_resent_after_an_ordered_batch_is_rejected() {
     assert_eq!((prefix(&outcomes), broker.all_records("orders").unwrap().len()), (1, 1));
     assert!(outcomes[1..].iter().all(|outcome| error(outcome).is_deferred()));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disabling_ordered_batches_sends_one_event_per_aggregate() {
+    let broker = FakeBroker::start().await.unwrap();
+    assert!(broker.create_topic("orders", 1));
+    let config = KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders").with_ordered_batches(false);
+    for config in [config.clone(), config.with_topic_max_bytes(1 << 20)] {
+        let (publisher, events) = (connect(config), aggregate_events([300; 10]));
+        assert!(!publisher.can_batch_in_order(&events[0]));
+        assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
+        assert_eq!(publisher.unbatched_topics().await.unwrap(), [""; 0]);
+    }
+}
+
+/// Events are too large to share a batch at first, and no batch is rejected, so only a refresh finds the new limit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn size_limit_is_refreshed_in_the_background() {
+    let address = shared_address();
+    let topic = Topic::bare(&address).await;
+    block_in_place(|| create_topic(&address, &topic.name, 1, &[("max.message.bytes", "5000")])).unwrap();
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let events = aggregate_events([3_000; 2]);
+    assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
+    set_topic_config(&client(&address).await.admin(), &topic.name, "max.message.bytes", "50000").await;
+    until(|| async { prefix(&in_order(&publisher, &events).await) == 2 }).await;
+}

@@ -201,6 +201,13 @@ const KEYS: &[Key] = &[
     ),
     key(
         KAFKA,
+        "ordered_batches",
+        Kind::Switch,
+        Default::Is("true"),
+        "Send several events of an aggregate per round trip. With `false`, lowering a topic's size limit cannot [reorder events](../brokers/kafka.md#ordered-batches).",
+    ),
+    key(
+        KAFKA,
         "topic_max_bytes",
         Kind::Size,
         Default::Absent("read from each topic"),

@@ -1,0 +1,43 @@
+//! A session's background tasks. They run separately, so that a slow one delays neither the others nor publishing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use super::session::Session;
+use crate::config::KafkaConfig;
+use crate::ordered::limits::Limits;
+
+/// Half the time for which partition counts and size limits are trusted, which leaves the other half for a response.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// Limits how often a producer is replaced, because brokers keep each producer ID for a day.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Starts the tasks on the current runtime. They end when the session is broken or dropped.
+pub(super) fn start(session: &Arc<Session>, limits: Arc<Limits>, config: &KafkaConfig) {
+    every(REFRESH_INTERVAL, session, config, |session, config| async move { session.refresh_topics(&config).await });
+    every(REFRESH_INTERVAL, session, config, move |session, config| {
+        let limits = Arc::clone(&limits);
+        async move { limits.refresh(&session.admin, &session.active_topics(), &config).await }
+    });
+    every(RENEWAL_INTERVAL, session, config, |session, config| async move { session.producers.renew(&config).await });
+}
+
+fn every<F: Future<Output = ()> + Send + 'static>(
+    period: Duration,
+    session: &Arc<Session>,
+    config: &KafkaConfig,
+    work: impl Fn(Arc<Session>, Arc<KafkaConfig>) -> F + Send + 'static,
+) {
+    let (session, config) = (Arc::downgrade(session), Arc::new(config.clone()));
+    tokio::spawn(async move {
+        let mut ticks = interval_at(Instant::now() + period, period);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let Some(session) = session.upgrade().filter(|session| !session.is_broken()) else { return };
+            work(session, Arc::clone(&config)).await;
+        }
+    });
+}
