@@ -116,19 +116,28 @@ impl Default for Capabilities {
 pub struct Receipt {
     /// The broker reported this event ID as a duplicate.
     pub duplicate: bool,
+    /// The event had no recipient and was not stored, which the publisher's configuration explicitly allows.
+    pub dropped: bool,
 }
 
 impl Receipt {
     /// Confirmed as a new message.
     #[must_use]
     pub const fn confirmed() -> Self {
-        Self { duplicate: false }
+        Self { duplicate: false, dropped: false }
     }
 
     /// Confirmed as a duplicate that the broker dropped.
     #[must_use]
     pub const fn duplicate() -> Self {
-        Self { duplicate: true }
+        Self { duplicate: true, dropped: false }
+    }
+
+    /// Discarded by the broker for lack of a recipient. Use it only if the user has opted in: the relay counts the
+    /// event and treats it as published.
+    #[must_use]
+    pub const fn dropped() -> Self {
+        Self { duplicate: false, dropped: true }
     }
 }
 
@@ -202,7 +211,8 @@ impl FromIterator<Outcome> for PublishReport {
 ///
 /// # Contract
 /// - `publish` returns one outcome per event, in order. Success means the broker confirmed that the event was routed
-///   and durably stored. A missing acknowledgement is [`ErrorKind::Unconfirmed`], never success or `Unavailable`.
+///   and durably stored, unless the user chose to have it [dropped](Receipt::dropped). A missing acknowledgement is
+///   [`ErrorKind::Unconfirmed`], never success or `Unavailable`.
 /// - The publisher splits batches to fit the broker's count and byte limits, and validates names, headers and sizes
 ///   before sending.
 /// - It bounds every wait, reconnects automatically and supports concurrent calls.

@@ -10,6 +10,7 @@ use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
 
 use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES, MAX_SHORT_STRING_BYTES};
+use crate::unroutable::OnUnroutable;
 
 /// The default broker URL: the standard port on localhost, with the virtual host `/`.
 pub const DEFAULT_URL: &str = "amqp://localhost:5672/%2f";
@@ -50,6 +51,8 @@ pub struct RabbitMqConfig {
     pub exchange: String,
     /// Template of the routing key, at most 255 bytes when rendered. Default [`DEFAULT_TOPIC`].
     pub topic: String,
+    /// How to handle an event that matches no queue. Default [`OnUnroutable::Pause`].
+    pub on_unroutable: OnUnroutable,
     /// Maximum publishing channels, 1 to 64, opened on demand. More channels reduce waiting for earlier confirms but
     /// use more broker memory. Default [`DEFAULT_CHANNELS`].
     pub channels: u16,
@@ -93,6 +96,7 @@ impl Default for RabbitMqConfig {
             url: DEFAULT_URL.to_owned(),
             exchange: String::new(),
             topic: DEFAULT_TOPIC.to_owned(),
+            on_unroutable: OnUnroutable::default(),
             channels: DEFAULT_CHANNELS,
             confirm_timeout: DEFAULT_CONFIRM_TIMEOUT,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
@@ -114,6 +118,7 @@ impl fmt::Debug for RabbitMqConfig {
         f.debug_struct("RabbitMqConfig")
             .field("exchange", &self.exchange)
             .field("topic", &self.topic)
+            .field("on_unroutable", &self.on_unroutable)
             .field("channels", &self.channels)
             .field("confirm_timeout", &self.confirm_timeout)
             .field("connect_timeout", &self.connect_timeout)
@@ -134,6 +139,13 @@ impl RabbitMqConfig {
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = topic.into();
+        self
+    }
+
+    /// Sets how to handle an event that matches no queue.
+    #[must_use]
+    pub const fn with_on_unroutable(mut self, policy: OnUnroutable) -> Self {
+        self.on_unroutable = policy;
         self
     }
 

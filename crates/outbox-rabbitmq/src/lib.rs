@@ -13,6 +13,7 @@ mod subscriber;
 #[cfg(feature = "tls")]
 mod tls;
 mod transmit;
+mod unroutable;
 
 pub use config::{
     DEFAULT_CHANNELS, DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_HEARTBEAT, DEFAULT_MAX_MESSAGE_BYTES,
@@ -24,3 +25,4 @@ pub use publisher::RabbitMqPublisher;
 pub use receive::receive;
 #[cfg(feature = "subscriber")]
 pub use subscriber::{RabbitMqSubscriber, RabbitMqSubscriberConfig};
+pub use unroutable::OnUnroutable;

@@ -19,6 +19,7 @@ use crate::connection::{ConnectionManager, blocked, unavailable};
 use crate::encode::{Message, encode, properties, rejected};
 use crate::job_queue::{Job, JobQueue};
 use crate::transmit::transmit;
+use crate::unroutable::DropLog;
 
 /// The minimum size of the parts that a batch is split into. Smaller parts only add round trips.
 const MIN_EVENTS_PER_CHANNEL: usize = 64;
@@ -27,6 +28,7 @@ const MIN_EVENTS_PER_CHANNEL: usize = 64;
 pub struct RabbitMqPublisher {
     shared: Arc<Shared>,
     topic: TopicTemplate,
+    drop_log: DropLog,
 }
 
 struct Shared {
@@ -75,7 +77,11 @@ impl RabbitMqPublisher {
     ) -> Result<Self, Errors<ConfigError>> {
         let exchange = ShortString::try_new(config.exchange.as_str())
             .map_err(|error| vec![ConfigError::new("exchange", error.to_string())])?;
-        Ok(Self { shared: Arc::new(Shared { config, exchange, connections, queue: JobQueue::default() }), topic })
+        Ok(Self {
+            shared: Arc::new(Shared { config, exchange, connections, queue: JobQueue::default() }),
+            topic,
+            drop_log: DropLog::default(),
+        })
     }
 
     /// The maximum duration of a publish: waiting for a channel, opening it and waiting for the confirms.
@@ -96,7 +102,7 @@ impl RabbitMqPublisher {
         Some(Part { indices, ticket, receiver })
     }
 
-    async fn collect(&self, mut part: Part, deadline: Instant, report: &mut PublishReport) {
+    async fn collect(&self, mut part: Part, events: &[Envelope], deadline: Instant, report: &mut PublishReport) {
         let outcomes = match timeout_at(deadline, &mut part.receiver).await {
             Ok(Ok(outcomes)) => outcomes,
             Ok(Err(_)) => {
@@ -113,6 +119,12 @@ impl RabbitMqPublisher {
             }
         };
         for (index, outcome) in part.indices.into_iter().zip(outcomes) {
+            if outcome.as_ref().is_ok_and(|receipt| receipt.dropped)
+                && let Some(count) = self.drop_log.record(Instant::now())
+            {
+                let (exchange, topic) = (self.shared.config.exchange.as_str(), self.topic(&events[index]));
+                tracing::warn!(exchange, latest_topic = &*topic, count, "dropped unroutable events (on_unroutable)");
+            }
             report.set(index, outcome);
         }
     }
@@ -172,7 +184,7 @@ impl Publisher for RabbitMqPublisher {
             }
         }
         for part in parts {
-            self.collect(part, deadline, &mut report).await;
+            self.collect(part, events, deadline, &mut report).await;
         }
         report
     }

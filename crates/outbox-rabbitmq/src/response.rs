@@ -23,6 +23,7 @@ use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 use crate::config::RabbitMqConfig;
 use crate::encode::Message;
 use crate::error::{EventInfo, Fault, Stage, classify};
+use crate::unroutable::OnUnroutable;
 
 /// The reason that the wait for confirms ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +127,7 @@ impl Responses {
             config,
         };
         let outcome = |(slot, message): (&Slot, &Message)| {
-            if returned.contains(&key(message)) { Err(group.unroutable(message)) } else { group.outcome(slot, message) }
+            if returned.contains(&key(message)) { group.unroutable(message) } else { group.outcome(slot, message) }
         };
         self.slots.iter().zip(messages).map(outcome).collect()
     }
@@ -201,10 +202,17 @@ impl GroupContext<'_> {
         fault(message, Fault::TimedOut, stage, &detail).with_topic(topic)
     }
 
-    fn unroutable(&self, message: &Message) -> PublishError {
+    fn unroutable(&self, message: &Message) -> Outcome {
         let (exchange, topic, reason) = (&self.config.exchange, &message.routing_key, self.reason);
         let detail = format!("unroutable: exchange `{exchange}` has no queue for `{topic}`, returned with {reason}");
-        fault(message, Fault::Returned, Stage::Sent, &detail)
+        match self.config.on_unroutable {
+            OnUnroutable::Pause => {
+                let detail = format!("{detail}; bind a queue, or set on_unroutable to dead_letter or drop");
+                Err(fault(message, Fault::Returned, Stage::Sent, &detail))
+            }
+            OnUnroutable::DeadLetter => Err(PublishError::new(ErrorKind::Rejected, detail).with_topic(topic.as_str())),
+            OnUnroutable::Drop => Ok(Receipt::dropped()),
+        }
     }
 }
 

@@ -129,6 +129,7 @@ fn unroutable_error_names_exchange_and_routing_key() {
     assert_eq!(error.topic(), Some("order.placed"));
     assert_eq!(
         error.report(),
-        "unroutable: exchange `orders` has no queue for `order.placed`, returned with NO_ROUTE (312)"
+        "unroutable: exchange `orders` has no queue for `order.placed`, returned with NO_ROUTE (312); \
+         bind a queue, or set on_unroutable to dead_letter or drop"
     );
 }

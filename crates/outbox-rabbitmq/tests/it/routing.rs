@@ -1,7 +1,8 @@
-//! Routing and unroutable messages. The broker acks an unroutable message, but the publish must fail.
+//! Routing and unroutable messages. The broker acks an unroutable message, but by default the publish must fail.
 
 use lapin::types::AMQPValue;
-use outbox_core::{Envelope, ErrorKind, Publisher};
+use outbox_core::{Envelope, ErrorKind, Publisher, Receipt};
+use outbox_rabbitmq::{OnUnroutable, RabbitMqPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, shared_url};
@@ -108,9 +109,26 @@ async fn default_exchange_routes_by_queue_name() {
     broker.declare_queue(Kind::Classic, &[]).await;
     let mut config = broker.config().with_topic(&broker.queue);
     config.exchange = String::new();
-    let publisher = outbox_rabbitmq::RabbitMqPublisher::connect(config).unwrap();
+    let publisher = RabbitMqPublisher::connect(config).unwrap();
     publisher.check().await.unwrap();
     let batch = events(3);
     assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
     assert_eq!(arrived_ids(&broker.take().await), ids(&batch));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_unroutable_rejects_or_drops_only_the_returned_event() {
+    let broker = Broker::bound(&shared_url(), Kind::Classic).await;
+    for (policy, expected) in
+        [(OnUnroutable::DeadLetter, Err(ErrorKind::Rejected)), (OnUnroutable::Drop, Ok(Receipt::dropped()))]
+    {
+        let publisher = RabbitMqPublisher::connect(broker.config().with_on_unroutable(policy)).unwrap();
+        let mut batch = events(3);
+        batch[1].event_type = "viewed".to_owned();
+        let outcomes = publish(&publisher, &batch).await;
+        let outcomes: Vec<_> = outcomes.into_iter().map(|outcome| outcome.map_err(|error| error.kind())).collect();
+        assert_eq!(outcomes, [Ok(Receipt::confirmed()), expected, Ok(Receipt::confirmed())]);
+        batch.remove(1);
+        assert_eq!(arrived_ids(&broker.take().await), ids(&batch));
+    }
 }

@@ -26,6 +26,8 @@ url = "amqp://localhost"
 exchange = "amq.topic"
 # The routing key, such as order.placed.
 topic = "{event_type:tokens}"
+# An event without a bound queue holds up its aggregate. The alternatives are "dead_letter" and "drop".
+on_unroutable = "pause"
 "#;
 
 #[cfg(feature = "rabbitmq")]
@@ -54,6 +56,13 @@ const KEYS: &[Key] = &[
         Kind::Text,
         Default::Is("{aggregate_type}.{event_type}"),
         "Routing key template, up to 255 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in values are escaped as `%2E`; add `:tokens` to any placeholder to keep them, as in `{event_type:tokens}`.",
+    ),
+    key(
+        RABBITMQ,
+        "on_unroutable",
+        Kind::Choice(&["pause", "dead_letter", "drop"]),
+        Default::Is("pause"),
+        "How to handle an event that matches no queue. `pause` holds its routing key and aggregate until a queue is bound, `dead_letter` applies `on_dead`, and `drop` discards and counts it.",
     ),
     key(
         RABBITMQ,
