@@ -23,17 +23,13 @@ pub(crate) fn reply_error(reply: &str, stream: Option<&str>) -> PublishError {
     let reply = reply.split_once(", with args").map_or(reply, |(start, _)| start);
     let error = |kind| PublishError::new(kind, format!("Redis replied: {reply}"));
     let code = reply.split(' ').next().unwrap_or_default();
-    if matches!(code, "MOVED" | "ASK" | "CROSSSLOT" | "CLUSTERDOWN")
-        || reply.contains("'no-cluster' flag")
-        || reply.contains("in cluster mode")
-    {
-        let detail = format!("Redis Cluster is not supported; use a server without cluster mode ({reply})");
-        return PublishError::new(ErrorKind::Misconfigured, detail);
+    if let Some(remedy) = unsupported_server(code, reply) {
+        return PublishError::new(ErrorKind::Misconfigured, format!("{remedy} ({})", reply.trim_end()));
     }
     match (code, stream) {
         (
             "OOM" | "LOADING" | "READONLY" | "MASTERDOWN" | "NOREPLICAS" | "MISCONF" | "BUSY" | "TRYAGAIN"
-            | "UNBLOCKED",
+            | "UNBLOCKED" | "CLUSTERDOWN",
             _,
         ) => error(ErrorKind::Unavailable),
         // A replica refuses `WAIT` and `WAITAOF` with the generic code.
@@ -48,6 +44,23 @@ pub(crate) fn reply_error(reply: &str, stream: Option<&str>) -> PublishError {
             PublishError::new(ErrorKind::Misconfigured, format!("cannot write to stream `{stream}`{sets}: {reply}"))
                 .with_topic(stream)
         }
+    }
+}
+
+/// Returns the remedy if the reply shows that the URL leads to the wrong kind of server.
+fn unsupported_server(code: &str, reply: &str) -> Option<&'static str> {
+    let unknown = reply.strip_prefix("ERR unknown command ").map(|name| name.trim_matches(['\'', '`']));
+    if matches!(code, "MOVED" | "ASK" | "CROSSSLOT") {
+        Some("Redis Cluster is supported only with one shard; set url to its primary")
+    // tidy: the Redis command, not SQL
+    } else if reply.contains("SELECT is not allowed in cluster mode") {
+        Some("this cluster has only database 0; remove the number from url")
+    } else if reply.contains("unexpected symbol near '#'") {
+        Some("the server is too old; upgrade to Redis 7.0 or later, or Valkey")
+    } else if matches!(unknown, Some("EVAL" | "EVALSHA" | "SELECT")) {
+        Some("the server is a Sentinel or has this command disabled; set url to a primary that allows it")
+    } else {
+        None
     }
 }
 
@@ -76,7 +89,7 @@ mod tests {
             let error = reply_error(reply, Some("orders"));
             (error.kind(), error.topic().is_some())
         };
-        for code in ["OOM", "LOADING", "READONLY", "MASTERDOWN", "NOREPLICAS", "MISCONF", "BUSY"] {
+        for code in ["OOM", "LOADING", "READONLY", "MASTERDOWN", "NOREPLICAS", "MISCONF", "BUSY", "CLUSTERDOWN"] {
             assert_eq!(classify(&format!("{code} text")), (ErrorKind::Unavailable, false), "{code}");
         }
         for (reply, names_stream) in [
@@ -92,11 +105,18 @@ mod tests {
     }
 
     #[test]
-    fn cluster_replies_are_explained() {
-        for reply in ["MOVED 3999 127.0.0.1:6381", "ASK 3999 127.0.0.1:6381", "CROSSSLOT Keys in request"] {
+    fn unsupported_servers_get_a_remedy() {
+        for (reply, remedy) in [
+            ("MOVED 3999 127.0.0.1:6381", "one shard"),
+            ("ASK 3999 127.0.0.1:6381", "one shard"),
+            ("ERR SELECT is not allowed in cluster mode", "database 0"),
+            ("ERR Error compiling script (new function): user_script:1: unexpected symbol near '#'", "Redis 7.0"),
+            ("ERR unknown command 'EVALSHA', with args beginning with: 'a'", "Sentinel"),
+            ("ERR unknown command `EVAL`, with args beginning with: `a`", "Sentinel"),
+        ] {
             let error = reply_error(reply, Some("orders"));
             assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, None));
-            assert!(error.report().starts_with("Redis Cluster is not supported"));
+            assert!(error.report().contains(remedy), "{reply}");
         }
     }
 

@@ -3,7 +3,7 @@
 //! Each call has a connection to itself, because `WAIT` blocks a connection and covers only its writes. A call that
 //! times out or is cancelled drops its connection, so no later call can receive its response.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use outbox_core::{ErrorKind, PublishError};
 use tokio::time::{Instant, timeout_at};
@@ -19,11 +19,12 @@ const MAX_IDLE: usize = 16;
 pub(crate) struct Pool {
     endpoint: Endpoint,
     idle: Mutex<Vec<Connection>>,
+    eviction_warning: OnceLock<&'static str>,
 }
 
 impl Pool {
     pub(crate) fn new(endpoint: Endpoint) -> Self {
-        Self { endpoint, idle: Mutex::default() }
+        Self { endpoint, idle: Mutex::default(), eviction_warning: OnceLock::new() }
     }
 
     /// Returns an idle connection, or opens one and checks the server's eviction policy.
@@ -35,9 +36,17 @@ impl Pool {
         let connection = self.endpoint.connect(config.timeout).await?;
         if !config.allow_eviction {
             let checked = timeout_at(deadline, eviction::refuse(&connection)).await;
-            checked.unwrap_or_else(|_| Err(timed_out(ErrorKind::Unavailable, config.timeout)))?;
+            let warning = checked.unwrap_or_else(|_| Err(timed_out(ErrorKind::Unavailable, config.timeout)))?;
+            if let Some(warning) = warning {
+                self.eviction_warning.get_or_init(|| warning);
+            }
         }
         Ok(connection)
+    }
+
+    /// The warning of any connection that could not check the eviction policy.
+    pub(crate) fn eviction_warning(&self) -> Option<&'static str> {
+        self.eviction_warning.get().copied()
     }
 
     /// Takes back a connection after a call. If the destination failed, closes all idle connections instead: they may

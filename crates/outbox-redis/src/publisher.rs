@@ -36,6 +36,23 @@ impl RedisPublisher {
         Ok(Self { config, template, pool: Pool::new(endpoint), is_closed: RwLock::new(false) })
     }
 
+    /// Lists risks that [`Publisher::check`] tolerates: an eviction policy that this user cannot read, and a cluster with
+    /// several shards, if the user may run `CLUSTER INFO`.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Publisher::check`].
+    pub async fn warnings(&self) -> Result<Vec<String>, PublishError> {
+        self.check().await?;
+        let connection = self.pool.take(&self.config).await?;
+        let command = redis::cmd("CLUSTER").arg("INFO").take();
+        let info = timeout(self.config.timeout, connection.query::<String>(&command)).await;
+        // A server without cluster mode refuses the command.
+        let info = info.ok().and_then(Result::ok).unwrap_or_default();
+        let shards = info.lines().find_map(|line| line.strip_prefix("cluster_size:")).filter(|shards| *shards != "1");
+        let sharded = shards.map(|shards| format!("the Redis cluster has {shards} shards; only one is supported"));
+        Ok(self.pool.eviction_warning().map(str::to_owned).into_iter().chain(sharded).collect())
+    }
+
     async fn publish_batch(&self, events: &[Envelope], in_order: bool) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         let batch = Batch::plan(events, in_order, &self.template, &self.config, &mut report);

@@ -1,4 +1,4 @@
-#!lua flags=no-cluster
+#!lua
 -- Appends entries to one stream, in order, and stops at the first error. Because of the first line, a server that is
 -- out of memory or read-only refuses the whole script.
 --

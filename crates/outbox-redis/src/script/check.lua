@@ -1,4 +1,4 @@
-#!lua flags=no-cluster
+#!lua
 -- Writes nothing, but because of the first line the server refuses it whenever it would refuse a write.
 --
 -- KEYS: as for append.lua, or none if the stream depends on the event.

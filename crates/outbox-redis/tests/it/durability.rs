@@ -65,3 +65,13 @@ async fn server_that_can_evict_streams_is_refused_unless_allowed() {
     run(&server.url(), "CONFIG SET maxmemory-policy volatile-lru").await;
     assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hidden_eviction_policy_causes_a_warning_unless_eviction_is_allowed() {
+    let server = private_server_with(&[]);
+    let config = RedisConfig::new(server.url(), "orders");
+    assert_eq!(connect(config.clone()).warnings().await.unwrap(), [""; 0]);
+    run(&server.url(), "ACL SETUSER default -info").await;
+    assert!(connect(config.clone()).warnings().await.unwrap()[0].contains("grant +info"));
+    assert_eq!(connect(config.with_allow_eviction(true)).warnings().await.unwrap(), [""; 0]);
+}

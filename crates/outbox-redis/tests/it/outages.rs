@@ -2,7 +2,8 @@
 
 use std::net::TcpListener;
 
-use outbox_core::ErrorKind;
+use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::publishing::until;
 use outbox_fixtures::redis::private_server_with;
 use outbox_redis::RedisConfig;
 
@@ -34,12 +35,19 @@ async fn refused_writes_are_outages_and_store_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_mode_is_refused() {
+async fn cluster_with_one_shard_works_once_it_serves_its_slots() {
     // The default cluster port, the client port plus 10,000, may be out of range.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
     let server = private_server_with(&["--cluster-enabled", "yes", "--cluster-port", &port]);
+    let fixed = connect(RedisConfig::new(server.url(), "orders"));
+    assert_refused(&fixed, ErrorKind::Unavailable, None, "CLUSTERDOWN").await;
+    run(&server.url(), "CLUSTER ADDSLOTSRANGE 0 16383").await;
+    until(|| async { fixed.check().await.is_ok() }).await;
     for stream in ["orders", "{aggregate_type}"] {
         let publisher = connect(RedisConfig::new(server.url(), stream));
-        assert_refused(&publisher, ErrorKind::Misconfigured, None, "Redis Cluster is not supported").await;
+        assert_eq!(publisher.warnings().await.unwrap(), [""; 0]);
+        let sent = events(2);
+        assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
+        assert_eq!(duplicates(&publisher, &sent).await, [true, false]);
     }
 }

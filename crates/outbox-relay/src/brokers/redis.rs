@@ -29,7 +29,8 @@ stream = "events:{aggregate_type}"
 "#;
 
 #[cfg(feature = "redis")]
-const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State =
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "redis"))]
 const STATE: State = State::Disabled;
 
@@ -39,7 +40,7 @@ const KEYS: &[Key] = &[
         "url",
         Kind::Secret,
         Default::Required("redis://localhost:6379"),
-        "Server URL: `redis://user:password@host:6379/0`, or `rediss://…` for TLS. Percent-encode the user and password. Redis Cluster is not supported.",
+        "Server URL: `redis://user:password@host:6379/0`, or `rediss://…` for TLS. Percent-encode the user and password. A cluster must have only one shard.",
     ),
     key(
         REDIS,
@@ -128,6 +129,7 @@ mod publisher {
     use outbox_redis::{ConfigError, RedisConfig, RedisPublisher};
 
     use crate::failure::Failure;
+    use crate::settings::table::Diagnostics;
     use crate::settings::{DestinationSettings, Problem, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
@@ -142,6 +144,14 @@ mod publisher {
             "timeout",
             format!("2 × timeout ({total}) must be less than publish_timeout ({limit}), to allow for connecting"),
         )]
+    }
+
+    pub(super) fn examine(table: &Table, _: &DestinationSettings) -> Diagnostics {
+        let publisher = table.config().ok().and_then(|config| RedisPublisher::connect(config).ok());
+        Box::pin(async move {
+            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
+            publisher.warnings().await
+        })
     }
 
     pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
