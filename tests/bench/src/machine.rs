@@ -55,13 +55,9 @@ impl Machine {
 
     pub(crate) fn json(&self) -> Value {
         let Self { cores, model, load, day, commit } = self;
-        let build = build();
+        let build = if cfg!(debug_assertions) { "debug build" } else { "optimized build" };
         json!({ "cores": cores, "model": model, "load_before": load, "day": day, "commit": commit, "build": build })
     }
-}
-
-pub(crate) fn build() -> &'static str {
-    if cfg!(debug_assertions) { "debug build" } else { "optimized build" }
 }
 
 /// Measures elapsed time and CPU time.

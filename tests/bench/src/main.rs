@@ -21,16 +21,17 @@ mod hot_aggregate;
 mod isolation;
 mod latency;
 mod machine;
+mod maintenance;
 mod memory;
 mod ordered_vs_none;
 mod outboxes;
 mod page;
 mod producers;
-mod ratio_chart;
 mod relay;
 mod relay_process;
 mod relays;
 mod report;
+mod results;
 mod servers;
 mod settings;
 mod start;
@@ -86,6 +87,21 @@ const SCENARIOS: &[Scenario] = &[
         name: "capture",
         about: "change data capture and direct inserts against Debezium; needs a JDK and Maven",
         run: |settings, _| Box::pin(capture::run(settings)),
+    },
+    Scenario {
+        name: "maintenance-kafka",
+        about: "longest wait while a Kafka cluster is disrupted, against the Java client",
+        run: |settings, servers| Box::pin(maintenance::kafka::run(settings, servers)),
+    },
+    Scenario {
+        name: "maintenance-nats",
+        about: "longest wait while a NATS cluster is disrupted, against async-nats",
+        run: |settings, servers| Box::pin(maintenance::nats::run(settings, servers)),
+    },
+    Scenario {
+        name: "maintenance-rabbitmq",
+        about: "longest wait while a RabbitMQ cluster is disrupted, against lapin",
+        run: |settings, servers| Box::pin(maintenance::rabbitmq::run(settings, servers)),
     },
     Scenario {
         name: "webhook",
@@ -219,9 +235,9 @@ const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// An argument names a scenario, or the group of all `defaults-*` scenarios.
+/// An argument names a scenario, or all `defaults-*` or `maintenance-*` scenarios.
 fn selects(argument: &str, scenario: &str) -> bool {
-    argument == scenario || argument == "defaults" && scenario.starts_with("defaults-")
+    argument == scenario || matches!(argument, "defaults" | "maintenance") && scenario.starts_with(argument)
 }
 
 #[tokio::main]
@@ -251,11 +267,7 @@ async fn main() -> Outcome {
         eprintln!("== {name}");
         let machine = Machine::detect()?;
         let report = run(&settings, &servers).await?;
-        println!("{}", page::markdown(name, &report, &machine));
-        // `--only` gives partial results, which must not replace a complete report.
-        if settings.only.is_none() {
-            page::write(name, &report, &machine, &settings)?;
-        }
+        results::record(name, &report, &machine, &settings)?;
     }
     Ok(())
 }

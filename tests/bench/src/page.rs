@@ -1,168 +1,99 @@
-//! Writes a scenario's report as Markdown, JSON and an SVG chart. All files in `docs/performance` are generated here.
+//! Renders a scenario's JSON results as a Markdown section.
 
-use std::fmt::Write as _;
-use std::fs;
-use std::path::Path;
+use serde_json::Value;
 
-use serde_json::json;
+use crate::report::{distinct, number};
 
-use crate::machine::{Machine, build};
-use crate::report::{Case, Figures, Measure, Report, Spread, distinct, number};
-use crate::settings::Settings;
-use crate::{Outcome, chart, ratio_chart};
-
-/// The directory for published results, relative to the repository root.
-const PUBLISHED_DIR: &str = "docs/performance";
-
-/// The directory for results of debug builds or non-default settings.
-const SCRATCH_DIR: &str = "target/bench";
-
-/// Writes the report files and prints their location.
-pub(crate) fn write(scenario: &str, report: &Report, machine: &Machine, settings: &Settings) -> Outcome {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let default_dir = if settings.are_default() { PUBLISHED_DIR } else { SCRATCH_DIR };
-    let dir = settings.out().unwrap_or_else(|| root.join(default_dir));
-    fs::create_dir_all(&dir).map_err(|error| format!("can't create {}: {error}", dir.display()))?;
-    let mut all = report.json();
-    all["scenario"] = json!(scenario);
-    all["version"] = json!(env!("CARGO_PKG_VERSION"));
-    all["machine"] = machine.json();
-    let files = [
-        ("json", format!("{}\n", serde_json::to_string_pretty(&all)?)),
-        ("md", markdown(scenario, report, machine)),
-        ("svg", if report.charted_ratios.is_empty() { chart::draw(report) } else { ratio_chart::draw(report) }),
-    ];
-    for (extension, text) in files {
-        let file = dir.join(scenario).with_extension(extension);
-        fs::write(&file, text).map_err(|error| format!("can't write {}: {error}", file.display()))?;
+pub(crate) fn markdown(report: &Value) -> String {
+    let [scenario, title, about] = ["scenario", "title", "about"].map(|key| text(&report[key]));
+    let mut page = format!("## {scenario}\n\n**{title}.** {about}\n\n");
+    let results = list(&report["results"]);
+    for case in distinct(results.iter().map(|result| &result["case"])) {
+        let rows: Vec<_> = results.iter().filter(|result| result["case"] == *case).collect();
+        if !case.is_null() {
+            page += &format!("### `{}`: {}\n\n", text(case), text(&rows[0]["case_about"]));
+        }
+        page += &table(&report["headings"], &rows);
     }
-    let shown = if settings.out().is_some() { dir.display().to_string() } else { default_dir.to_owned() };
-    eprintln!("wrote {shown}/{scenario}.md, .json and .svg");
-    Ok(())
+    let variant = |result: &Value| format!("- `{}`: {}.\n", text(&result["name"]), text(&result["about"]));
+    page.extend(distinct(results.iter().map(variant)));
+    let settings = report["settings"].as_object().into_iter().flatten();
+    let settings: Vec<_> = settings.map(|(name, value)| format!("{name} {}", text(value))).collect();
+    let [cores, model, build, commit, day, load] =
+        ["cores", "model", "build", "commit", "day", "load_before"].map(|key| text(&report["machine"][key]));
+    format!(
+        "{page}\nSettings: {}.\n{cores} cores ({model}), {build} of commit `{commit}`, {day}, load {load} at start. \
+         [JSON]({scenario}.json).\n",
+        settings.join(", "),
+    )
 }
 
-/// Renders the report as Markdown.
-pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> String {
-    let Report { title, about, .. } = report;
-    let cases = report.cases();
-    let tables = if cases.is_empty() {
-        table(report)
-    } else {
-        cases.into_iter().map(|case| case_table(report, case)).collect::<String>() + "## Variants\n\n"
+/// Renders one row per result, followed by a row of ratios for each comparison.
+fn table(headings: &Value, results: &[&Value]) -> String {
+    let keys = distinct(results.iter().flat_map(|result| list(&result["measures"])).map(text));
+    let row = |label: &str, cell: &dyn Fn(&str) -> Option<String>| {
+        let cells: Vec<_> = keys.iter().map(|key| cell(key).unwrap_or_default()).collect();
+        format!("| {label} | {} |\n", cells.join(" | "))
     };
-    let mut page = format!("# {title}\n\n{about}\n\n{tables}");
-    for (name, description) in
-        distinct(report.results.iter().map(|(contestant, _)| (contestant.name, contestant.about)))
-    {
-        let _ = writeln!(page, "- `{name}`: {description}."); // writing to a String can't fail
+    let mut table = row("variant", &|key| Some(text(&headings[key])));
+    table += &format!("|{}\n", "---|".repeat(keys.len() + 1));
+    for result in results {
+        table += &row(&format!("`{}`", text(&result["name"])), &|key| {
+            let range = range(result, key).filter(|_| key == keys[0]).unwrap_or_default();
+            Some(number(result["median"][key].as_f64()?) + &range)
+        });
     }
-    let plain = |value: &serde_json::Value| match value.as_f64() {
+    for result in results {
+        for baseline in results.iter().filter(|other| list(&result["against"]).contains(&other["name"])) {
+            table += &row(&format!("`{}` / `{}`", text(&result["name"]), text(&baseline["name"])), &|key| {
+                let ratio = result["median"][key].as_f64()? / baseline["median"][key].as_f64()?;
+                ratio.is_finite().then(|| format!("{}×", number(ratio)))
+            });
+        }
+    }
+    table + "\n"
+}
+
+/// Formats the lowest and highest value of a measure, if there were several rounds.
+fn range(result: &Value, key: &str) -> Option<String> {
+    let mut values: Vec<_> = list(&result["rounds"]).iter().filter_map(|round| round[key].as_f64()).collect();
+    values.sort_by(f64::total_cmp);
+    let [lowest, .., highest] = values[..] else { return None };
+    Some(format!(" ({} to {})", number(lowest), number(highest)))
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> String {
+    match value.as_f64() {
         Some(large) if large >= 1_000.0 => number(large),
         _ => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
-    };
-    let settings: Vec<_> = report.settings.iter().map(|(name, value)| format!("{name} {}", plain(value))).collect();
-    let Machine { cores, model, load, day, commit } = machine;
-    let _ = write!(
-        page,
-        "\n![{title}]({scenario}.svg)\n\nValues are medians across rounds, with the range in parentheses.\n\
-         Settings: {}.\n{cores} cores ({model}), {} of commit `{commit}`, {day}, load {load} at start.\n\n\
-         ```sh\ncargo xtask bench {scenario}\n```\n",
-        settings.join(", "),
-        build(),
-    );
-    page
-}
-
-/// Renders one row per contestant, with the ratios of the first measure in the last column.
-fn table(report: &Report) -> String {
-    let measures = report.measures();
-    let mut table = header(measures.iter().map(|measure| measure.heading).chain(["ratio to baseline"]));
-    for (contestant, runs) in &report.results {
-        let ratios = report.ratios(contestant).into_iter();
-        let ratios: Vec<_> = ratios.map(|(name, ratio)| format!("{} × `{name}`", number(ratio))).collect();
-        let mut cells = medians(runs, &measures);
-        cells.push(ratios.join(", "));
-        table.push_str(&row(&format!("`{}`", contestant.name), &cells));
     }
-    table + "\n"
-}
-
-/// Renders the contestants of one case, followed by a row of ratios for each comparison.
-fn case_table(report: &Report, case: Case) -> String {
-    let results: Vec<_> = report.results.iter().filter(|(contestant, _)| contestant.case == Some(case)).collect();
-    let measures = distinct(results.iter().flat_map(|(_, runs)| runs.iter().flatten()).map(|(measure, _)| *measure));
-    let mut table = format!("## `{}`: {}\n\n", case.name, case.about);
-    table.push_str(&header(measures.iter().map(|measure| measure.heading)));
-    for (contestant, runs) in &results {
-        table.push_str(&row(&format!("`{}`", contestant.name), &medians(runs, &measures)));
-    }
-    for (contestant, _) in &results {
-        for baseline in contestant.against {
-            let cell = |measure: &Measure| match report.ratio(contestant, baseline, *measure) {
-                Some(ratio) => format!("{} ×", number(ratio)),
-                None => String::new(),
-            };
-            let cells: Vec<_> = measures.iter().map(cell).collect();
-            table.push_str(&row(&format!("`{}` / `{baseline}`", contestant.name), &cells));
-        }
-    }
-    table + "\n"
-}
-
-/// Formats the median of each measure. The first also shows its range if there were several rounds.
-fn medians(runs: &[Figures], measures: &[Measure]) -> Vec<String> {
-    let cell = |(column, measure): (usize, &Measure)| match Spread::of(runs, *measure) {
-        Some(spread) if column == 0 && runs.len() > 1 => {
-            format!("{} ({} to {})", number(spread.median), number(spread.lowest), number(spread.highest))
-        }
-        Some(spread) => number(spread.median),
-        None => String::new(),
-    };
-    measures.iter().enumerate().map(cell).collect()
-}
-
-fn header(headings: impl Iterator<Item = &'static str>) -> String {
-    let headings: Vec<_> = headings.collect();
-    format!("| variant | {} |\n|{}\n", headings.join(" | "), "---|".repeat(headings.len() + 1))
-}
-
-fn row(label: &str, cells: &[String]) -> String {
-    format!("| {label} | {} |\n", cells.join(" | "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::{Contestant, EVENTS_PER_SECOND};
+    use crate::report::{Case, Contestant, EVENTS_PER_SECOND, Report};
 
     #[test]
-    fn markdown_lists_rates_ratios_and_settings() {
+    fn ratios_compare_variants_of_the_same_case() {
+        let (near, far) = (Case { name: "near", about: "no delay" }, Case { name: "far", about: "10 ms" });
+        let result = |contestant: &Contestant, case: Case, rates: &[f64]| {
+            let runs = rates.iter().map(|rate| vec![(EVENTS_PER_SECOND, *rate)]).collect();
+            (Contestant { case: Some(case), ..contestant.clone() }, runs)
+        };
+        let (ours, bare) = (Contestant::new("ours", "the relay").against(&["bare"]), Contestant::new("bare", "a loop"));
         let mut report = Report::new("A title", "About it.");
         report.record_setting("window", 2000);
-        report.results = vec![
-            (Contestant::new("ours", "the relay").against(&["bare"]), vec![vec![(EVENTS_PER_SECOND, 5_000.0)]]),
-            (Contestant::new("bare", "a loop"), vec![vec![(EVENTS_PER_SECOND, 10_000.0)]]),
-        ];
-        let (model, day, commit) = ("a model".to_owned(), "2026-01-02".to_owned(), "abc".to_owned());
-        let page = markdown("name", &report, &Machine { cores: 2, model, load: 0.1, day, commit });
-        for part in ["| `ours` | 5,000 | 0.50 × `bare` |\n", "- `bare`: a loop.\n", "window 2,000", "bench name"] {
-            assert!(page.contains(part), "`{part}` is not in:\n{page}");
-        }
-    }
-
-    #[test]
-    fn ratio_in_the_results_table_compares_variants_measured_in_the_same_scenario() {
-        let (near, far) = (Case { name: "near", about: "no delay" }, Case { name: "far", about: "10 ms" });
-        let result = |contestant: Contestant, case: Case, rate: f64| {
-            (Contestant { case: Some(case), ..contestant }, vec![vec![(EVENTS_PER_SECOND, rate)]])
-        };
-        let (ours, bare) = (Contestant::new("ours", "").against(&["bare"]), Contestant::new("bare", ""));
-        let mut report = Report::new("A title", "About it.");
-        report.results = vec![result(bare.clone(), near, 900.0), result(bare, far, 200.0), result(ours, far, 100.0)];
-        assert_eq!(
-            case_table(&report, far),
-            "## `far`: 10 ms\n\n| variant | events/s |\n|---|---|\n\
-             | `bare` | 200 |\n| `ours` | 100 |\n| `ours` / `bare` | 0.50 × |\n\n"
-        );
+        report.results =
+            vec![result(&bare, near, &[900.0]), result(&bare, far, &[300.0, 100.0]), result(&ours, far, &[100.0])];
+        let page = markdown(&report.json());
+        let expected = "### `far`: 10 ms\n\n| variant | events/s |\n|---|---|\n\
+            | `bare` | 200 (100 to 300) |\n| `ours` | 100 |\n| `ours` / `bare` | 0.50× |\n\n\
+            - `bare`: a loop.\n- `ours`: the relay.\n\nSettings: window 2,000.";
+        assert!(page.contains(expected), "{page}");
     }
 }

@@ -20,8 +20,7 @@ impl Measure {
 
 pub(crate) const EVENTS_PER_SECOND: Measure = Measure::new("events_per_second", "events/s");
 
-/// The results of one run. The first measure is the one that is compared and charted, so all runs of a scenario, or of
-/// a case, must start with the same measure.
+/// The results of one run. The first measure is the main one, whose range is reported too.
 pub(crate) type Figures = Vec<(Measure, f64)>;
 
 /// The direction in which a measure improves.
@@ -82,7 +81,7 @@ pub(crate) struct Report {
     /// The settings and the server versions.
     pub(crate) settings: Vec<(&'static str, Value)>,
     pub(crate) results: Vec<(Contestant, Vec<Figures>)>,
-    /// If not empty, the chart shows these measures as ratios per case, instead of the first measure's values.
+    /// If not empty, a chart shows these measures as ratios per case. Only for charts that the manual shows.
     pub(crate) charted_ratios: Vec<(Measure, Better)>,
 }
 
@@ -137,88 +136,54 @@ impl Report {
         Ok(())
     }
 
-    /// Returns all measures in the order of their first appearance.
-    pub(crate) fn measures(&self) -> Vec<Measure> {
-        distinct(self.results.iter().flat_map(|(_, runs)| runs.iter().flatten()).map(|(measure, _)| *measure))
-    }
-
-    /// Returns the cases in the order in which they ran.
-    pub(crate) fn cases(&self) -> Vec<Case> {
-        distinct(self.results.iter().filter_map(|(contestant, _)| contestant.case))
-    }
-
     /// Divides a contestant's median by that of a baseline in the same case. Returns `None` if either is missing.
     pub(crate) fn ratio(&self, contestant: &Contestant, baseline: &str, measure: Measure) -> Option<f64> {
-        let median = |name: &str| {
+        let median_of = |name: &str| {
             let (_, runs) =
                 self.results.iter().find(|(other, _)| other.name == name && other.case == contestant.case)?;
-            Some(Spread::of(runs, measure)?.median)
+            median(runs, measure)
         };
-        Some(median(contestant.name)? / median(baseline)?)
+        Some(median_of(contestant.name)? / median_of(baseline)?)
     }
 
-    /// Returns a contestant's ratio to each of its baselines, for the report's first measure.
-    pub(crate) fn ratios(&self, contestant: &Contestant) -> Vec<(&'static str, f64)> {
-        let Some(measure) = self.measures().first().copied() else { return Vec::new() };
-        contestant.against.iter().filter_map(|name| Some((*name, self.ratio(contestant, name, measure)?))).collect()
-    }
-
-    /// Returns a contestant's ratios as a JSON object, by baseline and then by measure.
-    fn ratios_by_measure(&self, contestant: &Contestant) -> Value {
-        let ratios_to = |baseline: &str| -> Value {
-            let entry = |measure: Measure| Some((measure.key, self.ratio(contestant, baseline, measure)?));
-            self.measures().into_iter().filter_map(entry).map(|(key, ratio)| (key.to_owned(), json!(ratio))).collect()
-        };
-        contestant.against.iter().map(|baseline| ((*baseline).to_owned(), ratios_to(baseline))).collect()
-    }
-
-    /// Returns the settings and all results as JSON.
+    /// Returns the descriptions, settings and results as JSON.
     pub(crate) fn json(&self) -> Value {
         let results = self.results.iter().map(|(contestant, runs)| {
-            let medians = self.measures().into_iter().filter_map(|measure| {
-                let spread = Spread::of(runs, measure)?;
-                Some((measure.key.to_owned(), json!(spread.median)))
-            });
-            let each = |figures: &Figures| -> Value {
-                figures.iter().map(|(measure, value)| (measure.key.to_owned(), json!(value))).collect()
-            };
-            let ratios: Value =
-                self.ratios(contestant).into_iter().map(|(name, ratio)| (name.to_owned(), json!(ratio))).collect();
+            let measures = distinct(runs.iter().flatten().map(|(measure, _)| *measure));
+            let medians: Value = measures.iter().map(|measure| (measure.key, median(runs, *measure))).collect();
+            let round =
+                |figures: &Figures| -> Value { figures.iter().map(|(measure, value)| (measure.key, *value)).collect() };
             let mut result = json!({
                 "name": contestant.name,
-                "median": medians.collect::<Value>(),
-                "ratio_to": ratios,
-                "rounds": runs.iter().map(each).collect::<Vec<_>>(),
+                "about": contestant.about,
+                "against": contestant.against,
+                "measures": measures.iter().map(|measure| measure.key).collect::<Vec<_>>(),
+                "median": medians,
+                "rounds": runs.iter().map(round).collect::<Vec<_>>(),
             });
             if let Some(case) = contestant.case {
                 result["case"] = json!(case.name);
-                result["ratios_by_measure"] = self.ratios_by_measure(contestant);
+                result["case_about"] = json!(case.about);
             }
             result
         });
-        let settings: Value = self.settings.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-        json!({ "settings": settings, "results": results.collect::<Vec<_>>() })
+        let figures = self.results.iter().flat_map(|(_, runs)| runs.iter().flatten());
+        json!({
+            "title": self.title,
+            "about": self.about,
+            "headings": figures.map(|(measure, _)| (measure.key, measure.heading)).collect::<Value>(),
+            "settings": self.settings.iter().cloned().collect::<Value>(),
+            "results": results.collect::<Vec<_>>(),
+        })
     }
 }
 
-/// The minimum, median and maximum of a measure across rounds.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Spread {
-    pub(crate) lowest: f64,
-    pub(crate) median: f64,
-    pub(crate) highest: f64,
-}
-
-impl Spread {
-    /// Returns `None` if no run has this measure.
-    pub(crate) fn of(runs: &[Figures], measure: Measure) -> Option<Self> {
-        let of_run = |figures: &Figures| figures.iter().find(|(other, _)| *other == measure).map(|(_, value)| *value);
-        let mut values: Vec<f64> = runs.iter().filter_map(of_run).collect();
-        values.sort_by(f64::total_cmp);
-        let middle = values.len() / 2;
-        let (upper, lower) = (*values.get(middle)?, *values.get((values.len() - 1) / 2)?);
-        Some(Self { lowest: *values.first()?, median: f64::midpoint(lower, upper), highest: *values.last()? })
-    }
+/// Returns `None` if no run has this measure.
+fn median(runs: &[Figures], measure: Measure) -> Option<f64> {
+    let of_run = |figures: &Figures| figures.iter().find(|(other, _)| *other == measure).map(|(_, value)| *value);
+    let mut values: Vec<f64> = runs.iter().filter_map(of_run).collect();
+    values.sort_by(f64::total_cmp);
+    Some(f64::midpoint(*values.get(values.len() / 2)?, *values.get((values.len() - 1) / 2)?))
 }
 
 /// Collects items in the order of their first appearance, without duplicates.
@@ -271,7 +236,8 @@ mod tests {
             (Contestant::new("ours", "").against(&["bare", "absent"]), runs(&[10.0, 90.0, 30.0])),
             (Contestant::new("bare", ""), runs(&[40.0, 80.0])),
         ];
-        assert_eq!(report.ratios(&report.results[0].0), [("bare", 0.5)]);
+        let ratios = ["bare", "absent"].map(|name| report.ratio(&report.results[0].0, name, EVENTS_PER_SECOND));
+        assert_eq!(ratios, [Some(0.5), None]);
         assert_eq!(report.json()["results"][0]["median"]["events_per_second"], 30.0);
     }
 }

@@ -67,9 +67,7 @@ impl Servers {
 
     pub(crate) fn nats(&self) -> Outcome<&Nats> {
         get_or_start(&self.nats, || {
-            if Binary::find(Version::New).is_err() {
-                nats::download(Version::New, &progress)?;
-            }
+            nats_binary()?;
             Nats::start(Version::New)
         })
     }
@@ -118,7 +116,15 @@ fn get_or_start<T>(server: &OnceCell<T>, start: impl FnOnce() -> Result<T, Servi
     server.get().ok_or_else(|| "the server was not started".into())
 }
 
-fn progress(line: &str) {
+/// Returns the current NATS server. Downloads it if it is not installed.
+pub(crate) fn nats_binary() -> Result<Binary, ServiceError> {
+    if Binary::find(Version::New).is_err() {
+        nats::download(Version::New, &progress)?;
+    }
+    Binary::find(Version::New)
+}
+
+pub(crate) fn progress(line: &str) {
     eprintln!("{line}");
 }
 

@@ -8,6 +8,7 @@ const HELP: &str = "usage: cargo xtask bench [SCENARIO...] [options]
 
 Each scenario alternates between the relay and its baselines and compares medians. All scenarios run by default.
 `defaults` selects all `defaults-*` scenarios, which run the binary with its default settings.
+`maintenance` selects all `maintenance-*` scenarios, which have one round by default.
 
 options:
   --quick            run one short round as a smoke test
@@ -19,7 +20,7 @@ options:
   --only NAME        run one variant, or one case of `debezium-kafka` or `everyday`, without writing reports
   --out DIR          output directory
 
-Each scenario writes NAME.json, NAME.md and NAME.svg. Optimized builds with default options write to
+Each scenario writes NAME.json and regenerates results.md. Optimized builds with default options write to
 docs/performance; other runs write to target/bench. --out overrides both.
 
 PostgreSQL is started with durable settings unless OUTBOX_BENCH_PG_URL is set. Brokers are started on demand and

@@ -23,7 +23,7 @@ use crate::latency::{P50, P99};
 use crate::machine::cpu_nanos;
 use crate::outboxes::wait_for;
 use crate::relay_process::{self, RelayProcess};
-use crate::report::{Better, Case, Contestant, EVENTS_PER_SECOND, Figures, Measure, Report};
+use crate::report::{Case, Contestant, EVENTS_PER_SECOND, Figures, Measure, Report};
 use crate::servers::{postgres_options, record_postgres_version};
 use crate::settings::Settings;
 
@@ -92,7 +92,6 @@ const HOLD_LOCKS: &str = "SELECT count(pg_advisory_lock(n)) FROM generate_series
 
 pub(crate) async fn run(settings: &Settings) -> Outcome<Report> {
     let mut report = Report::new("Everyday load", ABOUT);
-    report.charted_ratios = [CPU, STATEMENTS, P50, P99].map(|measure| (measure, Better::Lower)).to_vec();
     let server = block_in_place(|| {
         let options = postgres_options()?.with_setting("shared_preload_libraries", "pg_stat_statements");
         Postgres::start(options.with_setting("max_locks_per_transaction", "256"))

@@ -1,0 +1,84 @@
+//! The results directory: a JSON file per scenario, an appendix generated from them, and charts.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+
+use crate::machine::Machine;
+use crate::report::Report;
+use crate::settings::Settings;
+use crate::{Outcome, chart, page};
+
+/// The directory for published results, relative to the repository root.
+const PUBLISHED_DIR: &str = "docs/performance";
+
+/// The directory for results of debug builds or non-default settings.
+const SCRATCH_DIR: &str = "target/bench";
+
+const APPENDIX: &str = "results.md";
+
+const INTRODUCTION: &str = "# Benchmark results
+
+`cargo xtask bench SCENARIO` generates this page from the JSON files beside it. Each heading names a scenario.
+Values are medians across rounds, with the range in parentheses.
+";
+
+/// Prints a report and writes its files.
+pub(crate) fn record(scenario: &str, report: &Report, machine: &Machine, settings: &Settings) -> Outcome {
+    let mut all = report.json();
+    all["scenario"] = json!(scenario);
+    all["version"] = json!(env!("CARGO_PKG_VERSION"));
+    all["machine"] = machine.json();
+    println!("{}", page::markdown(&all));
+    // `--only` gives partial results, which must not replace a complete report.
+    if settings.only.is_some() {
+        return Ok(());
+    }
+    let default_dir = if settings.are_default() { PUBLISHED_DIR } else { SCRATCH_DIR };
+    let dir = settings.out().unwrap_or_else(|| root().join(default_dir));
+    fs::create_dir_all(&dir).map_err(|error| format!("can't create {}: {error}", dir.display()))?;
+    let write = |name: &str, text: String| {
+        fs::write(dir.join(name), text).map_err(|error| format!("can't write {name} in {}: {error}", dir.display()))
+    };
+    write(&format!("{scenario}.json"), serde_json::to_string_pretty(&all)? + "\n")?;
+    if !report.charted_ratios.is_empty() {
+        write(&format!("{scenario}.svg"), chart::draw(report))?;
+    }
+    write(APPENDIX, appendix(&dir)?)?;
+    eprintln!("wrote {scenario}.json and {APPENDIX} in {}", dir.canonicalize()?.display());
+    Ok(())
+}
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn appendix(dir: &Path) -> Outcome<String> {
+    let mut sections = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "json") {
+            let report = serde_json::from_slice(&fs::read(&path)?);
+            sections.push(page::markdown(&report.map_err(|error| format!("{}: {error}", path.display()))?));
+        }
+    }
+    sections.sort();
+    Ok(format!("{INTRODUCTION}\n{}", sections.join("\n")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appendix_matches_the_published_results() {
+        let dir = root().join(PUBLISHED_DIR);
+        let (path, page) = (dir.join(APPENDIX), appendix(&dir).unwrap());
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            fs::write(&path, &page).unwrap();
+        }
+        let written = fs::read_to_string(path).unwrap();
+        assert!(written == page, "{APPENDIX} is out of date: run this test once with UPDATE_DOCS=1");
+    }
+}
