@@ -18,6 +18,7 @@ pub(super) struct Acks {
     destinations: u16,
     /// Whether any of them confirmed the event as a new message.
     is_new: bool,
+    is_dropped: bool,
 }
 
 impl Acks {
@@ -30,11 +31,14 @@ impl Acks {
     pub(super) const fn insert(&mut self, destination: usize, receipt: &Receipt) {
         self.destinations |= 1 << destination;
         self.is_new |= !receipt.duplicate;
+        self.is_dropped |= receipt.dropped;
     }
 
-    /// The combined receipt, which reports a duplicate only if every destination did.
+    /// The combined receipt, which reports a duplicate only if every destination did, and a drop if any did.
     pub(super) const fn receipt(self) -> Receipt {
-        if self.is_new { Receipt::confirmed() } else { Receipt::duplicate() }
+        let mut receipt = if self.is_new { Receipt::confirmed() } else { Receipt::duplicate() };
+        receipt.dropped = self.is_dropped;
+        receipt
     }
 }
 

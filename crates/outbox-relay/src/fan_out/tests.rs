@@ -223,3 +223,11 @@ async fn panic_does_not_lose_the_acknowledgements_of_other_destinations() {
     assert_eq!(error.to_string(), "failed: destination `old`: the publisher panicked: as the test says");
     assert_eq!(new.delivered_ids(), [1, 2]);
 }
+
+#[test]
+fn drop_at_one_destination_is_reported() {
+    let mut acks = progress::Acks::default();
+    acks.insert(0, &Receipt::dropped());
+    acks.insert(1, &Receipt::confirmed());
+    assert_eq!(acks.receipt(), Receipt::dropped());
+}

@@ -261,6 +261,7 @@ fn counters(text: &mut Text, routes: &[RouteHealth]) {
         }
     }
     plain(text, &families::DUPLICATES, |route| &route.counters().duplicates_reported);
+    plain(text, &families::DROPPED, |route| &route.counters().dropped);
     text.family(&families::LATE);
     for route in routes {
         let counters = route.counters();

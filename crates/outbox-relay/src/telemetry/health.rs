@@ -109,6 +109,8 @@ pub struct Counters {
     pub published: AtomicU64,
     /// Events that the broker reported as duplicates.
     pub duplicates_reported: AtomicU64,
+    /// Events that had no recipient and were dropped as configured. They also count as published.
+    pub dropped: AtomicU64,
     /// Failures that used an attempt.
     pub failed: AtomicU64,
     /// Dead letters written.
@@ -148,10 +150,11 @@ impl Counters {
     }
 
     #[cfg(feature = "postgres")]
-    const fn plain(&self) -> [&AtomicU64; 12] {
+    const fn plain(&self) -> [&AtomicU64; 13] {
         let Self {
             published,
             duplicates_reported,
+            dropped,
             failed,
             dead_letters,
             blocked,
@@ -167,6 +170,7 @@ impl Counters {
         [
             published,
             duplicates_reported,
+            dropped,
             failed,
             dead_letters,
             blocked,

@@ -419,6 +419,7 @@ impl<'a> Dispatch<'a> {
 
     fn on_ack(&mut self, cx: &mut Context<'_>, flight: InFlight, receipt: &Receipt, failed_topics: &HashSet<String>) {
         Counters::add(&cx.reporter.counters.duplicates_reported, usize::from(receipt.duplicate));
+        Counters::add(&cx.reporter.counters.dropped, usize::from(receipt.dropped));
         self.destination.confirmed(cx.now);
         cx.window.acknowledged();
         let topic = self.topic_if(&flight.event, !self.topics.is_empty() || self.evidence.watches_topics());
@@ -707,6 +708,7 @@ fn trace(route: &str, batch: &[InFlight], outcomes: &[Outcome]) {
     for (flight, outcome) in batch.iter().zip(outcomes) {
         let outcome = match outcome {
             Ok(Receipt { duplicate: true, .. }) => "duplicate",
+            Ok(Receipt { dropped: true, .. }) => "dropped",
             Ok(_) => "confirmed",
             Err(error) => error.kind().as_str(),
         };

@@ -177,3 +177,14 @@ fn pods_report_one_otel_service_with_distinct_instance_ids() {
         format!("service.name=orders,team=shop,service.instance.id={POD_NAME}")
     );
 }
+
+#[test]
+fn migration_job_has_a_service_account_on_first_install() {
+    let values = json!({ "migrate": { "serviceAccount": { "annotations": { "role": "migrator" } } } });
+    let manifests = Release::render(&values, json!({})).manifests;
+    let job = manifests.iter().find(|manifest| manifest["kind"] == "Job").unwrap();
+    let name = &job["spec"]["template"]["spec"]["serviceAccountName"];
+    let account = manifests.iter().find(|manifest| manifest["metadata"]["name"] == *name).unwrap();
+    assert_eq!(account["metadata"]["annotations"]["role"], "migrator");
+    assert!(hook_weight(account).unwrap() < hook_weight(job).unwrap());
+}
