@@ -37,7 +37,7 @@ impl BatchState {
     /// Whether the event may be sent in a batch. The subject is rendered only if the other conditions hold.
     pub(crate) fn can_batch<'a>(&self, event: &Envelope, subject: impl FnOnce() -> Cow<'a, str>) -> bool {
         !self.batch_streams.are_unsupported()
-            && self.aggregates.contains(event)
+            && self.aggregates.get(event).is_some()
             && !self.unacknowledged.contains(event)
             && self.batch_streams.get(&subject()) != SubjectSupport::Unsupported
     }
@@ -49,7 +49,7 @@ impl BatchState {
 
     /// Makes an aggregate eligible for batching if the stream stored all of its events in this call and reported none
     /// as a duplicate.
-    pub(crate) fn after_send(&self, events: &[Envelope], results: &[(usize, SendResult)]) {
+    pub(crate) fn after_send(&self, events: &[Envelope], results: &[(usize, SendResult)], started: Instant) {
         let acknowledged = results.iter().filter(|(_, result)| matches!(result, SendResult::Completed(Ok(_))));
         self.unacknowledged.remove(acknowledged.map(|(index, _)| &events[*index]));
         if !self.batch_streams.are_unsupported() {
@@ -59,7 +59,7 @@ impl BatchState {
                 });
                 matching.map(|(index, _)| &events[*index])
             };
-            self.aggregates.insert(events_where(true));
+            self.aggregates.insert(events_where(true), started.into_std());
             self.aggregates.remove(events_where(false));
         }
     }
@@ -97,13 +97,14 @@ impl OrderedCall<'_> {
     pub(crate) async fn run(self) -> PublishReport {
         let Self { transmitter, state, session, events, .. } = self;
         let mut report = PublishReport::unfilled(events.len());
+        let started = Instant::now();
         let Plan { ordinary, batches, trials } = self.plan(&mut report);
         state.before_send(events);
         state.unacknowledged.insert(batches.values().flatten().map(|item| &events[item.index]));
-        let batches = batches.into_values().chain(trials).map(|items| self.publish_batch(items));
+        let batches = batches.into_values().chain(trials).map(|items| self.publish_batch(items, started));
         let (mut results, batched) = join(self.publish_each(ordinary), join_all(batches)).await;
         results.extend(batched.into_iter().flatten());
-        state.after_send(events, &results);
+        state.after_send(events, &results, started);
         transmitter.report(session, results, &mut report).await;
         report
     }
@@ -135,7 +136,7 @@ impl OrderedCall<'_> {
             let has_room = |stream| plan.batches.get(stream).map_or(0, Vec::len) < config.max_in_flight;
             let is_first = previous.is_none();
             let may_join = |stream: &Arc<str>| match &previous {
-                None => state.aggregates.contains(event),
+                None => state.aggregates.get(event).is_some_and(|sent| session.has_same_leaders(sent)),
                 Some(previous) => previous.as_ref() == Some(stream),
             };
             match &support {
@@ -156,9 +157,16 @@ impl OrderedCall<'_> {
         self.transmitter.publish_each(self.session, messages, &encode, self.send_by).await
     }
 
-    async fn publish_batch(self, mut items: Vec<Item>) -> Vec<(usize, SendResult)> {
+    async fn publish_batch(self, mut items: Vec<Item>, started: Instant) -> Vec<(usize, SendResult)> {
         let Self { encoder, transmitter, state, session, events, send_by, .. } = self;
-        let result = self.send_batch(&mut items).await;
+        let mut result = self.send_batch(&mut items).await;
+        if items.len() > 1 {
+            session.warn_if_elections_are_missed();
+        }
+        if result.is_ok() && !session.has_same_leaders(started.into_std()) {
+            // The new leader may have skipped IDs that it remembers without having stored them.
+            result = Ok(BatchResult::unacknowledged(Support::Unknown));
+        }
         let BatchResult { stored, duplicate, support } =
             result.clone().unwrap_or(BatchResult::unacknowledged(Support::Unknown));
         // Update the cache of which subjects accept batches. If a batch ended early, the first unstored message's

@@ -135,11 +135,12 @@ impl Publisher for NatsPublisher {
                 return report;
             }
         };
-        let send_by = Instant::now() + self.config.confirm_timeout;
+        let started = Instant::now();
+        let send_by = started + self.config.confirm_timeout;
         self.batch_state.before_send(events);
         let encode = |index: usize| self.encoder.encode(&events[index]);
         let results = self.transmitter.publish_each(&session, messages, &encode, send_by).await;
-        self.batch_state.after_send(events, &results);
+        self.batch_state.after_send(events, &results, started);
         self.transmitter.report(&session, results, &mut report).await;
         report
     }

@@ -10,10 +10,7 @@ use async_nats::Client;
 use futures_util::StreamExt as _;
 use tokio::time::sleep;
 
-use super::pending::PendingReplies;
-
-/// The last token is the stream's name.
-pub(super) const ADVISORIES: &str = "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*";
+use super::monitor::{ADVISORIES, Monitor};
 
 /// A leader announces itself before it subscribes to the stream's subjects, so messages can be lost for a little longer.
 const TAKEOVER: Duration = Duration::from_millis(100);
@@ -21,19 +18,25 @@ const TAKEOVER: Duration = Duration::from_millis(100);
 /// Time for unaffected messages to be acknowledged, so that they are not resent.
 const GRACE: Duration = Duration::from_millis(150);
 
+/// How many elections are handled at once, so that waiting out one does not hide the next.
+const MAX_ELECTIONS: usize = 1_000;
+
 /// Runs until the client closes.
-pub(super) async fn watch(client: Client, pending: Arc<PendingReplies>) {
+pub(super) async fn watch(client: Client, monitor: Arc<Monitor>) {
+    let (monitor, pending) = (&*monitor, &*monitor.pending);
     // A session that publishes no events, such as a subscriber's, should not need the permission.
     pending.until_stream_is_known().await;
-    let Ok(mut advisories) = client.subscribe(ADVISORIES).await else { return };
-    while let Some(advisory) = advisories.next().await {
+    let Ok(advisories) = client.subscribe(ADVISORIES).await else { return };
+    let on_advisory = |advisory: async_nats::Message| async move {
         let stream = advisory.subject.as_str().rsplit('.').next().unwrap_or_default();
         if pending.knows_stream(stream) {
+            monitor.on_leader_change();
             tracing::info!(stream, "stream leader changed; resending unacknowledged events");
             sleep(TAKEOVER).await;
             let token = pending.next_token();
             sleep(GRACE).await;
             pending.interrupt_before(token);
         }
-    }
+    };
+    advisories.for_each_concurrent(MAX_ELECTIONS, on_advisory).await;
 }

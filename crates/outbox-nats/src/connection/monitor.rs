@@ -2,13 +2,16 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use async_nats::{ClientError, Event, ServerError};
 
-use super::elections::ADVISORIES;
 use super::pending::PendingReplies;
 use crate::batch;
 use crate::error::{Denial, parse_denial};
+
+/// The subjects that announce elections. The last token is the stream's name.
+pub(super) const ADVISORIES: &str = "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*";
 
 /// Connection health derived from the client's events. A client that the application supplied provides no events.
 #[derive(Debug, Default)]
@@ -23,6 +26,10 @@ pub(super) struct Monitor {
     batch_replies_denied: AtomicBool,
     /// The most recent server error, which may explain a later failure.
     last_server_error: Mutex<Option<String>>,
+    /// When a stream's leader last changed, or may have changed unnoticed.
+    leader_changed: Mutex<Option<Instant>>,
+    /// Set when the server has denied the subscription to elections, until a warning is logged.
+    pub(super) misses_elections: AtomicBool,
 }
 
 impl Monitor {
@@ -30,7 +37,10 @@ impl Monitor {
     pub(super) fn on_event(&self, event: &Event) {
         match event {
             // Messages in flight on the old connection will not be acknowledged on the new one.
-            Event::Disconnected => self.pending.fail_all(),
+            Event::Disconnected => {
+                self.on_leader_change();
+                self.pending.fail_all();
+            }
             Event::Closed | Event::ClientError(ClientError::MaxReconnects) => self.end(),
             Event::ServerError(ServerError::Other(server_error)) => match parse_denial(server_error) {
                 Some(Denial::Publish(subject)) => self.pending.deny_publish(subject, server_error),
@@ -38,10 +48,13 @@ impl Monitor {
                     self.batch_replies_denied.store(true, Ordering::Relaxed);
                     self.pending.deny_batches();
                 }
-                Some(Denial::Subscription(ADVISORIES)) => tracing::info!(
-                    subject = ADVISORIES,
-                    "no permission to subscribe; a stream leader change can delay events by confirm_timeout"
-                ),
+                Some(Denial::Subscription(ADVISORIES)) => {
+                    self.misses_elections.store(true, Ordering::Relaxed);
+                    tracing::info!(
+                        subject = ADVISORIES,
+                        "no permission to subscribe; a stream leader change can delay events by confirm_timeout"
+                    );
+                }
                 Some(Denial::Subscription(_)) => {
                     // A denied subscription stays inactive even if permission is granted later, so end the session.
                     self.record_error(server_error);
@@ -54,6 +67,14 @@ impl Monitor {
             Event::ServerError(ServerError::AuthorizationViolation) => self.record_error("authorization violation"),
             _ => {}
         }
+    }
+
+    pub(super) fn on_leader_change(&self) {
+        *self.leader_changed.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    pub(super) fn leader_changed(&self) -> Option<Instant> {
+        *self.leader_changed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn has_ended(&self) -> bool {

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
 
 use super::elections;
-use super::monitor::Monitor;
+use super::monitor::{ADVISORIES, Monitor};
 use super::pending::{Expected, Waiter};
 use crate::batch;
 use crate::encode::Message;
@@ -38,7 +38,8 @@ impl Session {
         let replies = client.subscribe(format!("{inbox}.*")).await?;
         let batch_replies = client.subscribe(format!("{inbox}.*.*.*.*.*.{}", batch::SUFFIX)).await?;
         let reader = tokio::spawn(read_replies(select(replies, batch_replies), inbox.len() + 1, Arc::clone(&monitor)));
-        let elections = tokio::spawn(elections::watch(client.clone(), Arc::clone(&monitor.pending)));
+        monitor.on_leader_change();
+        let elections = tokio::spawn(elections::watch(client.clone(), Arc::clone(&monitor)));
         Ok(Self { client, inbox, monitor, reader, elections })
     }
 
@@ -65,6 +66,22 @@ impl Session {
             }
         };
         timeout(limit, connected).await.is_ok() && self.connected()
+    }
+
+    /// Whether the session has stayed connected since `moment`, and has seen no election of a stream that it uses.
+    pub(crate) fn has_same_leaders(&self, moment: std::time::Instant) -> bool {
+        self.monitor.leader_changed() <= Some(moment)
+    }
+
+    /// Warns once if batches are sent without notice of elections.
+    pub(crate) fn warn_if_elections_are_missed(&self) {
+        if self.monitor.misses_elections.swap(false, std::sync::atomic::Ordering::Relaxed) {
+            tracing::warn!(
+                subject = ADVISORIES,
+                "on a replicated stream, ordered batches can lose events without permission to subscribe to this \
+                 subject; grant it, or set ordered_batches = false"
+            );
+        }
     }
 
     /// Ends the session and fails all pending replies. The next call opens a new session.

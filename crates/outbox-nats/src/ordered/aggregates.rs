@@ -5,8 +5,9 @@
 //! error in that case.
 //!
 //! This publisher's own resends are [known exactly](super::unacknowledged). Those of events that another process sent
-//! are inferred: a leader sees an aggregate's events in order, so if one ID is new to it, the later ones are too. The
-//! inference fails if the leader changes before the next batch, or if the duplicate window ends between the two IDs.
+//! are inferred: a leader sees an aggregate's events in order, so if one ID is new to it, the later ones are too. That
+//! holds for one leader only, so a batch counts only if no election is announced from the start of the previous call
+//! until its acknowledgement. A new leader announces itself before it accepts messages.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -26,7 +27,7 @@ const MAX_AGGREGATES: usize = 50_000;
 #[derive(Debug, Default)]
 pub(crate) struct BatchableAggregates {
     hasher: RandomState,
-    /// When each aggregate's last event was stored.
+    /// The start of the call that stored each aggregate's last event.
     stored: Mutex<HashMap<u64, Instant>>,
 }
 
@@ -39,8 +40,9 @@ impl BatchableAggregates {
         self.hasher.hash_one((&event.aggregate_type, &event.aggregate_id))
     }
 
-    pub(crate) fn contains(&self, event: &Envelope) -> bool {
-        self.stored().get(&self.key(event)).is_some_and(|at| at.elapsed() < MAX_AGE)
+    /// Returns when the aggregate's last event was sent, if it is eligible.
+    pub(crate) fn get(&self, event: &Envelope) -> Option<Instant> {
+        self.stored().get(&self.key(event)).copied().filter(|at| at.elapsed() < MAX_AGE)
     }
 
     /// Makes the events' aggregates ineligible for batching. Call this before sending, so that they stay ineligible if
@@ -54,11 +56,11 @@ impl BatchableAggregates {
         }
     }
 
-    pub(crate) fn insert<'a>(&self, events: impl IntoIterator<Item = &'a Envelope>) {
-        let (mut stored, now) = (self.stored(), Instant::now());
+    pub(crate) fn insert<'a>(&self, events: impl IntoIterator<Item = &'a Envelope>, sent: Instant) {
+        let mut stored = self.stored();
         if stored.len() >= MAX_AGGREGATES {
             stored.clear();
         }
-        stored.extend(events.into_iter().map(|event| (self.key(event), now)));
+        stored.extend(events.into_iter().map(|event| (self.key(event), sent)));
     }
 }

@@ -183,3 +183,19 @@ async fn events_lost_in_a_leader_change_are_resent_singly_without_waiting_for_th
         assert_stored(&namespace, &events).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_one_leader_stored_as_new_permits_no_batch_under_the_next() {
+    let namespace = batching(json!({})).await;
+    let publisher = NatsPublisher::connect(namespace.config()).unwrap();
+    let events = aggregate_events("one", [300; 2_000]);
+    drain(&publisher, &events[..10]).await;
+    let advisory = format!("$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{}", namespace.prefix);
+    for pair in events[10..].chunks(2) {
+        namespace.jetstream.client().publish(advisory.clone(), "{}".into()).await.unwrap();
+        if in_order(&publisher, pair).await[1].as_ref().is_err_and(|error| error.is_deferred()) {
+            return;
+        }
+    }
+    panic!("every pair was sent as a batch");
+}
