@@ -229,8 +229,8 @@ fn parse_address(text: &str) -> Result<Option<SocketAddr>, String> {
 
 /// Reserved keys, each with its error message.
 const RESERVED_KEYS: &[(&str, &str)] = &[
-    ("route.unroutable", "this version always pauses an unroutable topic; remove the key"),
-    ("route.unroutable_after", "this version always pauses an unroutable topic; remove the key"),
+    ("route.unroutable", "remove the key; `[route.rabbitmq]` has `on_unroutable`"),
+    ("route.unroutable_after", "remove the key; `[route.rabbitmq]` has `on_unroutable`"),
 ];
 
 /// The error for a path at or below a reserved key.
