@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use outbox_core::{Buckets, Condition, RouteReport, Routes};
 use sqlx::{AssertSqlSafe, PgConnection};
+use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator, system_time};
@@ -67,6 +68,8 @@ pub struct Member {
     pub is_standby: bool,
     /// How the relay runs the route. `None` before its first renewal, and for releases before 0.1.2.
     pub report: Option<RouteReport>,
+    /// Tells relays with the same name apart.
+    pub id: Uuid,
 }
 
 /// The number of undelivered events with one aggregate type and event type.
@@ -112,7 +115,7 @@ impl Routing {
     }
 }
 
-type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64, bool, bool);
+type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64, bool, bool, Uuid);
 
 /// The `report` field of the condition JSON that a relay stores with each lease renewal.
 #[derive(serde::Deserialize)]
@@ -138,7 +141,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
     tx.commit().await?;
     let pause = |(route, reason, actor, since)| Pause { route, reason, actor, since: system_time(since) };
     let member =
-        |(route, name, version, supports_pause, condition, buckets, renewed, is_late, is_standby): MemberRow| {
+        |(route, name, version, supports_pause, condition, buckets, renewed, is_late, is_standby, id): MemberRow| {
             let report = condition.as_deref().and_then(|json| serde_json::from_str(json).ok());
             let report = report.map(|Reported { report }| report);
             let condition = condition.as_deref().and_then(Condition::from_json).unwrap_or_default();
@@ -155,6 +158,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
                 is_late,
                 is_standby,
                 report,
+                id,
             }
         };
     Ok(Routing {

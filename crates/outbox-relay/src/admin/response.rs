@@ -10,6 +10,7 @@ use outbox_pg::{SchemaName, audit, blocked, dead_letters, retries, scheduled, st
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::problems::rules::{self, Stored};
 use crate::problems::{Problem, ProblemJson};
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -188,6 +189,9 @@ pub(crate) struct Owner {
     pub(crate) told_seconds: Option<f64>,
     #[schema(required, value_type = Option<Condition>)]
     pub(crate) condition: Option<outbox_core::Condition>,
+    /// The first problem in its own report.
+    #[serde(skip)]
+    pub(crate) problem: Option<Problem>,
 }
 
 /// Delivery problems reported at the last lease renewal. Strings are truncated to 400 bytes.
@@ -291,9 +295,14 @@ impl Status {
         unrouted: Count,
         paused_routes: Vec<String>,
         problems: Vec<Problem>,
-        capture: Option<CaptureStatus>,
+        Stored { routing, capture, .. }: Stored,
     ) -> Self {
         let count = |count: status::Count| Count { rows: count.rows, exact: count.exact };
+        let routing = routing.unwrap_or_default();
+        let problem_of = |id| {
+            let member = routing.members.iter().find(|member| member.id == id)?;
+            rules::of_member(&routing, member).into_iter().next()
+        };
         let owner = |owner: status::RouteOwner| Owner {
             route: owner.route,
             relay: owner.name,
@@ -306,6 +315,7 @@ impl Status {
             config: owner.fingerprint,
             told_seconds: seconds(owner.told_ago),
             condition: owner.condition,
+            problem: owner.owner.and_then(problem_of),
         };
         Self {
             schema: schema.as_str().to_owned(),

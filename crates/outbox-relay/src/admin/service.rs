@@ -88,7 +88,7 @@ impl AdminService {
         let paused =
             routes.items.iter().filter(|route| route.pause.is_some()).map(|route| route.name.clone()).collect();
         let schema = self.database.open().await?.1;
-        Ok((Status::new(schema, status, routes.unrouted, paused, problems, stored.capture), routes))
+        Ok((Status::new(schema, status, routes.unrouted, paused, problems, stored), routes))
     }
 
     pub(crate) fn takes_turns(&self) -> bool {

@@ -62,7 +62,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
         @if let Some(capture) = &status.capture { (capture_card(capture, &status.problems)) }
         @if status.owners.iter().any(|owner| owner.relay.is_some()) {
             @let columns = ["Relay", "Route", "State", "Buckets", "Version", "Last heartbeat"];
-            #relays { (card("Relays", "", table(columns, status.owners.iter().filter_map(|owner| relay(owner, &status.problems))))) }
+            #relays { (card("Relays", "", table(columns, status.owners.iter().filter_map(relay)))) }
         }
     };
     Ok(Page::new("Overview", body).live())
@@ -104,13 +104,8 @@ fn capture_card(capture: &CaptureStatus, problems: &[Problem]) -> Markup {
     card("Capture", "", table(["Slot", "State", "Lag", "Retained WAL"], [row]))
 }
 
-fn relay(owner: &Owner, problems: &[Problem]) -> Option<[Markup; 6]> {
-    let is_own = |Problem { code, scope, .. }: &&Problem| {
-        let is_on_route = scope.route.as_ref().is_none_or(|route| *route == owner.route);
-        // Replicas can share a name.
-        scope.relay == owner.relay && is_on_route && (*code == Code::Standby) == owner.standby
-    };
-    let state = match problems.iter().find(is_own) {
+fn relay(owner: &Owner) -> Option<[Markup; 6]> {
+    let state = match &owner.problem {
         _ if owner.lease_left_seconds.is_none_or(|left| left <= 0.0) => badge(Tone::Bad, "Lease expired"),
         Some(problem) => problems::cell(problem),
         None => badge(Tone::Good, "Running"),
