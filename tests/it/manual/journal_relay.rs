@@ -20,6 +20,9 @@ async fn custom_binary_checks_runs_and_reports_its_publisher() {
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(output.status.code() == Some(code) && text.contains(part), "{text}");
     };
+    let file = directory.path().join("outbox.toml");
+    expect(&["init", "--broker", "journal", "--config", file.to_str().unwrap()], 0, "created");
+    assert!(std::fs::read_to_string(file).unwrap().ends_with("name = \"orders\"\n\n[route.journal]\n# path =\n"));
     expect(&["run", "--set", "route.name=renamed"], 2, "transforms route `orders`");
     expect(&["check", "--connect"], 1, "cannot open the journal");
     let relay = config.start_with(&[]).await;

@@ -20,6 +20,10 @@ impl Transforms {
         self.0.push((route, wrap));
     }
 
+    pub(crate) fn first_route(&self) -> Option<&str> {
+        self.0.first().map(|(route, _)| route.as_str())
+    }
+
     /// Fails if a transform's route is missing. Renaming a route would otherwise publish its events unchanged.
     pub(crate) fn check(&self, settings: &Settings) -> Result<(), Failure> {
         let is_missing = |name: &&String| settings.routes.iter().all(|route| route.config.name != **name);

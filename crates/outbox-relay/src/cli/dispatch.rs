@@ -35,7 +35,9 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
         Invocation::Init { .. } if !args.set.is_empty() => {
             return Err(Failure::Usage("init does not accept --set; edit the file that it creates".to_owned()));
         }
-        Invocation::Init { broker } => return init::init(brokers, &broker, args.config.as_deref(), args.output),
+        Invocation::Init { broker } => {
+            return init::init(brokers, &broker, transforms.first_route(), args.config.as_deref(), args.output);
+        }
     };
     let needs = match &command {
         Command::Run | Command::Check { .. } => Needs { database: true, route: true },

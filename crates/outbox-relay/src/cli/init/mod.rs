@@ -10,9 +10,17 @@ use crate::failure::Failure;
 use crate::settings::compiled_in;
 use crate::settings::table::{Broker, State};
 
-pub(super) fn init(brokers: &[Broker], broker: &str, path: Option<&Path>, output: Output) -> Result<(), Failure> {
+pub(super) fn init(
+    brokers: &[Broker],
+    broker: &str,
+    route: Option<&str>,
+    path: Option<&Path>,
+    output: Output,
+) -> Result<(), Failure> {
     let path = path.unwrap_or(Path::new("outbox.toml"));
-    create(path, &render(brokers, broker, &compiled_in(brokers))?).map_err(|error| {
+    let name = format!("name = {:?}", route.unwrap_or("events"));
+    let text = render(brokers, broker, &compiled_in(brokers))?.replacen(r#"name = "events""#, &name, 1);
+    create(path, &text).map_err(|error| {
         Failure::Failed(match error.kind() {
             io::ErrorKind::AlreadyExists => format!("{path:?} already exists; choose another file with --config"),
             _ => format!("cannot create {path:?}: {error}"),
