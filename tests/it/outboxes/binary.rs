@@ -48,6 +48,8 @@ async fn commands_cover_all_outboxes_or_the_selected_one() {
     let status: Value = serde_json::from_slice(&config.call(&["status", "--output", "json"]).stdout).unwrap();
     let names: Vec<_> = status["items"].as_array().unwrap().iter().map(|item| item["outbox"].clone()).collect();
     assert_eq!(names, ["t_clash", "42", "main", "t_a"], "worst first");
+    assert_eq!(status["problems"][0]["scope"]["outbox"], "t_clash");
+    expect(call(&config, "status"), 1, &["\ndatabase_error: Run"]);
     expect(call(&config.clone().with("capture.slot", "s"), "check"), 2, &["cannot be combined with `[outboxes]`"]);
 
     let relay = config.start_with(&[]).await;

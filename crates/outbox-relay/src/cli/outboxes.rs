@@ -68,7 +68,7 @@ pub(super) struct Results<T> {
     pub(super) items: Vec<Item<T>>,
     /// The sources that failed, and whose outboxes are therefore missing.
     discovery_errors: Vec<String>,
-    /// The problems of discovery.
+    /// The problems of discovery and, for `status`, of the outboxes that cannot be read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     problems: Vec<Problem>,
 }
@@ -209,6 +209,16 @@ pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Fa
             }
             None => row(outbox, ["-"; 5], &format!("error: {}", error.as_deref().unwrap_or_default())),
         };
+    }
+    for Item { outbox, error, .. } in &results.items {
+        let Some(mut problem) = error.as_ref().map(|error| Problem::new(Code::DatabaseError, error)) else { continue };
+        problem.scope.outbox = Some(outbox.clone());
+        results.problems.push(problem);
+    }
+    let own = results.items.iter().flat_map(|item| &item.result).flat_map(|status| &status.problems);
+    let codes: HashSet<Code> = own.chain(&results.problems).map(|problem| problem.code).collect();
+    for code in Code::ALL.iter().filter(|code| codes.contains(code)) {
+        text += &format!("\n{}: {}", code.as_str(), code.remedy());
     }
     print(output, &text, &json!(results))?;
     results.verdict()
