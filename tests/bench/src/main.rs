@@ -235,9 +235,13 @@ const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// An argument names a scenario, or all `defaults-*` or `maintenance-*` scenarios.
+/// An argument names a scenario or a group of them.
 fn selects(argument: &str, scenario: &str) -> bool {
-    argument == scenario || matches!(argument, "defaults" | "maintenance") && scenario.starts_with(argument)
+    match argument {
+        "published" => results::is_published(scenario),
+        "defaults" | "maintenance" => scenario.starts_with(argument),
+        _ => argument == scenario,
+    }
 }
 
 #[tokio::main]

@@ -13,7 +13,7 @@ use crate::{Outcome, chart, page};
 /// The directory for published results, relative to the repository root.
 const PUBLISHED_DIR: &str = "docs/performance";
 
-/// The directory for results of debug builds or non-default settings.
+/// The directory for results of other scenarios, debug builds or non-default settings.
 const SCRATCH_DIR: &str = "target/bench";
 
 const APPENDIX: &str = "results.md";
@@ -35,7 +35,7 @@ pub(crate) fn record(scenario: &str, report: &Report, machine: &Machine, setting
     if settings.only.is_some() {
         return Ok(());
     }
-    let default_dir = if settings.are_default() { PUBLISHED_DIR } else { SCRATCH_DIR };
+    let default_dir = if settings.are_default() && is_published(scenario) { PUBLISHED_DIR } else { SCRATCH_DIR };
     let dir = settings.out().unwrap_or_else(|| root().join(default_dir));
     fs::create_dir_all(&dir).map_err(|error| format!("can't create {}: {error}", dir.display()))?;
     let write = |name: &str, text: String| {
@@ -48,6 +48,11 @@ pub(crate) fn record(scenario: &str, report: &Report, machine: &Machine, setting
     write(APPENDIX, appendix(&dir)?)?;
     eprintln!("wrote {scenario}.json and {APPENDIX} in {}", dir.canonicalize()?.display());
     Ok(())
+}
+
+/// Whether the manual has results for this scenario.
+pub(crate) fn is_published(scenario: &str) -> bool {
+    root().join(PUBLISHED_DIR).join(format!("{scenario}.json")).is_file()
 }
 
 fn root() -> PathBuf {

@@ -7,6 +7,7 @@ use crate::{Outcome, Scenario};
 const HELP: &str = "usage: cargo xtask bench [SCENARIO...] [options]
 
 Each scenario alternates between the relay and its baselines and compares medians. All scenarios run by default.
+`published` selects the scenarios that have results in docs/performance.
 `defaults` selects all `defaults-*` scenarios, which run the binary with its default settings.
 `maintenance` selects all `maintenance-*` scenarios, which have one round by default.
 
@@ -20,8 +21,8 @@ options:
   --only NAME        run one variant, or one case of `debezium-kafka` or `everyday`, without writing reports
   --out DIR          output directory
 
-Each scenario writes NAME.json and regenerates results.md. Optimized builds with default options write to
-docs/performance; other runs write to target/bench. --out overrides both.
+Each scenario writes NAME.json and regenerates results.md. Optimized builds with default options replace published
+results in docs/performance; other runs write to target/bench. --out overrides both.
 
 PostgreSQL is started with durable settings unless OUTBOX_BENCH_PG_URL is set. Brokers are started on demand and
 downloaded if they are not installed.";
