@@ -1,5 +1,7 @@
 //! A process-wide rustls crypto provider, as an application would install.
 
+#![allow(deprecated, reason = "rustls 0.23.48 deprecates `ring` for its lack of post-quantum algorithms")]
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::crypto::{CryptoProvider, GetRandomFailed, SecureRandom, ring};

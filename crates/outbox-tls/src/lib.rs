@@ -91,6 +91,7 @@ impl Files {
 
 /// Returns the `ring` provider without installing it. The rustls default panics if several providers are compiled in.
 #[must_use]
+#[allow(deprecated, reason = "rustls 0.23.48 deprecates `ring` for its lack of post-quantum algorithms")]
 pub fn ring() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -83,6 +83,7 @@ async fn socket(options: &PgConnectOptions) -> Result<Box<dyn Transport>> {
 }
 
 fn client_config(mode: PgSslMode, credentials: &Credentials) -> Result<ClientConfig> {
+    #[allow(deprecated, reason = "rustls 0.23.48 deprecates `ring` for its lack of post-quantum algorithms")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     if matches!(mode, PgSslMode::VerifyCa | PgSslMode::VerifyFull) {
