@@ -48,7 +48,7 @@ pub struct RabbitMqSubscriber {
     config: RabbitMqSubscriberConfig,
     queue: ShortString,
     nodes: Nodes,
-    /// Taken during each operation, so that an error or a cancellation closes the connection.
+    /// Taken during each operation but the wait for messages, so that a cancellation closes the connection.
     session: Option<Session>,
 }
 
@@ -74,7 +74,7 @@ impl Subscriber for RabbitMqSubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
         let (queue, limit) = (self.config.queue.as_str(), self.config.connection.connect_timeout);
         // If the last batch was not acknowledged, reconnect so that it is redelivered first.
-        let current = self.session.take().filter(|session| !session.has_unacknowledged());
+        let current = self.session.take().filter(|session| !session.may_hold_messages());
         let mut session = if let Some(session) = current {
             session
         } else {
@@ -84,8 +84,9 @@ impl Subscriber for RabbitMqSubscriber {
                 .await?
         };
         within(limit, queue, Box::pin(session.claim())).await?;
-        let batch = within(limit + IDLE_WAIT, queue, Box::pin(session.receive(max))).await?;
-        self.session = Some(session);
+        // Shutdown usually interrupts this wait. Keep the session, so that `close` can end the connection cleanly.
+        let receiving = Box::pin(self.session.insert(session).receive(max));
+        let batch = within(limit + IDLE_WAIT, queue, receiving).await.inspect_err(|_| self.session = None)?;
         let format = &self.config.format;
         Ok(batch.into_iter().map(|message| decode(format, &message)).collect())
     }

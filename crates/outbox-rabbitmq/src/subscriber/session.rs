@@ -52,6 +52,8 @@ pub(super) struct Session {
     warned_count: i64,
     /// The delivery tag of the last message of the unacknowledged batch.
     unacknowledged: Option<u64>,
+    /// Whether a `receive` is incomplete. If it was cancelled, it has dropped the messages that it had read.
+    is_receiving: bool,
 }
 
 impl Session {
@@ -83,11 +85,13 @@ impl Session {
             has_first_delivery: false,
             warned_count: 0,
             unacknowledged: None,
+            is_receiving: false,
         })
     }
 
-    pub(super) const fn has_unacknowledged(&self) -> bool {
-        self.unacknowledged.is_some()
+    /// Whether this session may have read messages without acknowledging them.
+    pub(super) const fn may_hold_messages(&self) -> bool {
+        self.unacknowledged.is_some() || self.is_receiving
     }
 
     /// Becomes the consumer if the queue has none. Does nothing if this session is already the consumer.
@@ -128,6 +132,7 @@ impl Session {
             sleep(IDLE_WAIT).await;
             return Ok(batch);
         };
+        self.is_receiving = true;
         let mut bytes = 0;
         while batch.len() < max && bytes < MAX_RECEIVE_BYTES {
             let next = if batch.is_empty() {
@@ -158,6 +163,7 @@ impl Session {
             return Err(Failure::Shared);
         }
         self.unacknowledged = batch.last().map(|message| message.delivery_tag);
+        self.is_receiving = false;
         Ok(batch)
     }
 

@@ -1,17 +1,21 @@
-//! The permissions that the subscriber needs.
+//! The permissions that the subscriber needs, and its cancellation.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
 
+use futures_util::FutureExt;
 use lapin::types::AMQPValue;
-use outbox_core::{Delivery, Subscriber};
+use lapin::uri::AMQPUri;
+use outbox_core::{Delivery, Envelope, Subscriber};
 use outbox_rabbitmq::{RabbitMqSubscriber, RabbitMqSubscriberConfig};
+use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::publisher_suite::PATIENCE;
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require;
+use tokio::time::timeout;
 
-use crate::fixture::{Broker, Kind, events, publish};
+use crate::fixture::{Broker, Kind, events, publish, shared_url};
 
 /// Forwards one connection and clears the passive flag of `queue.declare`. Any version of the broker then requires the
 /// `configure` permission, as 4.2.6 and 4.3.0 do.
@@ -56,23 +60,52 @@ async fn subscriber_needs_only_read_permission_on_private_broker() {
             RabbitMqSubscriber::connect(RabbitMqSubscriberConfig::new(url, &broker.queue).with_prefetch(1)).unwrap()
         };
         let (mut active, mut standby) = (subscriber(), subscriber());
-        let first = next_batch(&mut active).await;
+        let first = next_batch(&mut active, 9).await;
         assert!(standby.receive(9).await.unwrap().is_empty());
         active.close().await;
-        assert_eq!(next_batch(&mut standby).await, first, "the takeover leaves no gap");
+        assert_eq!(next_batch(&mut standby, 9).await, first, "the takeover leaves no gap");
         standby.acknowledge().await.unwrap();
-        assert_ne!(next_batch(&mut standby).await, first);
+        assert_ne!(next_batch(&mut standby, 9).await, first);
         standby.close().await;
     }
 }
 
-async fn next_batch(subscriber: &mut RabbitMqSubscriber) -> Vec<Delivery> {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelled_receive_skips_no_message_and_leaves_the_connection_to_close() {
+    let (broker, sent) = (Broker::bound(&shared_url(), Kind::Classic).await, events(2));
+    assert!(publish(&broker.publisher(), &sent).await.iter().all(Result::is_ok));
+    let address = broker.url.parse::<AMQPUri>().unwrap().authority;
+    let proxy = FaultProxy::start(format!("{}:{}", address.host, address.port)).await.unwrap();
+    let config = RabbitMqSubscriberConfig::new(proxy.url_for(&broker.url), &broker.queue);
+    let mut subscriber = RabbitMqSubscriber::connect(config).unwrap();
+    expect_next(&mut subscriber, &sent[0]).await;
+
+    // This call reads the prefetched message, then waits for the broker.
+    proxy.hold_replies();
+    assert!(subscriber.receive(1).now_or_never().is_none());
+    proxy.release_replies();
+    expect_next(&mut subscriber, &sent[1]).await;
+
+    proxy.hold_replies();
+    assert!(subscriber.receive(1).now_or_never().is_none());
+    assert!(subscriber.close().now_or_never().is_none(), "`close` waits for the broker's reply");
+    broker.close().await;
+}
+
+/// Receives and acknowledges one message, which must be `expected`.
+async fn expect_next(subscriber: &mut RabbitMqSubscriber, expected: &Envelope) {
+    let batch = next_batch(subscriber, 1).await;
+    assert!(matches!(&batch[..], [Delivery::Event(event)] if event.event_id == expected.event_id), "{batch:?}");
+    subscriber.acknowledge().await.unwrap();
+}
+
+async fn next_batch(subscriber: &mut RabbitMqSubscriber, max: usize) -> Vec<Delivery> {
     let mut batch = Vec::new();
     let receiving = async {
         while batch.is_empty() {
-            batch = subscriber.receive(9).await.unwrap();
+            batch = subscriber.receive(max).await.unwrap();
         }
     };
-    tokio::time::timeout(PATIENCE, receiving).await.unwrap();
+    timeout(PATIENCE, receiving).await.unwrap();
     batch
 }
