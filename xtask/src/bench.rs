@@ -6,7 +6,7 @@ use crate::Outcome;
 use crate::cargo::{bin_dir, cargo, execute, root};
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
-    println!("== release build (the first build takes about 10 minutes)");
+    println!("== release build (the first build takes about 15 minutes on 2 cores)");
     // Many scenarios start the relay binary, so build that too.
     let packages = ["build", "--release", "-p", "outbox-bench", "-p", "outbox-relay"];
     execute(cargo(&packages).args(["--bin", "bench", "--bin", "outbox-relay"]))?;
