@@ -60,6 +60,4 @@ jobs:
           # The compatibility checks build the earlier releases.
           fetch-depth: 0
       - uses: ./.github/actions/setup
-      - if: matrix.part == 'deny' || matrix.part == 'fuzz'
-        run: cargo install "cargo-$PART" --locked
       - run: .ci/run "$PART"

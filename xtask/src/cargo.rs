@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use crate::Outcome;
+use crate::{Outcome, error_text, progress};
 
 /// The root of the workspace.
 pub(crate) fn root() -> &'static Path {
@@ -21,10 +21,10 @@ pub(crate) fn cargo(arguments: &[&str]) -> Command {
     in_workspace(Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())), arguments)
 }
 
-/// Builds a cargo-nextest command. Installs the runner if it is missing.
-pub(crate) fn nextest(subcommand: &str) -> Outcome<Command> {
-    let program = outbox_services::install::nextest(&|line| println!("{line}")).map_err(|error| error.to_string())?;
-    Ok(in_workspace(Command::new(program), &["nextest", subcommand]))
+/// Builds the command `cargo <subcommand> <arguments>` for a third-party subcommand. Installs it if it is missing.
+pub(crate) fn cargo_tool(subcommand: &str, arguments: &[&str]) -> Outcome<Command> {
+    let program = outbox_services::install::cargo_tool(subcommand, &progress).map_err(error_text)?;
+    Ok(in_workspace(Command::new(program), &[&[subcommand], arguments].concat()))
 }
 
 /// Builds a package's binaries with the features of the tests, so that no library is compiled twice.
@@ -78,11 +78,6 @@ pub(crate) fn output(command: &mut Command) -> Outcome<String> {
     } else {
         Err(format!("`{command_line}` failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
     }
-}
-
-/// Whether `cargo <name>` is installed.
-pub(crate) fn has_subcommand(name: &str) -> bool {
-    has_program(&format!("cargo-{name}"))
 }
 
 /// Whether a program is installed.

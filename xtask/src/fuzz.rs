@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::Outcome;
-use crate::cargo::{cargo, execute, has_subcommand, root, share_lock};
+use crate::cargo::{cargo_tool, execute, root, share_lock};
 
 const HELP: &str = "usage: cargo xtask fuzz [--minutes N] [TARGET]
 
@@ -36,9 +36,6 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         Some(target) => vec![target.to_owned()],
         None => known,
     };
-    if !has_subcommand("fuzz") {
-        return Err("cargo-fuzz is not installed: run `cargo install cargo-fuzz --locked`".to_owned());
-    }
     share_lock("tests/fuzz")?;
     for target in chosen {
         println!("== {target}: {minutes} min");
@@ -46,7 +43,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't create {found}: {error}"))?;
         // Run without sanitizers: they need a nightly compiler and detect bugs in unsafe code, which this project
         // forbids.
-        let mut fuzz = cargo(&["fuzz", "run", "--fuzz-dir", "tests/fuzz", "--dev", "--sanitizer", "none"]);
+        let mut fuzz = cargo_tool("fuzz", &["run", "--fuzz-dir", "tests/fuzz", "--dev", "--sanitizer", "none"])?;
         fuzz.args([&target, &found, &seeds]).args(["--", INPUT_TIMEOUT]);
         execute(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;
     }

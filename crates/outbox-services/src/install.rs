@@ -7,7 +7,7 @@ mod cargo_tools;
 
 use std::path::{Path, PathBuf};
 
-pub use self::cargo_tools::{nextest, semver_checks};
+pub use self::cargo_tools::{cargo_tool, nextest};
 pub use crate::cache::{base_dir, make_base_dir};
 pub use crate::kafka::download::download as kafka;
 use crate::packages::{conda, debian, python};

@@ -6,7 +6,7 @@ use outbox_services::install::POSTGRES_MAJORS;
 use outbox_services::orms;
 
 use super::features;
-use crate::cargo::{bin_dir, build_binaries, cargo, clippy, execute, has_subcommand, root, share_lock};
+use crate::cargo::{bin_dir, build_binaries, cargo, cargo_tool, clippy, execute, root, share_lock};
 use crate::{
     Outcome, brokers, chaos, compat, demo, dist, drivers, error_text, fuzz, progress, scripts, test, tidy, words,
 };
@@ -52,8 +52,8 @@ pub(super) static FULL: &[Part] = &[
     ("drivers", || drivers::run(&[]).and_then(|()| two_providers())),
     ("compat-api", || compat::run(&words("api"))),
     ("compat-data", || compat::run(&words("data"))),
-    ("deny", || optional("deny", || execute(&mut cargo(&["deny", "check", "licenses", "bans", "sources"])))),
-    ("fuzz", || optional("fuzz", || fuzz::run(&words("--minutes 1")))),
+    ("deny", || execute(&mut cargo_tool("deny", &["check", "licenses", "bans", "sources"])?)),
+    ("fuzz", || fuzz::run(&words("--minutes 1"))),
 ];
 
 /// The end-to-end tests that must also pass with three relays.
@@ -117,14 +117,6 @@ fn two_providers() -> Outcome {
     let mut run = cargo(&["run", "--manifest-path", "tests/two-providers/Cargo.toml"]);
     // Share the workspace's target directory, so that common dependencies are compiled once.
     execute(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
-}
-
-fn optional(tool: &str, check: fn() -> Outcome) -> Outcome {
-    if has_subcommand(tool) {
-        return check();
-    }
-    println!("not checked; run `cargo install cargo-{tool} --locked`");
-    Ok(())
 }
 
 #[cfg(test)]

@@ -6,13 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::Value;
 
 use super::release::{RELEASES, build_command, copy, failed, recreate_dir, work_dir};
 use crate::Outcome;
-use crate::cargo::{cargo, execute, output, root};
+use crate::cargo::{cargo, cargo_tool, execute, output, root};
 
 /// The flags with which `cargo-semver-checks` runs rustdoc.
 const RUSTDOC_FLAGS: &str =
@@ -32,8 +31,6 @@ struct Crate {
 }
 
 pub(super) fn check() -> Outcome {
-    let program =
-        outbox_services::install::semver_checks(&|line| println!("{line}")).map_err(|error| error.to_string())?;
     // The JSON format depends on the toolchain.
     let inputs = output(&mut cargo(&["--version"]))? + RUSTDOC_FLAGS;
     let current = work_dir().join("current");
@@ -54,8 +51,7 @@ pub(super) fn check() -> Outcome {
                 report(&problem);
             }
             let Some(file) = &old.rustdoc else { continue };
-            let mut compare = Command::new(&program);
-            compare.args(["semver-checks", "--release-type=minor"]);
+            let mut compare = cargo_tool("semver-checks", &["--release-type=minor"])?;
             compare.arg("--baseline-rustdoc").arg(baseline.join(file)).arg("--current-rustdoc").arg(current.join(file));
             if let Err(error) = execute(&mut compare) {
                 report(&error);

@@ -17,7 +17,7 @@ use self::needs::{NEEDS, Need};
 use self::options::{Options, Tier};
 use self::provision::Missing;
 use self::scope::Test;
-use crate::cargo::{bin_dir, cargo, execute, nextest, output};
+use crate::cargo::{bin_dir, cargo, cargo_tool, execute, output};
 use crate::steps::Steps;
 use crate::{Outcome, conformance};
 
@@ -48,7 +48,7 @@ fn run_steps(steps: &mut Steps, options: &Options, environment: &[(&str, String)
     excluded.extend(missing.iter().map(|missing| missing.need));
     let excluded: Vec<String> = excluded.iter().map(|need| need.tests.filterset(&tests)).collect();
 
-    let (ledger, mut command) = (Ledger::new()?, nextest("run")?);
+    let (ledger, mut command) = (Ledger::new()?, cargo_tool("nextest", &["run"])?);
     command.args(options.selection(&excluded)).args(&options.runner);
     servers.set_environment(&mut command);
     set_binary_paths(&mut command);
@@ -74,7 +74,7 @@ fn run_steps(steps: &mut Steps, options: &Options, environment: &[(&str, String)
 
 /// Builds the selected packages and returns the selected tests.
 fn list(options: &Options) -> Outcome<Vec<Test>> {
-    let mut command = nextest("list")?;
+    let mut command = cargo_tool("nextest", &["list"])?;
     let listed = output(command.args(options.selection(&[])).arg("--message-format=json").stderr(Stdio::inherit()))?;
     let listed: Value = serde_json::from_str(&listed).map_err(|error| format!("can't read the test list: {error}"))?;
     let mut tests = Vec::new();

@@ -8,32 +8,33 @@ use crate::packages::conda;
 use crate::process::{on_path, run};
 use crate::{Result, ServiceError};
 
-const NEXTEST_VERSION: &str = "0.9.132";
+const VERSIONS: [(&str, &str); 4] = [
+    ("deny", "0.19.0"),
+    ("fuzz", "0.13.2"),
+    ("nextest", "0.9.132"),
+    // Must support the toolchain's rustdoc JSON format, which is version 57 in Rust 1.95.
+    ("semver-checks", "0.51.0"),
+];
 
-/// Must support the toolchain's rustdoc JSON format, which is version 57 in Rust 1.95.
-const SEMVER_CHECKS_VERSION: &str = "0.51.0";
-
-/// Returns `cargo-nextest` from the `PATH`, or installs the pinned version into the project's cache.
+/// Returns `cargo-nextest`, as [`cargo_tool`] does.
 ///
 /// # Errors
 /// Fails if it can neither be downloaded with `micromamba` nor built with `cargo install`.
 pub fn nextest(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    install("nextest", NEXTEST_VERSION, progress)
+    cargo_tool("nextest", progress)
 }
 
-/// Returns `cargo-semver-checks` from the `PATH`, or installs the pinned version into the project's cache.
+/// Returns a Cargo subcommand's program from the `PATH`, or installs the pinned version into the project's cache.
 ///
 /// # Errors
-/// Fails if it can neither be downloaded with `micromamba` nor built with `cargo install`.
-pub fn semver_checks(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    install("semver-checks", SEMVER_CHECKS_VERSION, progress)
-}
-
-fn install(subcommand: &str, version: &str, progress: &dyn Fn(&str)) -> Result<PathBuf> {
+/// Fails if no version is pinned, or if it can neither be downloaded with `micromamba` nor built with `cargo install`.
+pub fn cargo_tool(subcommand: &str, progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let name = format!("cargo-{subcommand}");
     if let Some(installed) = on_path(&name) {
         return Ok(installed);
     }
+    let pinned = VERSIONS.iter().find(|(pinned, _)| *pinned == subcommand);
+    let (_, version) = pinned.ok_or_else(|| ServiceError::new(format!("{name} has no pinned version")))?;
     let target = make_base_dir()?.join(format!("{subcommand}-{}", version.replace('.', "-")));
     let program = target.join("bin").join(&name);
     if program.is_file() {
