@@ -57,7 +57,11 @@ impl Cluster for NatsCluster {
     }
 
     async fn stored(&mut self) -> Vec<EventId> {
-        NatsStream::existing(self.nodes[0].url(), STREAM).await.arrived().await
+        // Reading a message also needs the cluster's metadata leader, which is elected separately from the stream's.
+        // Only that leader returns account information.
+        let admin = self.admin().await;
+        until(STEP_LIMIT, "the cluster has a metadata leader", async || admin.query_account().await.is_ok()).await;
+        self.read(STREAM).await
     }
 }
 
