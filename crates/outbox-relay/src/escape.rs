@@ -10,11 +10,12 @@ pub(crate) fn multiline(text: &str) -> String {
     escape(text, &['\n', '\t'])
 }
 
-/// Like [`one_line`], but truncates to 60 characters.
+/// Like [`one_line`], but truncates the result to 60 characters.
 pub(crate) fn excerpt(text: &str) -> String {
-    match text.char_indices().nth(60) {
-        Some((end, _)) => one_line(&text[..end]) + "…",
-        None => one_line(text),
+    let escaped = one_line(text);
+    match escaped.char_indices().nth(60) {
+        Some((end, _)) => format!("{}…", &escaped[..end]),
+        None => escaped,
     }
 }
 

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::output::{Output, print};
 use crate::admin::response::Items;
 use crate::admin::{AdminService, Due};
-use crate::escape::one_line;
+use crate::escape::excerpt;
 use crate::failure::Failure;
 use crate::settings::parse_duration;
 
@@ -152,7 +152,7 @@ fn with_headers(mut event: NewEvent, headers: Vec<(String, String)>) -> Result<N
     let mut names = BTreeSet::new();
     for (name, value) in headers {
         if !names.insert(name.clone()) {
-            return Err(format!("the header `{}` is given twice; keep one of them", one_line(&name)));
+            return Err(format!("the header `{}` is given twice; keep one of them", excerpt(&name)));
         }
         event = event.with_header(name, value);
     }
@@ -177,7 +177,10 @@ fn from_line(json: &[u8]) -> Result<NewEvent, String> {
             // The line is a JSON object, so the error names an unknown or duplicate field and is safe to show. Other
             // parser messages could quote a value.
             Ok(_) => {
-                format!("is not an event: {}", one_line(&error.to_string()).replace(" at line 1 ", " at "))
+                let message = error.to_string();
+                // An unknown name can have any length. The list of valid fields follows it.
+                let (named, valid) = message.split_at(message.rfind("`, expected ").unwrap_or(0));
+                format!("is not an event: {}{}", excerpt(named), valid.replace(" at line 1 ", " at "))
             }
             Err(error) if error.is_data() => "is not an event: expected a JSON object".to_owned(),
             Err(error) => format!("invalid JSON (at column {})", error.column()),
@@ -271,5 +274,19 @@ mod tests {
         check(&with(r#","payload":1,"paylod":"geheim""#), "line 2: is not an event");
         let twice = r#","payload":1,"headers":{"tenant":"geheim","a":"b","tenant":"geheim"}"#;
         check(&with(twice), "line 2: the header `tenant` is given twice");
+    }
+
+    #[test]
+    fn long_names_are_shortened_in_errors() {
+        let problem = |rest: String| {
+            let line = format!(r#"{{"aggregate_type":"o","aggregate_id":"1","event_type":"e","payload":1,{rest}}}"#);
+            let problem = from_line(line.as_bytes()).unwrap_err();
+            assert!(problem.len() < 450 && problem.contains('…'), "{problem}");
+            problem
+        };
+        for name in ["x", "🦀", "\u{202e}", "`, expected "].map(|part| part.repeat(1_000)) {
+            assert!(problem(format!(r#""{name}":1"#)).contains("expected one of `aggregate_type`"));
+            assert!(problem(format!(r#""headers":{{"{name}":1,"{name}":2}}"#)).contains("is given twice"));
+        }
     }
 }
