@@ -12,7 +12,18 @@ const SYNTAXES: [TopicSyntax; 3] = [
     TopicSyntax::new(1000),
 ];
 
-const TOKENS: &str = "{event_type:tokens}";
+/// The number of separators that the `:tokens` placeholders of a template add, given that it rendered for this event.
+fn token_separators(template: &str, event: &Envelope) -> usize {
+    let fields = template.split('}').filter_map(|part| part.split_once('{')?.1.strip_suffix(":tokens"));
+    let values = fields.map(|field| match field {
+        "event_type" => event.event_type.as_str(),
+        "aggregate_type" => event.aggregate_type.as_str(),
+        "aggregate_id" => event.aggregate_id.as_str(),
+        // Any other header would have failed to render.
+        _ => event.header("tenant").unwrap(),
+    });
+    values.filter(|value| !value.split('.').any(str::is_empty)).map(|value| value.matches('.').count()).sum()
+}
 
 // The input is one line each for the template, aggregate type, aggregate ID and event type, then the `tenant` header.
 fuzz_target!(|text: &str| {
@@ -34,14 +45,7 @@ fuzz_target!(|text: &str| {
         assert!(topic.len() <= syntax.max_bytes);
         assert!(!topic.contains(|c: char| syntax.wildcards.contains(&c) || c.is_control()), "{topic:?}");
         let Some(separator) = syntax.separator else { continue };
-        // If `TOKENS` occurs inside a header name, it is not a placeholder, and the separator count below is wrong.
-        if template.contains("{header:") && template.contains(TOKENS) {
-            continue;
-        }
-        let dots = event.event_type.matches('.').count();
-        let has_empty = event.event_type.split('.').any(str::is_empty);
-        let from_tokens = if has_empty { 0 } else { template.matches(TOKENS).count() * dots };
         let own: usize = parsed.literals().map(|text| text.matches(separator).count()).sum();
-        assert_eq!(topic.matches(separator).count(), own + from_tokens, "{topic:?}");
+        assert_eq!(topic.matches(separator).count(), own + token_separators(&template, &event), "{topic:?}");
     }
 });
