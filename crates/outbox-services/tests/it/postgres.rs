@@ -1,11 +1,10 @@
 //! Tests the PostgreSQL launcher with a real server.
 
 use std::fs;
-use std::process::Command;
-use std::time::Duration;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Command, Stdio};
 
 use outbox_services::postgres::{Mode, Options, Pooler, Postgres, require_database};
-use outbox_services::process::wait_until;
 use outbox_services::require;
 
 #[test]
@@ -103,14 +102,26 @@ fn pooler_runs_consecutive_transactions_on_different_backends() {
     let pooler = Pooler::start(&format!("127.0.0.1:{}", server.port()), &|line| println!("{line}"));
     let pooler = require("pgbouncer", pooler);
     let url = pooler.url_of("postgres");
-    let (psql, query) = (server.binaries().path("psql"), "SELECT pg_backend_pid()");
-    let mut pids = String::new();
-    // Retry until two queries run on different backends. PgBouncer opens its server connections one at a time, so the
-    // pool may have only one at first.
-    let changes = wait_until(Duration::from_secs(20), || {
-        let result = Command::new(&psql).args(["-XqAt", "-d", &url, "-c", query, "-c", query]).output().unwrap();
-        pids = String::from_utf8(result.stdout).unwrap();
-        pids.split_whitespace().count() == 2 && pids.split_whitespace().next() != pids.split_whitespace().last()
-    });
-    assert!(changes, "{pids}");
+    let psql = || {
+        let mut command = Command::new(server.binaries().path("psql"));
+        command.args(["-XqAt", "-d", &url]);
+        command
+    };
+    let two_transactions = || {
+        let result = psql().args(["-c", "SELECT pg_backend_pid()"].repeat(2)).output().unwrap();
+        String::from_utf8(result.stdout).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
+    };
+    // PgBouncer fills its pool on a timer, and only while a client is connected. An open transaction makes it add a
+    // second server connection at once.
+    let mut holder = psql().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut input = holder.stdin.take().unwrap();
+    writeln!(input, "BEGIN; SELECT pg_backend_pid();").unwrap();
+    let held = BufReader::new(holder.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+    assert!(!two_transactions().contains(&held));
+    writeln!(input, "COMMIT;").unwrap();
+    drop(input);
+    assert!(holder.wait().unwrap().success());
+
+    let pids = two_transactions();
+    assert!(matches!(&pids[..], [first, second] if first != second), "{pids:?}");
 }
