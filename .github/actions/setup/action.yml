@@ -12,7 +12,7 @@ runs:
         python-version: "3.11"
     - uses: actions/setup-node@v7
       with:
-        node-version: 20
+        node-version: 24
     - uses: actions/setup-java@v6
       with:
         distribution: temurin
