@@ -30,6 +30,13 @@ jobs:
       - run: cargo xtask demo
       - run: cargo xtask test
 
+  minimum-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+      - run: .github/scripts/minimum-rust
+
   parts:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
