@@ -1,6 +1,6 @@
 //! Replays published events from the history.
 //!
-//! The history has no index, to keep writes cheap. [`find`] scans it once and [`replay`] moves rows by their location.
+//! The history has only its primary key, to keep writes cheap. [`find`] scans it once and [`replay`] moves rows by their location.
 
 use std::time::Duration;
 

@@ -85,6 +85,12 @@ pub(crate) const STEPS: &[Step] = &[
         up: include_str!("../../migrations/20261225000004_capture.up.sql"),
         down: include_str!("../../migrations/20261225000004_capture.down.sql"),
     },
+    Step {
+        version: 20_261_229_000_001,
+        name: "history_key",
+        up: include_str!("../../migrations/20261229000001_history_key.up.sql"),
+        down: include_str!("../../migrations/20261229000001_history_key.down.sql"),
+    },
 ];
 
 impl Step {

@@ -1,5 +1,5 @@
 -- Called by: search.sql and content.sql, as a subquery. Returns the published events in partition $21 with positions
--- from $19 up to, but excluding, $1. The history has no index, but rows are appended, so the physical position
+-- from $19 up to, but excluding, $1. No index covers the time, but rows are appended, so the physical position
 -- (page * 65536 + item) follows publication order. The query names the parent table, because roles have no privileges
 -- on partitions. The caller narrows the time range in $8 and $9, so that the planner skips the other partitions.
 -- Index: none, a TID range scan. Locks: AccessShareLock.
