@@ -19,10 +19,12 @@ pub const MAX_CHANGED: usize = 1_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Published {
-    /// The original row id.
+    /// The row id under which the event was first delivered. Replays follow this order.
     pub id: i64,
     /// The event id.
     pub event_id: EventId,
+    /// The row's current id, which is higher if the event has been replayed.
+    row_id: i64,
     /// The row's physical location within its history partition.
     ctid: String,
     /// The stored size of the headers and payload.
@@ -51,8 +53,8 @@ pub async fn find(
 }
 
 impl Published {
-    fn from_row((id, event_id, ctid, bytes): (i64, Uuid, String, i64)) -> Self {
-        Self { id, event_id: EventId::from_uuid(event_id), ctid, bytes }
+    fn from_row((id, row_id, event_id, ctid, bytes): (i64, i64, Uuid, String, i64)) -> Self {
+        Self { id, event_id: EventId::from_uuid(event_id), row_id, ctid, bytes }
     }
 }
 
@@ -72,13 +74,14 @@ pub async fn replay(
     found: &[Published],
 ) -> Result<Option<usize>, sqlx::Error> {
     let fit = batch_len(found.iter().take(MAX_CHANGED).map(|event| (event.id, event.bytes)));
-    let found = found.iter().take(fit);
-    let (ids, event_ids): (Vec<i64>, Vec<Uuid>) =
-        found.clone().map(|event| (event.id, event.event_id.as_uuid())).unzip();
-    let ctids: Vec<&str> = found.map(|event| event.ctid.as_str()).collect();
+    let found = &found[..fit];
+    let row_ids: Vec<i64> = found.iter().map(|event| event.row_id).collect();
+    let event_ids: Vec<Uuid> = found.iter().map(|event| event.event_id.as_uuid()).collect();
+    let ctids: Vec<&str> = found.iter().map(|event| event.ctid.as_str()).collect();
+    let first_ids: Vec<i64> = found.iter().map(|event| event.id).collect();
     let mut transaction = operator::begin(conn, schema).await?;
     let query = sqlx::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/history_replay.sql")))).persistent(false);
-    let query = query.bind(ids).bind(event_ids).bind(redriven == Redriven::NewId).bind(ctids);
+    let query = query.bind(row_ids).bind(event_ids).bind(redriven == Redriven::NewId).bind(ctids).bind(first_ids);
     let moved: i64 = query.fetch_one(&mut *transaction).await?;
     let moved = moved.unsigned_abs();
     if moved < fit as u64 {

@@ -91,6 +91,12 @@ pub(crate) const STEPS: &[Step] = &[
         up: include_str!("../../migrations/20261229000001_history_key.up.sql"),
         down: include_str!("../../migrations/20261229000001_history_key.down.sql"),
     },
+    Step {
+        version: 20_261_229_000_002,
+        name: "replay_order",
+        up: include_str!("../../migrations/20261229000002_replay_order.up.sql"),
+        down: include_str!("../../migrations/20261229000002_replay_order.down.sql"),
+    },
 ];
 
 impl Step {

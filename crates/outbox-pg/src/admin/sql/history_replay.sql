@@ -1,21 +1,27 @@
 -- Called by: history::replay, after operator_lock.sql. Moves published events back to events, where they get new row
--- IDs in their original order. Both IDs are rechecked, because a row may have been moved or purged and its ctid reused.
--- $1 row IDs, $2 event IDs, $3 whether to assign new event IDs, $4 ctids from history_find.sql. Returns the number
--- moved.
--- Index: none, a TID scan. Locks: the deleted rows; RowExclusiveLock on events.
+-- IDs in the order of their first delivery, and records that order for later replays. Both IDs are rechecked, because a
+-- row may have been moved or purged and its ctid reused.
+-- $1 row IDs, $2 event IDs, $3 whether to assign new event IDs, $4 ctids and $5 first IDs from history_find.sql.
+-- Returns the number moved.
+-- Index: history_pkey or a TID scan, and replay_order_pkey. Locks: the deleted rows; RowExclusiveLock on events.
 WITH moved AS (
-  DELETE FROM {schema}.history
-   WHERE ctid = ANY ($4::text[]::tid[])
-     AND (id, event_id) IN (SELECT * FROM unnest($1::bigint[], $2::uuid[]))
-  RETURNING id, event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers,
-            created_at, published_at
+  DELETE FROM {schema}.history AS h
+   USING unnest($1::bigint[], $2::uuid[], $4::text[]::tid[], $5::bigint[]) AS found (id, event_id, place, first_id)
+   WHERE h.ctid = found.place AND h.id = found.id AND h.event_id = found.event_id
+  RETURNING found.first_id, h.id,
+            CASE WHEN $3::boolean THEN gen_random_uuid() ELSE h.event_id END AS event_id,
+            aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at,
+            published_at
 ), sent AS (
   INSERT INTO {schema}.events
          (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at)
-  SELECT CASE WHEN $3::boolean THEN gen_random_uuid() ELSE event_id END, aggregate_type, aggregate_id, event_type,
-         payload, payload_bytes, content_type, headers, created_at
+  SELECT event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at
     FROM moved
-   ORDER BY id, published_at
+   ORDER BY first_id, id, published_at
   RETURNING id
+), recorded AS (
+  INSERT INTO {schema}.replay_order (event_id, created_at, first_id, last_id)
+  SELECT event_id, created_at, min(first_id), (SELECT max(id) FROM sent) FROM moved GROUP BY event_id, created_at
+      ON CONFLICT (event_id, created_at) DO UPDATE SET last_id = excluded.last_id
 )
 SELECT count(*) FROM sent

@@ -58,8 +58,8 @@ GRANT INSERT ON {schema}.dead_letters, {schema}.history TO {relay};
 -- Relays create and drop history partitions without owning them.
 GRANT EXECUTE ON FUNCTION {schema}.extend_history(boolean), {schema}.purge_history(timestamptz, bigint) TO {relay};
 GRANT SELECT, UPDATE ON {schema}.capture_position TO {relay};
--- Relays count dead letters and check the schema version.
-GRANT SELECT (id) ON {schema}.dead_letters TO {relay};
+-- Relays count dead letters, compare row IDs with the sequence and check the schema version.
+GRANT SELECT (id) ON {schema}.dead_letters, {schema}.history TO {relay};
 GRANT SELECT ON {schema}._sqlx_migrations TO {relay};
 
 -- Operators can read all tables, manage failed events and append to the audit log.
@@ -68,6 +68,7 @@ GRANT DELETE ON {schema}.scheduled TO {operator};
 GRANT UPDATE, DELETE ON {schema}.retries TO {operator};
 GRANT INSERT, UPDATE, DELETE ON {schema}.dead_letters TO {operator};
 GRANT DELETE ON {schema}.history TO {operator};
+GRANT INSERT, UPDATE, DELETE ON {schema}.replay_order TO {operator};
 GRANT INSERT, UPDATE ON {schema}.capture_position TO {operator};
 GRANT UPDATE (paused_routes) ON {schema}.config_in_force TO {operator};
 GRANT EXECUTE
@@ -80,7 +81,7 @@ GRANT INSERT (os_user, action, filter, affected, reason) ON {schema}.audit TO {r
 GRANT SELECT
   ON {schema}.events, {schema}.retries, {schema}.dead_letters, {schema}.history, {schema}.scheduled, {schema}.buckets,
      {schema}.relays, {schema}.config_in_force, {schema}.audit, {schema}.all_events, {schema}._sqlx_migrations,
-     {schema}.capture_position
+     {schema}.capture_position, {schema}.replay_order
   TO {reader}, {operator};
 GRANT SELECT ON SEQUENCE {schema}.events_id_seq TO {reader}, {operator};
 
@@ -100,7 +101,7 @@ BEGIN
        WHERE n.nspname = current_schema()
          AND (c.relname IN ('events', 'retries', 'dead_letters', 'history', 'scheduled', 'buckets', 'relays',
                             'config_in_force', 'audit', 'all_events', '_sqlx_migrations', 'capture_position',
-                            'capture_copied')
+                            'capture_copied', 'replay_order')
               OR c.oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = 'history'::regclass))
       UNION ALL
       SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner

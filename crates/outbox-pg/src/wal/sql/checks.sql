@@ -64,7 +64,7 @@ UNION
 SELECT 'error', format('publication %I must not include the outbox''s own table %s', $2, name)
   FROM member
  WHERE nspname = $1 AND relname ~ ('^(events|retries|dead_letters|history(_default|_[0-9]{8})?|scheduled|buckets|relays|'
-                                   'config_in_force|audit|capture_position|capture_copied)$')
+                                   'config_in_force|audit|capture_position|capture_copied|replay_order)$')
 UNION
 SELECT 'error', format('partition %s is unlogged, so its rows never reach the WAL', oid::regclass)
   FROM pg_class WHERE oid = ANY (ARRAY(TABLE tree)) AND relpersistence <> 'p'
