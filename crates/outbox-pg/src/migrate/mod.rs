@@ -37,6 +37,7 @@ const LOCK: &str = include_str!("sql/migrate_lock.sql");
 const SETTINGS: &str = include_str!("sql/migrate_settings.sql");
 const HOLDERS: &str = include_str!("sql/migrate_holders.sql");
 const FOUND: &str = include_str!("sql/migrate_found.sql");
+const SUBSCRIBED: &str = include_str!("sql/migrate_subscribed.sql");
 const CREATE_SCHEMA: &str = include_str!("sql/migrate_schema.sql");
 const CREATE_TABLE: &str = include_str!("sql/migrate_table.sql");
 const APPLIED: &str = include_str!("sql/migrate_applied.sql");
@@ -152,7 +153,8 @@ pub enum MigrateError {
 /// Applies all pending migrations, creating the schema if it is missing. Returns the versions that it applied.
 ///
 /// If the tables exist without their migration records, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the
-/// schema and restores the records.
+/// schema and restores the records. On a logical subscriber it creates the missing objects but writes no records,
+/// because those arrive from the publisher.
 ///
 /// Idempotent. The connection must not be in a transaction. Producers are blocked for about two seconds at most.
 ///
@@ -178,6 +180,9 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
     }
     let applied = applied(&mut tx, schema).await?;
     verify(&applied, schema)?;
+    if sqlx::query_scalar(SUBSCRIBED).persistent(false).bind(schema.as_str()).fetch_one(&mut *tx).await? {
+        return apply_on_subscriber(tx, schema).await;
+    }
     let existing = if has_schema && applied.is_empty() { restore::existing_steps(&mut tx, schema).await? } else { &[] };
     let (mut done, started) = (Vec::new(), Instant::now());
     for step in STEPS.iter().filter(|step| !applied.contains_key(&step.version)) {
@@ -192,6 +197,22 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
         done.push(version);
     }
     restore::config_row(&mut tx, schema).await?;
+    tx.commit().await?;
+    Ok(done)
+}
+
+/// Applies the migrations whose objects are missing. The records cannot say which those are, because they describe the
+/// publisher. Writing one would stop the subscription when the publisher's own record arrives.
+async fn apply_on_subscriber(mut tx: Transaction<'_, Postgres>, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
+    let existing = restore::existing_steps(&mut tx, schema).await?;
+    let started = Instant::now();
+    let mut done = Vec::new();
+    for step in &STEPS[existing.len()..] {
+        let version = step.version;
+        apply_settings(&mut tx, schema, remaining_wait(started)).await?;
+        sqlx::raw_sql(step.up).execute(&mut *tx).await.map_err(|source| MigrateError::Step { version, source })?;
+        done.push(version);
+    }
     tx.commit().await?;
     Ok(done)
 }
