@@ -164,7 +164,8 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     let migrations = if visible { Some(migrate::status(conn, schema).await?) } else { None };
     let mut data_problems = Vec::new();
     if table.is_some() && !in_recovery {
-        data_problems = sequence::problems(conn, schema).await?;
+        let is_current = migrations.as_ref().is_some_and(MigrationStatus::is_current);
+        data_problems = sequence::problems(conn, schema, is_current).await?;
         if sequence::is_true(conn, &schema.sql(include_str!("sql/check_config_row.sql"))).await? {
             data_problems
                 .push(format!("{}.config_in_force is empty, so no relay can start: run `migrate up`", schema.quoted()));

@@ -6,13 +6,31 @@ use crate::SchemaName;
 use crate::db::schema::filled;
 use crate::db::{session, sqlstate};
 
-/// Returns a message for each sequence that is behind, among those that this role may read.
-pub(crate) async fn problems(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, sqlx::Error> {
+/// Each table that holds row ids, and the sequence that they come from.
+const TABLES: [(&str, &str); 6] = [
+    ("events", "events_id_seq"),
+    ("retries", "events_id_seq"),
+    ("dead_letters", "events_id_seq"),
+    ("history", "events_id_seq"),
+    ("scheduled", "scheduled_id_seq"),
+    ("audit", "audit_id_seq"),
+];
+
+/// Returns a message for each table that is ahead of its sequence, among those that this role may read. Unless the
+/// schema `is_current`, the history is skipped, because it may have no index.
+pub(crate) async fn problems(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    is_current: bool,
+) -> Result<Vec<String>, sqlx::Error> {
     let mut problems = Vec::new();
-    for table in ["events", "scheduled", "audit"] {
-        let sql = filled(&schema.sql(include_str!("sql/check_sequence.sql")), &[("{table}", table)]);
-        if is_true(conn, &sql).await? {
-            problems.push(problem(schema, table));
+    for (table, sequence) in TABLES {
+        if table == "history" && !is_current {
+            continue;
+        }
+        let names = [("{table}", table), ("{sequence}", sequence)];
+        if is_true(conn, &filled(&schema.sql(include_str!("sql/check_sequence.sql")), &names)).await? {
+            problems.push(problem(schema, table, sequence));
         }
     }
     Ok(problems)
@@ -32,8 +50,9 @@ pub(crate) async fn is_true(conn: &mut PgConnection, sql: &str) -> Result<bool, 
 
 /// Returns the message for a sequence that is behind `table`. The `setval` that it suggests never moves the sequence
 /// backwards, provided that writers are stopped.
-pub(crate) fn problem(schema: &SchemaName, table: &str) -> String {
-    let (sequence, schema) = (schema.literal(&format!("{table}_id_seq")), schema.quoted());
+pub(crate) fn problem(schema: &SchemaName, table: &str, sequence: &str) -> String {
+    let sequence = schema.literal(sequence);
+    let schema = schema.quoted();
     // tidy: this text is printed, not executed
     let fix = format!("SELECT setval({sequence}, greatest(max(id), nextval({sequence}))) FROM {schema}.{table};");
     format!(

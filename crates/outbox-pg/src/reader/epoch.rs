@@ -61,7 +61,7 @@ impl Epoch {
         let value = identity.value;
         self.table_files = sample.try_get("table_files")?;
         if self.highest_id > value && !std::mem::replace(&mut self.lag_logged, true) {
-            tracing::error!(error = sequence::problem(schema, "events"), "the id sequence is behind");
+            tracing::error!(error = sequence::problem(schema, "events", "events_id_seq"), "the id sequence is behind");
         }
         if !identity.processes.is_empty() {
             self.verified_at = Some(sent_at);
