@@ -163,7 +163,9 @@ impl Store {
     }
 
     async fn take_connection(&mut self) -> Result<PgConnection, String> {
-        if let Some(connection) = self.connection.take() {
+        if let Some(mut connection) = self.connection.take()
+            && !self.pool.is_outdated(&mut connection).await
+        {
             return Ok(connection);
         }
         self.is_new = true;

@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
+use sqlx::Connection as _;
 use sqlx::postgres::PgConnection;
-use sqlx::{Connection as _, Executor as _, Row as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::db::connect::Connector;
 use crate::db::error::{replica, store_error};
+use crate::db::primary::{self, CheckTimer, ServerId};
 use crate::db::schema::SchemaName;
 
 /// The timeout for opening a connection, including authentication.
@@ -34,6 +35,8 @@ pub(crate) struct Open {
     pub(crate) connection: PgConnection,
     /// A time taken just after the connection was established, so the connection is at least this old.
     pub(crate) connected_at: Instant,
+    /// The server that the connection reached.
+    reached: ServerId,
     /// The process ID of the backend that answered the last read.
     pub(crate) backend: Option<i32>,
     /// The outboxes that the connection has served.
@@ -138,8 +141,9 @@ pub(crate) struct Server {
     cache: Arc<Cache>,
     /// Set when a connection is found to reach several backends. Prepared statements are not used behind such a pooler.
     pub(crate) is_pooled: AtomicBool,
-    /// The start time of the server that the newest connection reached.
-    started: watch::Sender<Option<i64>>,
+    /// The server that the newest connection reached. Connections to any other are not reused.
+    primary: watch::Sender<Option<ServerId>>,
+    pub(crate) address_check: CheckTimer,
 }
 
 impl Server {
@@ -150,23 +154,60 @@ impl Server {
             connector,
             cache: Arc::clone(cache),
             is_pooled: AtomicBool::new(false),
-            started: watch::Sender::default(),
+            primary: watch::Sender::default(),
+            address_check: CheckTimer::new(),
         })
     }
 
     /// Completes when a later connection reaches another primary than the newest one has.
     pub(crate) fn replaced(&self) -> impl Future<Output = ()> {
-        let mut started = self.started.subscribe();
-        async move { drop(started.changed().await) } // cannot fail, because `self` has the sender
+        let mut primary = self.primary.subscribe();
+        async move { drop(primary.changed().await) } // cannot fail, because `self` has the sender
+    }
+
+    /// Completes once the newest connection has reached another server than `id`, and never if that is `None`.
+    pub(crate) async fn left(&self, id: Option<ServerId>) {
+        loop {
+            let replaced = self.replaced();
+            if id.is_some_and(|id| self.has_left(id)) {
+                return;
+            }
+            replaced.await;
+        }
+    }
+
+    fn has_left(&self, id: ServerId) -> bool {
+        self.primary.borrow().is_some_and(|primary| primary != id)
+    }
+
+    /// Opens one more connection briefly, to find out whether the address leads to another server.
+    pub(crate) async fn check_address(&self) {
+        if let Some(id) = primary::locate(&self.connector).await {
+            self.set_primary(id);
+        }
+    }
+
+    /// Records the server that a listening connection reached, unless another connection has reached one.
+    pub(crate) fn assume_primary(&self, id: ServerId) {
+        if self.primary.borrow().is_none() {
+            self.set_primary(id);
+        }
+    }
+
+    fn set_primary(&self, id: ServerId) {
+        if self.primary.send_if_modified(|known| known.replace(id).is_some_and(|known| known != id)) {
+            self.discard_idle();
+        }
     }
 
     /// Returns an idle connection that responds, or else a new one. Cancel safe.
     pub(crate) async fn checkout(&self, schema: Option<&SchemaName>) -> Result<(Open, Slot), StoreError> {
         let (idle, slot) = self.cache.claim(Some(self.id), schema).await;
         if let Some(Idle { since, mut open, .. }) = idle {
-            if since.elapsed() < PING_AFTER_IDLE
-                || matches!(timeout(PING_TIMEOUT, open.connection.ping()).await, Ok(Ok(())))
-            {
+            let is_usable = !self.has_left(open.reached)
+                && (since.elapsed() < PING_AFTER_IDLE
+                    || matches!(timeout(PING_TIMEOUT, open.connection.ping()).await, Ok(Ok(()))));
+            if is_usable {
                 open.schemas.extend(schema.cloned());
                 return Ok((open, slot));
             }
@@ -177,9 +218,9 @@ impl Server {
             let detail = format!("no connection to the database within {CONNECT_DEADLINE:?}");
             StoreError::new(StoreErrorKind::Unavailable, detail)
         };
-        let connection = timeout(CONNECT_DEADLINE, self.connect()).await.map_err(timed_out)??;
+        let (connection, reached) = timeout(CONNECT_DEADLINE, self.connect()).await.map_err(timed_out)??;
         let (schemas, prepared) = (schema.into_iter().cloned().collect(), HashSet::new());
-        Ok((Open { connection, connected_at: Instant::now(), backend: None, schemas, prepared }, slot))
+        Ok((Open { connection, connected_at: Instant::now(), reached, backend: None, schemas, prepared }, slot))
     }
 
     /// Keeps a connection for reuse. It must not be in a transaction.
@@ -202,16 +243,15 @@ impl Server {
     ///
     /// An address can briefly lead to a replica, where even reads are unsafe because its snapshot may lack committed
     /// events. One check per connection is enough, since a primary cannot become a replica without ending its sessions.
-    async fn connect(&self) -> Result<PgConnection, StoreError> {
+    async fn connect(&self) -> Result<(PgConnection, ServerId), StoreError> {
         let failed = |error| store_error("connecting to the database", error);
         let mut connection = self.connector.connect().await?;
-        let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/is_replica.sql"))).await.map_err(failed)?;
-        if row.try_get(0).map_err(failed)? {
+        let peer = primary::identify(&mut connection).await.map_err(failed)?;
+        if peer.is_replica {
             return Err(replica());
         }
-        let started: i64 = row.try_get(1).map_err(failed)?;
-        self.started.send_if_modified(|known| known.replace(started).is_some_and(|known| known != started));
-        Ok(connection)
+        self.set_primary(peer.id);
+        Ok((connection, peer.id))
     }
 }
 

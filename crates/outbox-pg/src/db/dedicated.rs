@@ -4,6 +4,7 @@ use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPool, PgPoolO
 use sqlx::{Connection as _, Executor as _, Row as _};
 
 use crate::db::connect::Connector;
+use crate::db::primary::{self, ServerId};
 
 /// How many times [`is_pooled`] samples the backends of its two connections.
 const SAMPLES: usize = 10;
@@ -26,6 +27,11 @@ pub(crate) async fn connect_closable(host: PgConnectOptions) -> Result<(PgListen
 /// Enables keepalives and disables the idle timeout. The session must not be pooled.
 pub(crate) async fn configure(listener: &mut PgListener) -> Result<(), sqlx::Error> {
     listener.execute(sqlx::raw_sql(include_str!("sql/dedicated_settings.sql"))).await.map(drop)
+}
+
+/// Returns the server that the session is connected to.
+pub(crate) async fn server(listener: &mut PgListener) -> Result<ServerId, sqlx::Error> {
+    Ok(primary::identify(sqlx::Acquire::acquire(listener).await?).await?.id)
 }
 
 /// Detects a transaction pooler: two connections reach the same backend, or one reaches several.

@@ -63,6 +63,14 @@ impl Pool {
         self.shared.add_permits(usize::try_from(connections).unwrap_or(0));
     }
 
+    /// Checks the address in the background, if that is due. Under a budget, the database's watcher does this instead.
+    fn follow_address(&self) {
+        if self.server.address_check.take_due() {
+            let server = Arc::clone(&self.server);
+            tokio::spawn(async move { server.check_address().await });
+        }
+    }
+
     /// Closes all idle connections gracefully.
     pub(crate) async fn close(&self) {
         self.server.close().await;
@@ -207,7 +215,10 @@ impl Sessions {
         };
         let budget = match &self.pool.allowance {
             Some(allowance) => Some(allowance.borrow(purpose == Purpose::Ownership).await),
-            None => None,
+            None => {
+                self.pool.follow_address();
+                None
+            }
         };
         let (open, slot) = self.pool.server.checkout(Some(&self.pool.schema)).await?;
         Ok(Session { open, pool: &self.pool, _slot: slot, _permits: (quota, budget) })

@@ -11,6 +11,7 @@ use super::state::{Holder, LockResult, Notification};
 use crate::SchemaName;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
+use crate::db::primary::ServerId;
 
 /// The payload with which a relay announces that it has released the doorbell lock. Commit notifications have an empty
 /// payload.
@@ -40,6 +41,9 @@ pub(super) enum ListenError {
     /// `events` has a new OID, so producers use a different lock key and channel.
     #[error("the table {schema}.events has been replaced; restarting the listener")]
     Replaced { schema: String },
+    /// Producers now commit on another server.
+    #[error("the database's address leads to another server; restarting the listener")]
+    Moved,
     /// A pooler shares the session with other clients between transactions.
     #[error(
         "this connection shares its session with others, behind a pooler in transaction mode; set database.listen_url to a \
@@ -66,6 +70,7 @@ pub(super) enum ListenError {
 #[derive(Debug)]
 pub(super) struct Listener {
     listener: PgListener,
+    pub(super) server: ServerId,
     /// The OID of `events`, from which the lock key and the channel name are derived.
     table_oid: i64,
     schema: SchemaName,
@@ -87,7 +92,8 @@ impl Listener {
         let channel = format!("outbox_{table_oid}");
         within(RESPONSE_TIMEOUT, listener.listen(&channel)).await?;
         within(RESPONSE_TIMEOUT, dedicated::configure(&mut listener)).await?;
-        Ok(Self { listener, table_oid, schema: schema.clone(), channel, last_response: Instant::now() })
+        let server = within(RESPONSE_TIMEOUT, dedicated::server(&mut listener)).await?;
+        Ok(Self { listener, server, table_oid, schema: schema.clone(), channel, last_response: Instant::now() })
     }
 
     /// Discards the notifications received so far, then tries to take the doorbell lock without waiting. This order is

@@ -91,6 +91,7 @@ use self::routes::{RouteWakeup, Routes};
 use self::state::{Holder, Input, LockResult, State};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
+use crate::db::primary;
 use crate::db::schema::SchemaName;
 
 /// At a high commit rate, the time for which routes must stay idle before the relay tries to sleep. Sleeping between
@@ -204,7 +205,11 @@ impl Doorbell {
                     tracing::info!("listening for commit notifications; idle routes wake on commit");
                     last_logged.clear();
                     self.routes.set_listening(true);
-                    let error = self.serve(&mut listener).await;
+                    let server = listener.server;
+                    let error = tokio::select! {
+                        error = self.serve(&mut listener) => error,
+                        () = primary::moved(&self.listening, server) => ListenError::Moved,
+                    };
                     self.routes.set_listening(false);
                     error
                 }

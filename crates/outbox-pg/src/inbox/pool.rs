@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use crate::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
+use crate::db::primary::{self, CheckTimer, ServerId};
 use crate::db::schema::filled;
 use crate::db::{dedicated, session};
 
@@ -26,7 +27,8 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Begins handlers' transactions with the relay's host selection, password sources and pooler detection. It is part of
 /// the storage of the `outbox-consumer` crate.
 ///
-/// An sqlx pool has one host and one password, so it is replaced after a connection fails.
+/// An sqlx pool has one host and one password, so it is replaced after a connection fails or the address has
+/// moved to another server.
 #[derive(Debug)]
 pub struct HandlerPool {
     connector: Connector,
@@ -35,12 +37,15 @@ pub struct HandlerPool {
     size: u32,
     limit: Duration,
     current: Mutex<Option<Arc<HandlerHost>>>,
+    host_check: CheckTimer,
+    connection_check: CheckTimer,
 }
 
 /// The server on which a handler's transaction runs.
 #[derive(Debug)]
 pub struct HandlerHost {
     pool: PgPool,
+    server: ServerId,
     begin: Arc<str>,
     is_pooled: bool,
     has_failed: AtomicBool,
@@ -66,7 +71,15 @@ impl HandlerPool {
     /// # Errors
     /// Fails if the connection string is invalid.
     pub fn new(database: &PgConfig, given: Option<PgPool>, size: u32, limit: Duration) -> Result<Self, ConfigError> {
-        Ok(Self { connector: database.validated_connector()?, given, size, limit, current: Mutex::default() })
+        Ok(Self {
+            connector: database.validated_connector()?,
+            given,
+            size,
+            limit,
+            current: Mutex::default(),
+            host_check: CheckTimer::new(),
+            connection_check: CheckTimer::new(),
+        })
     }
 
     /// Opens a connection outside the pool, starting with the host that last worked.
@@ -75,6 +88,18 @@ impl HandlerPool {
     /// Fails if no host accepts it.
     pub async fn connect(&self) -> Result<PgConnection, StoreError> {
         self.connector.connect().await
+    }
+
+    /// Whether a connection from [`Self::connect`] must be replaced, because it is broken or the address has moved to
+    /// another server. Most calls return `false` without checking.
+    pub async fn is_outdated(&self, connection: &mut PgConnection) -> bool {
+        if !self.connection_check.take_due() {
+            return false;
+        }
+        match timeout(ACQUIRE_TIMEOUT, primary::identify(connection)).await {
+            Ok(Ok(peer)) => primary::has_moved(&self.connector, peer.id).await,
+            _ => true,
+        }
     }
 
     /// Whether a connection from [`Self::connect`] bypasses any transaction pooler.
@@ -120,6 +145,13 @@ impl HandlerPool {
 
     async fn host(&self) -> Result<Arc<HandlerHost>, StoreError> {
         let mut current = self.current.lock().await;
+        if let Some(host) = &*current
+            && self.given.is_none()
+            && self.host_check.take_due()
+            && primary::has_moved(&self.connector, host.server).await
+        {
+            host.report_outage();
+        }
         current.take_if(|host| host.has_failed.load(Relaxed));
         match &*current {
             Some(host) => Ok(Arc::clone(host)),
@@ -139,6 +171,7 @@ impl HandlerPool {
             }
         };
         let mut connection = pool.acquire().await.map_err(failed)?;
+        let server = primary::identify(&mut connection).await.map_err(failed)?.id;
         let settings = session::fetch_one(&mut connection, sqlx::query(include_str!("sql/handler_settings.sql")));
         let (own_timeout, applies_remotely): (Option<i64>, bool) = settings.await.map_err(failed)?;
         let is_pooled = match pool.connect_options().connect().await {
@@ -151,7 +184,7 @@ impl HandlerPool {
         let durability = if applies_remotely { "remote_apply" } else { "on" };
         let values = [("{statement_ms}", &*statement), ("{idle_ms}", &*idle), ("{durability}", durability)];
         let begin = filled(include_str!("sql/handler_begin.sql"), &values).into();
-        Ok(HandlerHost { pool, begin, is_pooled, has_failed: AtomicBool::new(false) })
+        Ok(HandlerHost { pool, server, begin, is_pooled, has_failed: AtomicBool::new(false) })
     }
 }
 

@@ -13,6 +13,7 @@ use crate::admin::routes::{self, Routing};
 use crate::admin::status::{self, Count, Pending};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
+use crate::db::primary::{self, CheckTimer};
 use crate::db::schema::SchemaName;
 use crate::db::session;
 
@@ -64,6 +65,7 @@ pub struct Figures {
 #[derive(Debug)]
 pub struct Sampler {
     connector: Connector,
+    address_check: CheckTimer,
     schema: SchemaName,
     figures: watch::Sender<Figures>,
     rounds: u32,
@@ -97,6 +99,7 @@ impl Sampler {
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
         Ok(Self {
             connector: config.validated_connector()?,
+            address_check: CheckTimer::new(),
             schema: config.schema.clone(),
             figures: watch::Sender::default(),
             rounds: 0,
@@ -142,10 +145,12 @@ impl Sampler {
         }
     }
 
-    /// Reuses the previous connection if it responds to a ping. The server or a pooler may have closed it while idle.
+    /// Reuses the previous connection if it responds and the address still leads to its server. The server or a pooler
+    /// may have closed it while idle.
     async fn connect(&self, idle: Option<PgConnection>) -> Result<PgConnection, String> {
         if let Some(mut idle) = idle
-            && matches!(timeout(PING_TIMEOUT, idle.ping()).await, Ok(Ok(())))
+            && let Ok(Ok(peer)) = timeout(PING_TIMEOUT, primary::identify(&mut idle)).await
+            && !(self.address_check.take_due() && primary::has_moved(&self.connector, peer.id).await)
         {
             return Ok(idle);
         }

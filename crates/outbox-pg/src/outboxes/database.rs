@@ -25,7 +25,7 @@ pub(super) const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Database {
     pub(super) config: Arc<PgConfig>,
     pub(super) budget: Budget,
-    server: Arc<Server>,
+    pub(super) server: Arc<Server>,
     share: Arc<DatabaseShare>,
 }
 
@@ -111,6 +111,15 @@ impl Database {
     /// Closes the idle connections gracefully.
     pub async fn close(&self) {
         self.server.close().await;
+    }
+
+    /// Checks whether the address leads to another server, if that is due. Later calls then connect to that server.
+    pub(super) async fn follow_address(&self) {
+        if self.server.address_check.take_due() {
+            // The check may hang, so it uses the part of the budget that is meant for failing databases.
+            let _reservation = self.budget.reservation(self.budget.short(true).await).await;
+            self.server.check_address().await;
+        }
     }
 
     /// Runs `call` on a short connection, which is reused only if the call succeeds.

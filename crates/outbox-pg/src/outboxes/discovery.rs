@@ -39,6 +39,9 @@ impl Row {
     /// # Errors
     /// Fails if the query fails, takes more than 10 s, returns other columns or returns too many rows.
     pub async fn query(database: &Database, sql: &str, has_failed: bool) -> Result<Vec<Self>, StoreError> {
+        if !has_failed {
+            database.follow_address().await;
+        }
         let rows = database.call(has_failed, TIMEOUT, async |connection| fetch(connection, sql).await).await?;
         rows.iter().map(Self::decode).collect()
     }

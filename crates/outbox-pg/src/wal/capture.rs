@@ -2,6 +2,7 @@
 //! events may be missing.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::ConfigError;
@@ -23,6 +24,7 @@ use super::stream::Reader;
 use super::writer::Writer;
 use crate::admin::check::Finding;
 use crate::db::config::PgConfig;
+use crate::db::primary;
 use crate::db::schema::SchemaName;
 
 /// How often a relay that is not streaming checks the slot, and how long it waits before reconnecting.
@@ -44,7 +46,7 @@ const REPLACE_SLOT_TIMEOUT: Duration = Duration::from_mins(10);
 /// Uses one connection beyond [`PgConfig::max_connections`], and a replication connection while it holds the slot.
 #[derive(Debug)]
 pub struct Capture {
-    endpoints: Endpoints,
+    endpoints: Arc<Endpoints>,
     schema: SchemaName,
     config: CaptureConfig,
     health: CaptureHealth,
@@ -61,7 +63,7 @@ impl Capture {
     pub fn new(database: &PgConfig, config: &CaptureConfig) -> Result<Self, ConfigError> {
         config.validate()?;
         Ok(Self {
-            endpoints: Endpoints::new(database, config)?,
+            endpoints: Arc::new(Endpoints::new(database, config)?),
             schema: database.schema.clone(),
             config: config.clone(),
             health: CaptureHealth::starting(),
@@ -98,7 +100,16 @@ impl Capture {
     }
 
     async fn connect_and_capture(&mut self) -> Result<Infallible> {
-        let mut conn = self.endpoints.database().await?;
+        let endpoints = Arc::clone(&self.endpoints);
+        let mut conn = endpoints.database().await?;
+        let server = within(CALL_TIMEOUT, async { Ok(primary::identify(&mut conn).await?.id) }).await?;
+        tokio::select! {
+            result = Box::pin(self.capture(conn)) => result,
+            () = endpoints.moved(server) => Err(CaptureError::unavailable("the database's address leads to another server")),
+        }
+    }
+
+    async fn capture(&mut self, mut conn: PgConnection) -> Result<Infallible> {
         let mut next_cleanup_check = Instant::now();
         loop {
             let observed = Observed::load(&mut conn, &self.schema, None).await?;

@@ -12,6 +12,7 @@ use super::source::Source;
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
+use crate::db::primary::{self, ServerId};
 
 #[derive(Debug)]
 pub(super) struct Endpoints {
@@ -33,6 +34,11 @@ impl Endpoints {
 
     pub(super) async fn database(&self) -> Result<PgConnection> {
         Ok(Box::pin(self.database.connect()).await?)
+    }
+
+    /// Completes when the database's address leads to another primary than `from`.
+    pub(super) async fn moved(&self, from: ServerId) {
+        primary::moved(&self.database, from).await;
     }
 
     /// Whether a connection from [`Self::database`] bypasses any transaction pooler.

@@ -60,10 +60,20 @@ impl Connector {
         self.select_host().await.map(|(connection, _)| connection)
     }
 
+    /// Connects to the host that was last usable, even if it is now read-only. Its errors are not redacted.
+    pub(crate) async fn connect_to_preferred(&self) -> Result<PgConnection, StoreError> {
+        let target = self.target().map_err(invalid_url)?;
+        let host = &target.hosts[self.preferred.load(Relaxed) % target.hosts.len()];
+        let opened = match self.password.as_ref().filter(|_| !target.has_password) {
+            Some(source) => Box::pin(log_in(DEFAULT_TIMEOUT, host, false, source, &mut Redactor::default())).await,
+            None => Box::pin(open_within(DEFAULT_TIMEOUT, host.clone(), false)).await,
+        };
+        opened.map(|(connection, _)| connection)
+    }
+
     /// Connects to the first usable host, and also returns its options. Cancel safe.
     pub(crate) async fn select_host(&self) -> Result<Connected, StoreError> {
-        let invalid = |problem| StoreError::new(StoreErrorKind::Unprepared, format!("database URL: {problem}"));
-        let mut target = self.target().map_err(invalid)?;
+        let mut target = self.target().map_err(invalid_url)?;
         let count = target.hosts.len();
         let limit = target.connect_timeout.unwrap_or(DEFAULT_TIMEOUT / u32::try_from(count).unwrap_or(u32::MAX));
         let limit = limit.min(DEFAULT_TIMEOUT);
@@ -174,6 +184,10 @@ async fn open(mut host: PgConnectOptions, needs_writable: bool) -> Result<Connec
         }
     }
     Ok((connection, host))
+}
+
+fn invalid_url(problem: String) -> StoreError {
+    StoreError::new(StoreErrorKind::Unprepared, format!("database URL: {problem}"))
 }
 
 fn failed(error: sqlx::Error) -> StoreError {

@@ -11,6 +11,7 @@ use sqlx::{Acquire as _, AssertSqlSafe, Executor as _, PgConnection};
 use super::sleepers::{Cover, Ring};
 use crate::db::dedicated;
 use crate::db::error::store_error;
+use crate::db::primary::ServerId;
 use crate::doorbell::RELEASE_PAYLOAD;
 use crate::outboxes::budget::{Permits, Reservation};
 use crate::outboxes::database::{Database, FIRST_CONNECT_TIMEOUT, within};
@@ -27,6 +28,7 @@ const CHANNEL_PREFIX: &str = "outbox_";
 pub(super) struct Listener {
     session: PgListener,
     pool: PgPool,
+    pub(super) server: ServerId,
     channels: HashSet<i64>,
     /// How many doorbell locks the server has room for.
     pub(super) max_locks: usize,
@@ -57,7 +59,9 @@ impl Listener {
             let max_locks = sqlx::query_scalar(include_str!("../sql/doorbell_max_locks.sql"));
             let max_locks: i64 = max_locks.fetch_one(&mut session).await.map_err(failed)?;
             let max_locks = usize::try_from(max_locks).unwrap_or(0);
-            Ok(Some(Self { session, pool, channels: HashSet::new(), max_locks, _reservation: reservation }))
+            let server = dedicated::server(&mut session).await.map_err(failed)?;
+            database.server.assume_primary(server);
+            Ok(Some(Self { session, pool, server, channels: HashSet::new(), max_locks, _reservation: reservation }))
         };
         within(if has_failed { CONNECT_TIMEOUT } else { FIRST_CONNECT_TIMEOUT }, Box::pin(open)).await
     }

@@ -4,12 +4,13 @@ mod bell;
 mod listener;
 mod sleepers;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Backoff, StoreError};
+use outbox_core::{Backoff, StoreError, StoreErrorKind};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 pub use self::bell::Bell;
 use self::listener::Listener;
@@ -18,6 +19,7 @@ use self::sleepers::{Ring, Sleepers};
 use super::database::{Database, within};
 use super::probe::probe;
 use crate::SchemaName;
+use crate::db::primary::CHECK_INTERVAL;
 use crate::doorbell::NotifyRate;
 
 /// The client-side timeout of one probe. It covers a slow query for each of its outboxes.
@@ -123,15 +125,27 @@ struct Task {
 }
 
 impl Task {
-    async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>, notify: impl Fn(SchemaName, Notice)) {
+    async fn run(self, commands: mpsc::UnboundedReceiver<Command>, notify: impl Fn(SchemaName, Notice)) {
+        let database = self.database.clone();
+        tokio::select! {
+            () = Box::pin(self.watch(commands, notify)) => {}
+            never = follow_address(&database) => match never {},
+        }
+    }
+
+    async fn watch(mut self, mut commands: mpsc::UnboundedReceiver<Command>, notify: impl Fn(SchemaName, Notice)) {
         loop {
             let due = self.sleepers.next_due();
+            let listening_to = self.listener.as_ref().map(|listener| listener.server);
             let result = tokio::select! {
                 biased;
                 command = commands.recv() => {
                     let Some(command) = command else { break };
                     self.apply(command);
                     Ok(())
+                }
+                () = self.database.server.left(listening_to) => {
+                    Err(StoreError::new(StoreErrorKind::Unavailable, "the database's address leads to another server"))
                 }
                 ring = recv(&mut self.listener) => match ring {
                     Ok((doorbell, ring)) => self.on_ring(doorbell, ring).await,
@@ -255,6 +269,14 @@ impl Task {
             tracing::warn!(%error, "commit notifications are unavailable; polling");
         }
         self.listen_at = Some(Instant::now() + LISTEN_RETRY.mul_f64(0.5 + fastrand::f64()));
+    }
+}
+
+/// Keeps checking the database's address. Jitter spreads out the databases that were discovered together.
+async fn follow_address(database: &Database) -> Infallible {
+    loop {
+        sleep(CHECK_INTERVAL.mul_f64(1.0 + fastrand::f64() / 4.0)).await;
+        database.follow_address().await;
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::db::connect::Connector;
 use crate::db::dedicated;
 use crate::db::error::store_error;
+use crate::db::primary::{self, ServerId};
 
 /// The timeout for connecting and taking the lock, and for each ping.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -63,10 +64,13 @@ async fn hold(connector: Connector, key: i32, state: watch::Sender<State>) {
     let mut backoff = MIN_BACKOFF;
     loop {
         match timeout(TIMEOUT, lock(&connector, key)).await {
-            Ok(Ok(Some(session))) => {
+            Ok(Ok(Some((session, server)))) => {
                 let reconnected = (*state.borrow() != State::Starting).then(Instant::now);
                 state.send_replace(State::Held { reconnected });
-                disconnected(session).await;
+                tokio::select! {
+                    () = disconnected(session) => {}
+                    () = primary::moved(&connector, server) => {}
+                }
                 tracing::debug!("lost the liveness lock; reconnecting");
                 backoff = MIN_BACKOFF;
             }
@@ -87,7 +91,7 @@ async fn hold(connector: Connector, key: i32, state: watch::Sender<State>) {
 
 /// Connects and takes the liveness lock. Returns `None` behind a transaction pooler, where the lock would belong to the
 /// pooler's session.
-async fn lock(connector: &Connector, key: i32) -> Result<Option<PgListener>, StoreError> {
+async fn lock(connector: &Connector, key: i32) -> Result<Option<(PgListener, ServerId)>, StoreError> {
     let failed = |error| store_error("taking the liveness lock", error);
     let (other, host) = connector.select_host().await?;
     let mut session = dedicated::connect(host).await.map_err(failed)?;
@@ -95,9 +99,10 @@ async fn lock(connector: &Connector, key: i32) -> Result<Option<PgListener>, Sto
         return Ok(None);
     }
     dedicated::configure(&mut session).await.map_err(failed)?;
+    let server = dedicated::server(&mut session).await.map_err(failed)?;
     let lock = sqlx::query_scalar(include_str!("../sql/liveness_lock.sql")).persistent(false).bind(key);
     if lock.fetch_one(&mut session).await.map_err(failed)? {
-        Ok(Some(session))
+        Ok(Some((session, server)))
     } else {
         Err(StoreError::new(StoreErrorKind::Failed, "another session holds the liveness lock exclusively"))
     }
