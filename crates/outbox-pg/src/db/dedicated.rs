@@ -1,13 +1,37 @@
 //! Long-lived connections that keep session state, such as advisory locks. Callers apply timeouts.
 
+use std::time::Duration;
+
+use outbox_core::StoreError;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPool, PgPoolOptions};
 use sqlx::{Connection as _, Executor as _, Row as _};
 
 use crate::db::connect::Connector;
+use crate::db::error::store_error;
 use crate::db::primary::{self, ServerId};
 
 /// How many times [`is_pooled`] samples the backends of its two connections.
 const SAMPLES: usize = 10;
+
+/// The timeout for the statements with which [`connect_lasting`] prepares a connection.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Opens an ordinary connection that may stay idle for long, and exempts it from the role's `idle_session_timeout`.
+/// Behind a pooler the setting would affect other clients, and the pooler replaces closed sessions itself.
+pub(crate) async fn connect_lasting(connector: &Connector) -> Result<PgConnection, StoreError> {
+    let mut connection = Box::pin(connector.connect()).await?;
+    let setup = async {
+        let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/has_idle_timeout.sql"))).await?;
+        if row.try_get(0)? && is_direct(&mut connection, connector).await? {
+            connection.execute(sqlx::raw_sql(include_str!("sql/no_idle_timeout.sql"))).await?;
+        }
+        Ok(())
+    };
+    let timed_out = |_| sqlx::Error::Io(std::io::ErrorKind::TimedOut.into());
+    let result = tokio::time::timeout(SETUP_TIMEOUT, Box::pin(setup)).await.map_err(timed_out).flatten();
+    result.map_err(|error| store_error("connecting to the database", error))?;
+    Ok(connection)
+}
 
 /// Opens a dedicated connection as a `PgListener` that reports a lost connection instead of silently reconnecting.
 pub(crate) async fn connect(host: PgConnectOptions) -> Result<PgListener, sqlx::Error> {

@@ -31,7 +31,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// moved to another server.
 #[derive(Debug)]
 pub struct HandlerPool {
-    connector: Connector,
+    connector: Arc<Connector>,
     /// The application's pool, which is never replaced.
     given: Option<PgPool>,
     size: u32,
@@ -72,7 +72,7 @@ impl HandlerPool {
     /// Fails if the connection string is invalid.
     pub fn new(database: &PgConfig, given: Option<PgPool>, size: u32, limit: Duration) -> Result<Self, ConfigError> {
         Ok(Self {
-            connector: database.validated_connector()?,
+            connector: Arc::new(database.validated_connector()?),
             given,
             size,
             limit,
@@ -87,7 +87,7 @@ impl HandlerPool {
     /// # Errors
     /// Fails if no host accepts it.
     pub async fn connect(&self) -> Result<PgConnection, StoreError> {
-        self.connector.connect().await
+        dedicated::connect_lasting(&self.connector).await
     }
 
     /// Whether a connection from [`Self::connect`] must be replaced, because it is broken or the address has moved to
@@ -145,18 +145,28 @@ impl HandlerPool {
 
     async fn host(&self) -> Result<Arc<HandlerHost>, StoreError> {
         let mut current = self.current.lock().await;
-        if let Some(host) = &*current
-            && self.given.is_none()
-            && self.host_check.take_due()
-            && primary::has_moved(&self.connector, host.server).await
-        {
-            host.report_outage();
+        if let Some(host) = &*current {
+            self.follow_address(host);
         }
         current.take_if(|host| host.has_failed.load(Relaxed));
         match &*current {
             Some(host) => Ok(Arc::clone(host)),
             None => Ok(Arc::clone(current.insert(Arc::new(Box::pin(self.open()).await?)))),
         }
+    }
+
+    /// If a check is due, finds out in the background whether the address has left `host`, so that no handler waits.
+    fn follow_address(&self, host: &Arc<HandlerHost>) {
+        if self.given.is_some() || !self.host_check.take_due() {
+            return;
+        }
+        let connector = Arc::clone(&self.connector);
+        let host = Arc::clone(host);
+        tokio::spawn(async move {
+            if primary::has_moved(&connector, host.server).await {
+                host.report_outage();
+            }
+        });
     }
 
     async fn open(&self) -> Result<HandlerHost, StoreError> {

@@ -15,7 +15,7 @@ use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::primary::{self, CheckTimer};
 use crate::db::schema::SchemaName;
-use crate::db::session;
+use crate::db::{dedicated, session};
 
 /// The sampling interval, which matches a typical scrape interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
@@ -154,7 +154,7 @@ impl Sampler {
         {
             return Ok(idle);
         }
-        self.connector.connect().await.map_err(|error| error.to_string())
+        dedicated::connect_lasting(&self.connector).await.map_err(|error| error.to_string())
     }
 
     /// Takes one sample in a single transaction. Each query has its own savepoint, so that a failed one does not abort

@@ -33,7 +33,7 @@ impl Endpoints {
     }
 
     pub(super) async fn database(&self) -> Result<PgConnection> {
-        Ok(Box::pin(self.database.connect()).await?)
+        Ok(dedicated::connect_lasting(&self.database).await?)
     }
 
     /// Completes when the database's address leads to another primary than `from`.
