@@ -1,15 +1,28 @@
 -- A logical subscriber finds a deleted row by its key. Without one it compares every column, fails on json, and stops
 -- replicating the whole database. The replica identity stays FULL, so a subscriber may get the key first or last.
 --
--- Producers are not blocked: only the history is locked. Past partitions are indexed first, while relays still write
--- to the current one. An index that was built beforehand under the name PARTITION_pkey is used as it is.
+-- Producers are not blocked: only the history is locked. That lock must be short too, because after 15 s relays deliver
+-- events without recording them. `migrate up` therefore indexes large partitions concurrently beforehand, under the name
+-- PARTITION_pkey. If this file runs alone, it indexes the past partitions before it takes the lock.
 DO $$
 DECLARE
   part record;
+  statements text;
 BEGIN
   IF EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = 'history'::regclass AND indisprimary) THEN
     RETURN;
   END IF;
+  SELECT pg_catalog.string_agg(pg_catalog.format('CREATE UNIQUE INDEX CONCURRENTLY %I ON %s.%I (id, event_id, published_at);',
+                                                 c.relname || '_pkey', c.relnamespace::regnamespace, c.relname), ' ')
+    INTO statements
+    FROM pg_catalog.pg_partition_tree('history') AS t JOIN pg_catalog.pg_class AS c ON c.oid = t.relid
+   WHERE pg_catalog.pg_relation_size(c.oid) > 256 * 1024 * 1024
+     AND c.oid NOT IN (SELECT p.partition FROM history_partitions() AS p WHERE p.ends_at < now() - interval '1 minute')
+     AND pg_catalog.to_regclass(pg_catalog.quote_ident(c.relname || '_pkey')) IS NULL;
+  IF statements IS NOT NULL AND EXISTS (SELECT FROM relays WHERE lease_end > now()) THEN
+    RAISE 'the history is too large to lock while relays run; stop them, or first run: %', statements;
+  END IF;
+
   FOR part IN SELECT c.oid::regclass AS name, c.relname || '_pkey' AS key
                 FROM history_partitions() AS p JOIN pg_catalog.pg_class AS c ON c.oid = p.partition
                WHERE p.ends_at < now() - interval '1 minute'

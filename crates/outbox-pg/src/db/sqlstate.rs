@@ -7,6 +7,8 @@ pub(crate) const LOCK_TIMEOUT: States = States(&["55P03"]);
 pub(crate) const QUERY_CANCELED: States = States(&["57014"]);
 pub(crate) const TRANSACTION_TIMEOUT: States = States(&["25P04"]);
 pub(crate) const DEADLOCK_OR_SERIALIZATION: States = States(&["40P01", "40001"]);
+/// A deadlock, or an object that another session has just created or dropped.
+pub(crate) const CONCURRENT_DDL: States = States(&["40P01", "42P07", "42704"]);
 pub(crate) const INSUFFICIENT_PRIVILEGE: States = States(&["42501"]);
 pub(crate) const SYNTAX_OR_ACCESS: States = States(&["42"]);
 /// Undefined table, schema or column.

@@ -4,6 +4,7 @@
 //!
 //! Versions are recorded in the outbox schema's `_sqlx_migrations` table, in the sqlx format.
 
+mod history_key;
 mod restore;
 pub(crate) mod roles;
 mod script;
@@ -157,6 +158,7 @@ pub enum MigrateError {
 /// because those arrive from the publisher.
 ///
 /// Idempotent. The connection must not be in a transaction. Producers are blocked for about two seconds at most.
+/// A large history from before release 0.1.4 is first indexed, which can take minutes but blocks nothing.
 ///
 /// # Errors
 /// Returns [`MigrateError`] and leaves the schema unchanged.
@@ -164,6 +166,7 @@ pub enum MigrateError {
 /// # Cancel safety
 /// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
 pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
+    history_key::prepare(conn, schema).await?;
     let done = apply(conn, schema).await;
     finish(conn, schema, done).await
 }
