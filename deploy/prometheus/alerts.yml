@@ -182,6 +182,15 @@ groups:
           summary: "The capture slot retains {{ $value | humanize1024 }}B of WAL"
           description: The database disk can fill up. Run `outbox-relay wal status`.
 
+      - alert: OutboxReplicationAtRisk
+        expr: max by (job) (outbox_problems{code="replication_at_risk"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxReplicationAtRisk.md
+          summary: A new history partition would stop logical replication
+          description: Run `outbox-relay status`, which names the publication and the steps.
+
       - alert: OutboxFailing
         expr: max by (job, outbox) (outbox_named_failing) == 1
         for: 2m

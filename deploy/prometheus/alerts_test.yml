@@ -151,3 +151,15 @@ tests:
         exp_samples:
           - { labels: '{alertname="OutboxFailing",job="tenant"}', value: 1 }
           - { labels: '{alertname="OutboxDiscoveryFailing",job="source"}', value: 1 }
+
+  - name: a publication of history partitions alerts once per deployment
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="healthy",instance="a",route="*",code="replication_at_risk",severity="warning"}', values: '0x80' }
+      - { series: 'outbox_problems{job="published",instance="a",route="*",code="replication_at_risk",severity="warning"}', values: '1x80' }
+      - { series: 'outbox_problems{job="published",instance="b",route="*",code="replication_at_risk",severity="warning"}', values: '1x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="OutboxReplicationAtRisk",job="published"}', value: 1 }

@@ -189,6 +189,25 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     })
 }
 
+/// Returns a warning, with the fix, for each publication whose subscribers would stop at the next history partition. It
+/// matters only while relays keep a history. Needs no privileges.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn partition_publications(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, sqlx::Error> {
+    let query = sqlx::query(include_str!("sql/check_publications.sql")).bind(schema.as_str());
+    let names: Vec<(String,)> = session::fetch_all(conn, query).await?;
+    let warning = |(name,): (String,)| {
+        format!(
+            "publication {name} sends each partition of {}.history as a table of its own, so a PostgreSQL subscriber \
+             stops replicating at the next new partition: ALTER PUBLICATION {name} SET (publish_via_partition_root = \
+             true);",
+            schema.quoted()
+        )
+    };
+    Ok(names.into_iter().map(warning).collect())
+}
+
 /// Tests whether two connections reach the same database. Neither may be in a transaction.
 ///
 /// # Errors

@@ -108,6 +108,12 @@ impl Routing {
         self.members.iter().filter_map(|member| Some(member.report.as_ref()?.published_per_minute)).sum()
     }
 
+    /// Whether any relay has reported that it keeps a history.
+    #[must_use]
+    pub fn keeps_history(&self) -> bool {
+        self.members.iter().any(|member| member.report.as_ref().is_some_and(|report| report.keeps_history))
+    }
+
     /// The pause of a route, if it is paused.
     #[must_use]
     pub fn pause_of(&self, route: &str) -> Option<&Pause> {

@@ -9,6 +9,7 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use crate::admin::check;
 use crate::admin::routes::{self, Routing};
 use crate::admin::status::{self, Count, Pending};
 use crate::db::config::PgConfig;
@@ -56,6 +57,8 @@ pub struct Figures {
     pub published_per_minute: Option<u64>,
     /// The active routes, their pauses and the reports of their relays.
     pub routing: Option<Routing>,
+    /// The warnings of [`check::partition_publications`]. Empty unless a relay keeps a history.
+    pub partition_publications: Vec<String>,
     /// The capture position and its replication slot, even if this process does not capture.
     #[cfg(feature = "wal")]
     pub capture: Option<crate::wal::CaptureStatus>,
@@ -150,7 +153,7 @@ impl Sampler {
     async fn connect(&self, idle: Option<PgConnection>) -> Result<PgConnection, String> {
         if let Some(mut idle) = idle
             && let Ok(Ok(peer)) = timeout(PING_TIMEOUT, primary::identify(&mut idle)).await
-            && !(self.address_check.take_due() && primary::has_moved(&self.connector, peer.id).await)
+            && !self.address_check.finds_moved(&self.connector, peer.id).await
         {
             return Ok(idle);
         }
@@ -177,6 +180,10 @@ impl Sampler {
         (figures.oldest_xmin_age, figures.dead_rows) = vacuum.unzip();
         figures.routing = tolerate(routes::list(&mut tx, &self.schema).await, &mut first_error)?;
         figures.published_per_minute = figures.routing.as_ref().map(Routing::published_per_minute);
+        if figures.routing.as_ref().is_some_and(Routing::keeps_history) {
+            let warnings = tolerate(check::partition_publications(&mut tx, &self.schema).await, &mut first_error)?;
+            figures.partition_publications = warnings.unwrap_or_default();
+        }
         #[cfg(feature = "wal")]
         if tolerate(may_read_capture(&mut tx, &self.schema).await, &mut first_error)? == Some(true) {
             match crate::wal::status(&mut tx, &self.schema).await {

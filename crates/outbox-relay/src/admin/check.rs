@@ -1,7 +1,7 @@
 //! The database checks of `check --connect`.
 
 use outbox_pg::adopt::check_cutovers;
-use outbox_pg::check::{Facts, Severity, facts, is_same_database};
+use outbox_pg::check::{Facts, Severity, facts, is_same_database, partition_publications};
 use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
 use outbox_pg::{Doorbell, PgConfig, SchemaName};
 use serde::Serialize;
@@ -49,6 +49,9 @@ pub(super) async fn database(database: &mut Database, settings: &Settings, liste
             Severity::Error => Finding::new("database", "error", finding.text),
         }
     }));
+    if settings.history.is_some() {
+        findings.extend(query(name, partition_publications(connection, name)).await?.into_iter().map(warning));
+    }
     let has_doorbell = facts.table.as_ref().map(|table| table.has_doorbell);
     findings.extend(doorbell(settings.wakeup, has_doorbell));
     findings.extend(retention(settings, connection, name).await.unwrap_or_else(|error| vec![error.into()]));

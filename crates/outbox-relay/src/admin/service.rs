@@ -7,8 +7,11 @@ use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::Search;
 use outbox_pg::migrate::{self, MigrationStatus};
 use outbox_pg::operator::{self, Operator, Selector};
+use outbox_pg::routes::Routing;
 use outbox_pg::wal::{self, CaptureState, CaptureStatus};
-use outbox_pg::{EnqueueError, Outbox, PgConfig, audit, blocked, dead_letters, retries, routes, scheduled, status};
+use outbox_pg::{
+    EnqueueError, Outbox, PgConfig, audit, blocked, check, dead_letters, retries, routes, scheduled, status,
+};
 use sqlx::Connection as _;
 use tokio::time::{Instant, sleep};
 
@@ -67,7 +70,10 @@ impl AdminService {
         capture: Option<Result<Option<CaptureStatus>>>,
     ) -> Result<(Status, RouteList)> {
         let status = read!(self.database, status::status);
-        let (mut routes, stored) = self.read_routes().await?;
+        let (mut routes, mut stored) = self.read_routes().await?;
+        if stored.routing.as_ref().is_some_and(Routing::keeps_history) {
+            stored.partition_publications = read!(self.database, check::partition_publications);
+        }
         let capture = match capture {
             Some(capture) => capture,
             None => self.capture().await,

@@ -111,6 +111,8 @@ codes! {
         "Fix the cause and redrive them, or discard them.";
     Lagging = "lagging", Warning, "Delivery is behind",
         "Events are being published. If the backlog does not shrink, look for a slow route.";
+    ReplicationAtRisk = "replication_at_risk", Warning, "Logical replication is at risk",
+        "Pause writes, set `publish_via_partition_root` on the publication, and refresh its subscriptions.";
     Rebalancing = "rebalancing", Info, "Rebalancing",
         "A relay has left or joined. The others take its share within seconds.";
 }

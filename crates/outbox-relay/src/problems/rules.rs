@@ -30,6 +30,8 @@ pub(crate) struct Stored {
     pub(crate) dead_letters: u64,
     #[cfg(feature = "wal")]
     pub(crate) capture: Option<outbox_pg::wal::CaptureStatus>,
+    /// A warning for each publication that a new history partition would break.
+    pub(crate) partition_publications: Vec<String>,
     /// The outbox is one of many, so it has a relay only while it has work.
     pub(crate) may_sleep: bool,
 }
@@ -74,6 +76,9 @@ pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Pro
         (Code::DeadLetters, stored.dead_letters, "failed permanently"),
     ] {
         problems.extend((count > 0).then(|| Problem::new(code, format!("{} {state}", events(count)))));
+    }
+    if !stored.partition_publications.is_empty() {
+        problems.push(Problem::new(Code::ReplicationAtRisk, stored.partition_publications.join(" ")));
     }
     #[cfg(feature = "wal")]
     problems.extend(of_capture(stored, local, &problems));
