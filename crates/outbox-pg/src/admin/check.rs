@@ -43,6 +43,8 @@ pub struct Facts {
     pub missing_rights: Vec<MissingRight>,
     /// Problems with stored data, such as an id sequence that is behind its table. Each message includes the fix.
     pub data_problems: Vec<String>,
+    /// `config_in_force` has lost its row.
+    lacks_config_row: bool,
 }
 
 /// Properties of the outbox tables.
@@ -76,6 +78,20 @@ pub struct TableFacts {
 }
 
 impl TableFacts {
+    fn sequence_problem(&self, schema: &str) -> Option<String> {
+        match (self.sequence_increment, self.sequence_cache) {
+            (Some(1), Some(1)) if !self.sequence_cycles => None,
+            (Some(increment), Some(cache)) => {
+                let cycle = if self.sequence_cycles { "CYCLE" } else { "NO CYCLE" };
+                Some(format!(
+                    "the sequence of {schema}.events has INCREMENT {increment}, CACHE {cache} and {cycle}, so ids do not \
+                     follow insert order: ALTER SEQUENCE {schema}.events_id_seq INCREMENT 1 CACHE 1 NO CYCLE;"
+                ))
+            }
+            _ => Some(format!("{schema}.events has no sequence events_id_seq")),
+        }
+    }
+
     fn read(row: &PgRow) -> Result<Self, sqlx::Error> {
         Ok(Self {
             sequence_increment: row.try_get("sequence_increment")?,
@@ -163,17 +179,19 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     let visible = !missing_rights.iter().any(hidden);
     let migrations = if visible { Some(migrate::status(conn, schema).await?) } else { None };
     let mut data_problems = Vec::new();
+    let mut lacks_config_row = false;
     if table.is_some() && !in_recovery {
         let is_current = migrations.as_ref().is_some_and(MigrationStatus::is_current);
         data_problems = sequence::problems(conn, schema, is_current).await?;
-        if sequence::is_true(conn, &schema.sql(include_str!("sql/check_config_row.sql"))).await? {
-            data_problems
-                .push(format!("{}.config_in_force is empty, so no relay can start: run `migrate up`", schema.quoted()));
+        lacks_config_row = sequence::is_true(conn, &schema.sql(include_str!("sql/check_config_row.sql"))).await?;
+        if lacks_config_row {
+            data_problems.push(empty_config_problem(schema.quoted()));
         }
     }
     tx.commit().await?;
     Ok(Facts {
         data_problems,
+        lacks_config_row,
         server_major: u32::try_from(version / 10_000).unwrap_or(0),
         in_recovery,
         read_only,
@@ -200,8 +218,9 @@ pub async fn partition_publications(conn: &mut PgConnection, schema: &SchemaName
     let warning = |(name,): (String,)| {
         format!(
             "publication {name} sends each partition of {}.history as a table of its own, so a PostgreSQL subscriber \
-             stops replicating at the next new partition: ALTER PUBLICATION {name} SET (publish_via_partition_root = \
-             true);",
+             stops replicating at the next new partition. Stop the relays and all writes to partitioned tables, run \
+             `ALTER PUBLICATION {name} SET (publish_via_partition_root = true)`, and refresh each subscription with \
+             copy_data = false before writes resume; it skips the changes until then.",
             schema.quoted()
         )
     };
@@ -226,7 +245,21 @@ pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) 
 
 type ServerRow = (i32, bool, bool, String, bool, String, String, String);
 
+fn empty_config_problem(schema: &str) -> String {
+    format!("{schema}.config_in_force is empty, so no relay can start: run `migrate up`")
+}
+
 impl Facts {
+    /// Returns the reasons, with their fixes, why no relay can run on this outbox, whichever role it has.
+    #[must_use]
+    pub fn blockers(&self) -> Vec<String> {
+        let mut blockers = Vec::from_iter(self.table.as_ref().and_then(|table| table.sequence_problem(&self.schema)));
+        if self.lacks_config_row {
+            blockers.push(empty_config_problem(&self.schema));
+        }
+        blockers
+    }
+
     /// Returns all problems, most severe first.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
@@ -301,17 +334,8 @@ impl Facts {
 
     fn table_findings(&self, table: &TableFacts, add: &mut impl FnMut(Severity, String)) {
         let schema = &self.schema;
-        match (table.sequence_increment, table.sequence_cache) {
-            (Some(1), Some(1)) if !table.sequence_cycles => {}
-            (Some(increment), Some(cache)) => {
-                let cycle = if table.sequence_cycles { "CYCLE" } else { "NO CYCLE" };
-                let text = format!(
-                    "the sequence of {schema}.events has INCREMENT {increment}, CACHE {cache} and {cycle}, so ids do not \
-                     follow insert order: ALTER SEQUENCE {schema}.events_id_seq INCREMENT 1 CACHE 1 NO CYCLE;"
-                );
-                add(Severity::Error, text);
-            }
-            _ => add(Severity::Error, format!("{schema}.events has no sequence events_id_seq")),
+        if let Some(problem) = table.sequence_problem(schema) {
+            add(Severity::Error, problem);
         }
         if !table.has_primary_key {
             let text = format!(

@@ -89,7 +89,10 @@ impl AdminService {
             capture: capture.ok().flatten(),
             ..stored
         };
-        let problems = rules::derive(&stored, &self.relay, SystemTime::now());
+        let mut problems = rules::derive(&stored, &self.relay, SystemTime::now());
+        if problems.iter().any(|problem| problem.code == Code::NoRelay) {
+            rules::explain_missing_relay(&mut problems, &read!(self.database, check::facts).blockers());
+        }
         routes.explain(&problems, stored.may_sleep);
         let paused =
             routes.items.iter().filter(|route| route.pause.is_some()).map(|route| route.name.clone()).collect();

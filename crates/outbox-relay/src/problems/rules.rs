@@ -98,6 +98,19 @@ pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Pro
     problems
 }
 
+/// Replaces the advice to start a relay with the `blockers`, which keep any relay from running.
+#[cfg(feature = "admin")]
+pub(crate) fn explain_missing_relay(problems: &mut [Problem], blockers: &[String]) {
+    if blockers.is_empty() {
+        return;
+    }
+    for problem in problems.iter_mut().filter(|problem| problem.code == Code::NoRelay) {
+        problem.code = Code::DatabaseError;
+        problem.cause = blockers.join("; ");
+    }
+    sort(problems);
+}
+
 pub(crate) fn sort(problems: &mut [Problem]) {
     problems.sort_by(|one, other| (one.code.rank(), &one.scope).cmp(&(other.code.rank(), &other.scope)));
 }
