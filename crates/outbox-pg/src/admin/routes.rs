@@ -1,7 +1,7 @@
 //! Lists, pauses and resumes routes.
 //!
-//! A pause is stored by route name, so it survives restarts and configuration changes. Relays read it when they join a
-//! route and with each lease renewal.
+//! A pause is stored by route name, so it survives restarts. When the routes change, a route that takes events of a
+//! paused one inherits its pause. Relays read pauses when they join a route and with each lease renewal.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -228,7 +228,7 @@ pub async fn pause(
     change(conn, schema, "routes pause", include_str!("sql/routes_pause.sql"), route, operator).await
 }
 
-/// Resumes a route and writes an audit row. Returns `false` if it was not paused.
+/// Resumes a route and those that inherited its pause, and writes an audit row. Returns `false` if it was not paused.
 ///
 /// # Errors
 /// Returns the database error. Safe to retry.

@@ -14,6 +14,7 @@ mod destination;
 mod liveness;
 mod locked;
 mod ownership;
+mod pause_transfer;
 mod pauses;
 mod promote;
 mod reports;

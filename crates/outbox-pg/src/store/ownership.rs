@@ -34,6 +34,7 @@ use crate::SchemaName;
 use crate::db::session::{Begin, CallError, OPEN_DEADLINE, Purpose, Session, Sessions};
 use crate::store::destination::Destination;
 use crate::store::liveness::CrashDetector;
+use crate::store::pause_transfer::{self, StoredPauses};
 use crate::store::pauses::Pauses;
 
 /// The timeout for an ownership call, which touches few rows. A renewal is also limited to a third of its lease.
@@ -272,12 +273,13 @@ async fn activate_config(
 ) -> Result<ActiveConfig, CallError> {
     let serialization_failed = |error: serde_json::Error| StoreError::new(StoreErrorKind::Failed, error.to_string());
     let text = serde_json::to_string(routes).map_err(serialization_failed)?;
-    let in_force: Option<(Option<String>, Option<String>, String)> = sqlx::query_as(AssertSqlSafe(&*sql.lock_config))
-        .persistent(false)
-        .bind(&text)
-        .fetch_optional(&mut *connection)
-        .await?;
-    let Some((in_force, active_json, ours)) = in_force else {
+    let in_force: Option<(Option<String>, Option<String>, String, String)> =
+        sqlx::query_as(AssertSqlSafe(&*sql.lock_config))
+            .persistent(false)
+            .bind(&text)
+            .fetch_optional(&mut *connection)
+            .await?;
+    let Some((in_force, active_json, ours, pauses)) = in_force else {
         return Err(StoreError::new(StoreErrorKind::Unprepared, MISSING_CONFIG_ROW).into());
     };
     // Check for other owners even if this relay's routes are already the active ones: `config_in_force` may have been
@@ -287,17 +289,26 @@ async fn activate_config(
         .bind(&ours)
         .fetch_one(&mut *connection)
         .await?;
+    let active = || active_json.and_then(|text| serde_json::from_str::<Routes>(&text).ok());
     if others {
-        return Ok(ActiveConfig::Others {
-            in_force: active_json.and_then(|text| serde_json::from_str(&text).ok()),
-            ours,
-        });
+        return Ok(ActiveConfig::Others { in_force: active(), ours });
     }
     if in_force.as_deref() != Some(&ours) {
+        let pauses =
+            active().map(|old| transferred(&pauses, &old, routes)).transpose().map_err(serialization_failed)?;
         let put = sqlx::query(AssertSqlSafe(&*sql.activate_config)).persistent(false).bind(&ours).bind(&text);
-        connection.execute(put).await?;
+        connection.execute(put.bind(pauses)).await?;
     }
     Ok(ActiveConfig::Ours(ours))
+}
+
+/// Returns the JSON of the pauses after a change from the `old` routes to the `new` ones.
+fn transferred(pauses: &str, old: &Routes, new: &Routes) -> Result<String, serde_json::Error> {
+    let mut pauses: StoredPauses = serde_json::from_str(pauses)?;
+    for route in pause_transfer::transfer(&mut pauses, old, new) {
+        tracing::warn!(route, "the route takes events of a paused route, so it is paused until `routes resume`");
+    }
+    serde_json::to_string(&pauses)
 }
 
 pub(super) async fn renew(
