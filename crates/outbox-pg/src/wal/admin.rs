@@ -28,6 +28,10 @@ use crate::db::schema::{SchemaName, filled};
 /// How often a command polls while it waits for capture or another slot's consumer to reach a WAL position.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// How long and how often a command checks that the server has released the slot that it read.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 const DUPLICATE_OBJECT: &str = "42710";
 
 /// The point in the WAL at which capture begins.
@@ -152,7 +156,7 @@ impl CaptureAdmin {
     }
 
     /// Reads the capture status. If capture is configured, this also checks the table mappings and, while no process
-    /// reads the slot, the replication connection. A failed check is reported as [`CaptureStatus::problem`], or
+    /// reads the slot, the replication connection and the next changes. A failed check is reported as [`CaptureStatus::problem`], or
     /// for source clean-up as [`CaptureStatus::cleanup_problem`].
     ///
     /// # Errors
@@ -163,6 +167,8 @@ impl CaptureAdmin {
         let is_on = observed.stored.state == CaptureState::On && observed.gap(None).is_none();
         let diagnosis =
             if is_on && self.config.validate().is_ok() { self.diagnose(&mut conn, &observed).await } else { Ok(()) };
+        let start = observed.stored.position;
+        let end = observed.flushed;
         let mut status = observed.into_status();
         // The connection is unusable after a timeout.
         if is_on && !diagnosis.as_ref().is_err_and(|error| error.kind() == CaptureErrorKind::Unavailable) {
@@ -171,7 +177,11 @@ impl CaptureAdmin {
             let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
             status.cleanup_problem = (!problems.is_empty()).then(|| problems.join(". "));
             if !status.slot_active {
-                status.problem = self.reported_problem(&mut conn).await.or(status.problem);
+                let mut problem = self.reported_problem(&mut conn).await;
+                if problem.is_none() && diagnosis.is_ok() {
+                    problem = Box::pin(self.halt_ahead(&mut conn, start, end)).await;
+                }
+                status.problem = problem.or(status.problem);
             }
         }
         if let Err(error) = diagnosis {
@@ -188,6 +198,25 @@ impl CaptureAdmin {
             let problem = member.report?.problems.into_iter().find(|problem| problem.code.starts_with("capture_"))?;
             Some(format!("relay {} last reported: {}", member.name, problem.cause))
         })
+    }
+
+    /// Returns the reason why capture halts after `start`. Only the changes themselves show it, such as a row that was
+    /// written before a column was renamed.
+    async fn halt_ahead(&self, conn: &mut PgConnection, start: Position, end: Lsn) -> Option<String> {
+        self.config.validate().ok()?;
+        let source = self.endpoints.source().await.ok()?;
+        let sender = source.sender.pid;
+        let halt = probe::halt_ahead(source, &self.config, start, end).await;
+        // The server releases the slot only after it has seen the connection close. Until then, the next command would
+        // take it for a running relay.
+        let released = async {
+            while self.observe(conn).await?.slot.is_some_and(|slot| slot.active_pid == Some(sender)) {
+                sleep(RELEASE_POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        let _ = within(RELEASE_TIMEOUT, released).await; // the reason is valid either way
+        halt.map(|error| error.to_string())
     }
 
     async fn diagnose(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {

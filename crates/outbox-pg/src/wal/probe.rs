@@ -1,16 +1,22 @@
-//! Tests whether the server can decode and send the transaction at the stored position, without advancing the slot.
+//! Tests whether the changes at the stored position can be sent and decoded, without advancing the slot.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::batch::Batch;
+use super::config::CaptureConfig;
+use super::decoder::Decoder;
 use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, within};
-use super::position::Lsn;
+use super::position::{Lsn, Position};
 use super::protocol::pgoutput::{self, Record};
 use super::source::Source;
 
 /// The delay between attempts to acquire the slot, which a halted relay holds briefly each time it retries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long [`halt_ahead`] may hold the slot, which a starting relay then waits for.
+const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Streams the transaction that commits at `position`. Returns the error if the server fails to send it, and `None` if
 /// it succeeds or no transaction commits there.
@@ -57,4 +63,31 @@ pub(super) async fn undecodable(
 /// Whether the server reported this stream error and will report it again on every retry.
 pub(super) fn is_decoding_error(error: &CaptureError) -> bool {
     error.kind() == CaptureErrorKind::Refused && error.sqlstate().is_some()
+}
+
+/// Decodes the changes from `start` up to `end` as capture would, and discards them. Returns the error at which capture
+/// would halt, or `None` if there is none within [`REHEARSAL_TIMEOUT`] or a relay is reading the slot.
+pub(super) async fn halt_ahead(
+    mut source: Source,
+    config: &CaptureConfig,
+    start: Position,
+    end: Lsn,
+) -> Option<CaptureError> {
+    let rehearsal = async {
+        if !source.start(&config.slot, start.lsn).await? {
+            return Ok(());
+        }
+        let prefix = config.message_prefix.as_deref();
+        let mut decoder = Decoder::new(config, start, end);
+        let mut batch = Batch::default();
+        while decoder.position().lsn < end {
+            match source.connection.buffered_data(prefix)? {
+                Some(data) => decoder.apply(pgoutput::parse(&data, prefix)?, &mut batch)?,
+                None => drop(source.connection.fill().await?),
+            }
+            batch.clear();
+        }
+        Ok(())
+    };
+    within(REHEARSAL_TIMEOUT, rehearsal).await.err().filter(|error| error.kind() == CaptureErrorKind::Refused)
 }
