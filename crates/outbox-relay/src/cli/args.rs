@@ -1,6 +1,7 @@
 //! Command-line arguments.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
@@ -21,6 +22,7 @@ use super::routes::RoutesCommand;
 use super::scheduled::ScheduledCommand;
 use super::wal::WalCommand;
 use crate::brokers;
+use crate::settings::parse_duration;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,7 +36,12 @@ Examples:
   outbox-relay check --connect --show
 
 Configuration precedence: --set, then OUTBOX__<TABLE>__<KEY>, then the file (--config or ./outbox.toml).
-Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.";
+Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 `run --until-idle` left due events.";
+
+const RUN_EXAMPLES: &str = "\
+Examples:
+  outbox-relay run --config /etc/outbox.toml --set log.format=json
+  outbox-relay run --until-idle --timeout 50s";
 
 /// Publish events from a PostgreSQL transactional outbox to a broker, at least once and in per-aggregate order
 #[derive(Debug, Parser)]
@@ -97,8 +104,16 @@ pub(crate) enum Command {
     /// its leases and exits 0. A second signal exits immediately.
     ///
     /// Serves /livez, /readyz, /metrics, /api/v1 and the console at /ui/ on admin.listen.
-    #[command(after_help = "Example:\n  outbox-relay run --config /etc/outbox.toml --set log.format=json")]
-    Run,
+    #[command(after_help = RUN_EXAMPLES)]
+    Run {
+        /// Publish the events that are due and exit, without serving admin.listen; exit 3 if some are left
+        #[arg(long)]
+        until_idle: bool,
+        /// With --until-idle, stop after this time
+        #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+        #[arg(requires = "until_idle")]
+        timeout: Duration,
+    },
 
     /// Serve the console and the API for a database, without publishing
     ///

@@ -40,7 +40,7 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
         }
     };
     let needs = match &command {
-        Command::Run | Command::Check { .. } => Needs { database: true, route: true },
+        Command::Run { .. } | Command::Check { .. } => Needs { database: true, route: true },
         Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => {
             Needs { database: args.outbox.is_some() || args.all_outboxes, route: false }
         }
@@ -64,7 +64,7 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
     let local = Arc::new(LocalConfig::of(&settings));
     let result = runtime.block_on(async {
         match (&args.outbox, &command) {
-            (Some(_), Command::Run | Command::Console) => {
+            (Some(_), Command::Run { .. } | Command::Console) => {
                 return Err(Failure::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()));
             }
             (Some(name), _) => outboxes::select(&mut settings, name).await?,
@@ -74,7 +74,10 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
         let is_many = settings.outboxes.is_some();
         match command {
             command if args.all_outboxes => Box::pin(all_outboxes::run(&settings, command, output)).await,
-            Command::Run => crate::daemon::run(settings, transforms).await,
+            Command::Run { until_idle: true, timeout } => {
+                Box::pin(crate::daemon::until_idle::run(settings, transforms, timeout)).await
+            }
+            Command::Run { .. } => crate::daemon::run(settings, transforms).await,
             Command::Console => crate::daemon::console::run(&settings).await,
             Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
                 let wanted = (doorbell || no_doorbell).then_some(doorbell);

@@ -44,6 +44,7 @@ pub(crate) fn render_failure(failure: &Failure, output: Output) -> String {
             Failure::Config(problems) => serde_json::json!({ "error": "config", "problems": problems }),
             Failure::Usage(text) => serde_json::json!({ "error": "usage", "message": text }),
             Failure::Failed(text) => serde_json::json!({ "error": "failed", "message": text }),
+            Failure::NotIdle(text) => serde_json::json!({ "error": "not_idle", "message": text }),
         };
         return escape::json(&value.to_string()) + "\n";
     }
@@ -54,6 +55,6 @@ pub(crate) fn render_failure(failure: &Failure, output: Output) -> String {
             let lines: String = problems.iter().map(|problem| format!("  {problem}\n")).collect();
             format!("error: {count} {noun} in the configuration\n{lines}")
         }
-        Failure::Usage(text) | Failure::Failed(text) => format!("error: {text}\n"),
+        Failure::Usage(text) | Failure::Failed(text) | Failure::NotIdle(text) => format!("error: {text}\n"),
     }
 }

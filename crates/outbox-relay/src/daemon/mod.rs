@@ -6,6 +6,7 @@ mod outboxes;
 mod server;
 mod signals;
 mod traces;
+pub(crate) mod until_idle;
 
 use std::sync::Arc;
 

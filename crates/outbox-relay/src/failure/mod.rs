@@ -8,6 +8,7 @@ use self::problem::Problem;
 
 pub(crate) const EXIT_FAILED: u8 = 1;
 pub(crate) const EXIT_USAGE: u8 = 2;
+const EXIT_NOT_IDLE: u8 = 3;
 
 #[derive(Debug)]
 pub(crate) enum Failure {
@@ -17,6 +18,8 @@ pub(crate) enum Failure {
     Usage(String),
     /// A runtime failure with its causes, on one line.
     Failed(String),
+    /// Why `run --until-idle` left events that are due.
+    NotIdle(String),
 }
 
 impl Failure {
@@ -28,6 +31,7 @@ impl Failure {
         match self {
             Self::Config(_) | Self::Usage(_) => EXIT_USAGE,
             Self::Failed(_) => EXIT_FAILED,
+            Self::NotIdle(_) => EXIT_NOT_IDLE,
         }
     }
 

@@ -112,10 +112,51 @@ impl PgRelay {
             }
         };
         jobs.shutdown().await;
-        if tokio::time::timeout(CLOSE_TIMEOUT, self.store.close()).await.is_err() {
-            tracing::warn!("database connections did not close within {CLOSE_TIMEOUT:?}");
-        }
+        close(&self.store).await;
         result
+    }
+
+    /// Like [`Relay::run_until_idle`], which starts once capture has had until `captured` to copy its events. Retention
+    /// runs once meanwhile. The doorbell is not used, because the relay never sleeps.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn run_until_idle(
+        self,
+        captured: impl Future<Output = ()>,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<crate::Rest, RunError> {
+        let stop = &self.health.shutdown;
+        let mut jobs = JoinSet::new();
+        if let Some(capture) = self.capture {
+            jobs.spawn(supervised(capture.run(), "capture panicked; this relay captures nothing until a restart"));
+        }
+        let retain = async {
+            if let Some(mut retention) = self.retention
+                && stop.run_until_cancelled(retention.run_once()).await == Some(false)
+            {
+                tracing::warn!("retention did not complete; `check --connect` reports missing privileges");
+            }
+        };
+        let publish = async {
+            stop.run_until_cancelled(captured).await;
+            self.relay.run_until_idle(stop.cancelled()).await
+        };
+        let mut running = Box::pin(async { tokio::join!(publish, retain).0 });
+        let result = tokio::select! {
+            result = &mut running => result,
+            () = shutdown => {
+                stop.cancel();
+                running.await
+            }
+        };
+        jobs.shutdown().await;
+        close(&self.store).await;
+        result
+    }
+}
+
+async fn close(store: &PgStore) {
+    if tokio::time::timeout(CLOSE_TIMEOUT, store.close()).await.is_err() {
+        tracing::warn!("database connections did not close within {CLOSE_TIMEOUT:?}");
     }
 }
 

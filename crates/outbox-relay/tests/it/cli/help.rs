@@ -13,7 +13,7 @@ fn help_lists_options_and_examples_for_every_command() {
         }
     };
     check(&["--help"], &["run", "migrate", "check", "status", "enqueue", "Examples:", "Exit codes: 0 success"]);
-    check(&["run", "--help"], &["SIGTERM", "/readyz", "Example:"]);
+    check(&["run", "--help"], &["SIGTERM", "/readyz", "--until-idle", "Examples:"]);
     check(&["migrate", "--help"], &["up", "status", "sql"]);
     check(&["migrate", "sql", "--help"], &["--no-doorbell", "psql"]);
     check(&["migrate", "roles", "--help"], &["outbox_relay", "psql"]);
