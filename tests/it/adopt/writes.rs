@@ -69,6 +69,25 @@ async fn committed_row_is_sent_once_by_one_relay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn forwarding_at_insert_keeps_the_written_order_and_allows_schema_changes() {
+    let fixture = Fixture::shared("adopt_at_insert").await;
+    let direct = "SELECT outbox.enqueue('order', '7', 'paid', '[2]');";
+    let changes = "ALTER TABLE t ADD note text; CREATE INDEX ON t (created_at); TRUNCATE t;";
+    for old_relay in [STATUS, DELETES] {
+        cut_over(&fixture, "", &[old_relay, &["--forward-at", "insert"]].concat()).unwrap();
+        fixture.apply(&format!("BEGIN; {INSERT} {direct} INSERT INTO t (id, payload) VALUES (3, '[3]'); COMMIT"));
+        assert_eq!(fixture.db.psql("SELECT * FROM cutover_t.drain()"), "f|1", "{old_relay:?}");
+        fixture.apply(&format!("BEGIN; INSERT INTO t (id, payload) VALUES (4, '[4]'); {changes} COMMIT"));
+        assert_eq!(payloads(&fixture).await, "[1][2][3][4]", "{old_relay:?}");
+        let checked = fixture.relay.clone().with("route.0.stdout", "{}").call(&["check", "--connect"]);
+        assert!(!String::from_utf8(checked.stdout).unwrap().contains("cut-over"));
+    }
+    fixture.apply(TABLE);
+    let default = fixture.relay.call(&["adopt", "t", "--sql", "--delete-rows"]);
+    assert!(String::from_utf8(default.stderr).unwrap().contains("pass --forward-at insert"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
     let fixture = Fixture::shared("adopt_proof").await;
     let trigger = |body: &str| {

@@ -32,7 +32,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use cutover::{Cutover, OldRelay};
+pub use cutover::{Cutover, ForwardAt, OldRelay};
 pub use error::AdoptError;
 pub use installed::check_cutovers;
 pub use proposal::Proposal;

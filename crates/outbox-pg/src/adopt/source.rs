@@ -2,7 +2,7 @@
 
 use sqlx::PgConnection;
 
-use super::cutover::{Cutover, OldRelay};
+use super::cutover::{Cutover, ForwardAt, OldRelay};
 use super::error::AdoptError;
 use super::proposal::{self, Proposal};
 use super::shapes::Shape;
@@ -132,6 +132,20 @@ impl SourceTable {
     /// # Errors
     /// [`AdoptError::Invalid`] if the proposal has unresolved keys, or if it or `old` does not fit the table.
     pub fn cutover(&self, schema: &SchemaName, proposal: &Proposal, old: &OldRelay) -> Result<Cutover, AdoptError> {
+        self.cutover_at(schema, proposal, old, ForwardAt::default())
+    }
+
+    /// Like [`cutover`](Self::cutover), but chooses when the trigger forwards a row.
+    ///
+    /// # Errors
+    /// See [`cutover`](Self::cutover).
+    pub fn cutover_at(
+        &self,
+        schema: &SchemaName,
+        proposal: &Proposal,
+        old: &OldRelay,
+        forward_at: ForwardAt,
+    ) -> Result<Cutover, AdoptError> {
         if !proposal.unresolved.is_empty() {
             return Err(AdoptError::Invalid(format!("could not infer {}", proposal.unresolved.join(", "))));
         }
@@ -142,6 +156,6 @@ impl SourceTable {
             )));
         }
         proposal::check(&self.table, &proposal.mapping).map_err(AdoptError::Invalid)?;
-        Cutover::new(schema, &self.table, &proposal.mapping, old).map_err(AdoptError::Invalid)
+        Cutover::new(schema, &self.table, &proposal.mapping, old, forward_at).map_err(AdoptError::Invalid)
     }
 }

@@ -52,6 +52,21 @@ pub enum OldRelay {
     Slot(String),
 }
 
+/// When the trigger forwards a row. [`OldRelay::Slot`] always forwards at the insert.
+///
+/// No trigger can have both advantages. An event takes its place in the order when it is stored, and is never updated.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ForwardAt {
+    /// When the transaction commits, so that the event has the row's final values. Events that the transaction writes
+    /// directly to the outbox come first, and the transaction cannot alter, index or truncate the table after an insert.
+    #[default]
+    Commit,
+    /// When the row is inserted, so that events keep the order in which they were written. Later updates of the row in
+    /// that transaction are not sent.
+    Insert,
+}
+
 /// The SQL for each step of a cut-over. The table's owner runs all of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -76,6 +91,7 @@ impl Cutover {
         table: &Table,
         mapping: &TableMapping,
         old: &OldRelay,
+        forward_at: ForwardAt,
     ) -> Result<Self, String> {
         mapping.validate().map_err(|error| error.to_string())?;
         // Only capture deletes copied rows, so the trigger does not read the retention key.
@@ -88,7 +104,12 @@ impl Cutover {
         let before = fitted(table, &table.name, "_before", false);
         // Without the trigger, no relay reads new rows, except those that a filter leaves to the old relay.
         let retire = if mapping.filter.is_some() { "" } else { RETIRE };
+        let timing = match forward_at {
+            ForwardAt::Commit => "INITIALLY DEFERRED",
+            ForwardAt::Insert => "NOT DEFERRABLE",
+        };
         let mut values = vec![
+            ("timing", timing.to_owned()),
             ("retire", render(retire, &[("table", qualified(&table.name))])),
             ("schema", schema.quoted().to_owned()),
             ("events_literal", schema.literal("events")),

@@ -17,7 +17,7 @@ WITH installed AS (
   SELECT p.pronamespace AS namespace, t.* FROM pg_trigger AS t JOIN pg_proc AS p ON p.oid = t.tgfoid
    WHERE p.pronamespace IN (SELECT namespace FROM installed)
 ), cutover AS (
-  SELECT i.*, m.value AS mapping, m.value ->> 'name' AS name, p.value AS published, t.tgrelid AS source, t.tgdeferrable,
+  SELECT i.*, m.value AS mapping, m.value ->> 'name' AS name, p.value AS published, t.tgrelid AS source,
          EXISTS (SELECT FROM pg_proc WHERE pronamespace = i.namespace AND proname = 'column_texts') AS is_bound,
          EXISTS (SELECT FROM pg_proc WHERE pronamespace = i.namespace AND proname = 'old_slot') AS has_slot
     FROM installed AS i
@@ -27,7 +27,8 @@ WITH installed AS (
 ), parts AS (
   -- The table and its partitions, if the trigger reads rows from them.
   SELECT c.name, c.owner, c.published, t.tgrelid AS part
-    FROM cutover AS c JOIN triggers AS t ON t.namespace = c.namespace AND t.tgname = 'outbox_forward' AND t.tgdeferrable
+    FROM cutover AS c JOIN triggers AS t ON t.namespace = c.namespace AND t.tgname = 'outbox_forward'
+   WHERE NOT c.is_bound AND NOT c.has_slot
 ), problems (is_error, name, text) AS (
   SELECT true, name, 'its trigger is missing or disabled, so new rows are not forwarded; cut over again, then requeue'
     FROM cutover AS c
@@ -70,6 +71,6 @@ WITH installed AS (
   UNION
   SELECT false, name, 'it forwards rows as they are inserted, so it misses updates and upserts; regenerate it as the '
                       'upgrade guide describes'
-    FROM cutover WHERE NOT tgdeferrable AND NOT has_slot
+    FROM cutover WHERE is_bound AND source IS NOT NULL AND NOT has_slot
 )
 SELECT is_error, format('cut-over of %s: %s', name, text) FROM problems ORDER BY 1 DESC, 2

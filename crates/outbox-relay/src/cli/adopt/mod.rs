@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, ValueEnum};
-use outbox_pg::adopt::{AdoptError, OldRelay, Proposal, SourceTable};
+use outbox_pg::adopt::{AdoptError, ForwardAt, OldRelay, Proposal, SourceTable};
 use serde_json::json;
 
 use super::output::{Output, print};
@@ -54,6 +54,17 @@ pub(crate) struct AdoptArgs {
     /// The old relay reads the WAL through this slot, as Debezium does; replace the table with an unlogged one
     #[arg(long, value_name = "SLOT")]
     old_slot: Option<String>,
+    /// When the trigger forwards a row [default: commit]
+    #[arg(long, value_enum, value_name = "WHEN", requires = "sql", conflicts_with = "old_slot")]
+    forward_at: Option<Moment>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Moment {
+    /// With its final values, after the events that its transaction writes directly
+    Commit,
+    /// In the order written, without later updates
+    Insert,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -125,10 +136,14 @@ fn sql(
         )));
     }
     let old_relay = old_relay(args, table, proposal)?;
-    let cutover = table.cutover(&settings.database.schema, proposal, &old_relay).map_err(failure)?;
+    let forward_at = match args.forward_at {
+        Some(Moment::Insert) => ForwardAt::Insert,
+        Some(Moment::Commit) | None => ForwardAt::Commit,
+    };
+    let cutover = table.cutover_at(&settings.database.schema, proposal, &old_relay, forward_at).map_err(failure)?;
     if matches!(part, Part::All | Part::Cutover) {
         // The SQL may be piped straight into psql, so the caveats go to stderr.
-        for note in report::caveats(proposal, &old_relay) {
+        for note in report::caveats(proposal, &old_relay, forward_at) {
             tracing::warn!("{}", one_line(&note));
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outbox_pg::adopt::{OldRelay, Proposal, Samples};
+use outbox_pg::adopt::{ForwardAt, OldRelay, Proposal, Samples};
 use outbox_pg::wal::PreviewEvent;
 use serde_json::{Value, json};
 
@@ -15,6 +15,11 @@ const MAX_VALUE_CHARS: usize = 200;
 
 /// The column at which notes are wrapped.
 const WIDTH: usize = 116;
+
+const AT_COMMIT: &str = "Rows are forwarded at commit, with their final values. If one transaction also writes to the \
+    outbox directly, or alters, indexes or truncates the table after an insert, pass --forward-at insert.";
+const AT_INSERT: &str = "Rows are forwarded as they are inserted, so a later update in the same transaction is not sent. \
+    If services complete rows that way, pass --forward-at commit.";
 
 /// Returns valid TOML, in which everything but the mapping is a comment.
 pub(super) fn text(origin: &str, proposal: &Proposal, is_relay_known: bool, samples: &Samples) -> String {
@@ -61,8 +66,8 @@ fn unused<'a>(columns: impl Iterator<Item = &'a String>) -> Option<String> {
     (!columns.is_empty()).then(|| format!("Unused columns, which consumers will not receive: {columns}."))
 }
 
-/// Returns what a person should know before running a cut-over: its marker, the weak guesses and the notes.
-pub(super) fn caveats(proposal: &Proposal, old_relay: &OldRelay) -> Vec<String> {
+/// Returns what a person should know before running a cut-over: its marker and timing, the weak guesses and the notes.
+pub(super) fn caveats(proposal: &Proposal, old_relay: &OldRelay, forward_at: ForwardAt) -> Vec<String> {
     let mut lines: Vec<_> = proposal.old_relays.iter().map(|text| format!("The table suggests {text}.")).collect();
     let mut marks: &[(String, String)] = &[];
     if let OldRelay::Marks { published, pending } = old_relay {
@@ -71,6 +76,9 @@ pub(super) fn caveats(proposal: &Proposal, old_relay: &OldRelay) -> Vec<String> 
         let [after, before] = [after.collect::<Vec<_>>(), before.collect()].map(|values| values.join(", "));
         lines.push(format!("New rows get {after}, and a rollback restores {before}."));
         marks = published;
+    }
+    if !matches!(old_relay, OldRelay::Slot(_)) {
+        lines.push(if forward_at == ForwardAt::Insert { AT_INSERT } else { AT_COMMIT }.to_owned());
     }
     let guesses = proposal.evidence.iter().filter(|(_, evidence)| evidence.starts_with("CHECK"));
     lines.extend(guesses.map(|(key, evidence)| format!("{key}: {evidence}.")));

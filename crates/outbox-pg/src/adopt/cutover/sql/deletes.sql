@@ -18,8 +18,8 @@ BEGIN
   END LOOP;
 END $$;
 
--- Runs at commit. A row that its transaction has deleted is forwarded as it was inserted, because services do that to
--- keep the table empty.
+-- If deferred, runs at commit. A row that its transaction has deleted is then forwarded as it was inserted, because
+-- services do that to keep the table empty.
 CREATE FUNCTION {cutover}.on_insert() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, {cutover}, pg_temp SET enable_seqscan = off SET jit = off AS $$
 DECLARE
@@ -41,5 +41,5 @@ BEGIN ATOMIC
   SELECT count(*) = 0, count(*) FROM {table} AS t WHERE {cutover}.is_selected(t.*);
 END;
 
-CREATE CONSTRAINT TRIGGER outbox_forward AFTER INSERT ON {table} INITIALLY DEFERRED
+CREATE CONSTRAINT TRIGGER outbox_forward AFTER INSERT ON {table} {timing}
 FOR EACH ROW EXECUTE FUNCTION {cutover}.on_insert();

@@ -129,7 +129,7 @@ BEGIN
   END LOOP;
 END $$;
 
--- Runs at commit, so that it sees the row's final values. The old relay never sees the row without its mark.
+-- If deferred, runs at commit and sees the row's final values. The old relay never sees the row without its mark.
 CREATE FUNCTION {cutover}.on_insert() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, {cutover}, pg_temp SET DateStyle FROM CURRENT AS $$
 BEGIN
@@ -220,9 +220,9 @@ BEGIN
   RETURN total;
 END $$;
 
-CREATE CONSTRAINT TRIGGER outbox_forward AFTER INSERT ON {table} INITIALLY DEFERRED
+CREATE CONSTRAINT TRIGGER outbox_forward AFTER INSERT ON {table} {timing}
 FOR EACH ROW EXECUTE FUNCTION {cutover}.on_insert();
 
 -- An update or upsert that makes a published row pending asks for it to be sent again.
-CREATE CONSTRAINT TRIGGER outbox_forward_again AFTER UPDATE ON {table} INITIALLY DEFERRED
+CREATE CONSTRAINT TRIGGER outbox_forward_again AFTER UPDATE ON {table} {timing}
 FOR EACH ROW WHEN ({cutover}.holds({is_reset}, OLD.*, NEW.*)) EXECUTE FUNCTION {cutover}.on_insert();
