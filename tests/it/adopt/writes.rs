@@ -100,7 +100,12 @@ async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
     let audit = format!("CREATE TABLE audit (id int); {}", trigger("INSERT INTO audit VALUES (NEW.id); RETURN NEW"));
     for (change, old_relay, expected) in [
         (needs_attempt, TIME, "use capture"),
-        ("ALTER TABLE t ADD CHECK (published_at >= created_at)", TIME, "use capture"),
+        ("ALTER TABLE t ADD CHECK (published_at <= created_at)", TIME, "use capture"),
+        (
+            "ALTER TABLE t ALTER published_at TYPE timestamptz(0), ADD CHECK (published_at >= created_at)",
+            TIME,
+            "use capture",
+        ),
         (&trigger("RAISE 'append only'"), TIME, "append only"),
         (&trigger("RETURN NULL"), TIME, "prevents marking"),
         (&format!("{audit} DELETE FROM t"), TIME, "no row with which to test"),
@@ -124,6 +129,15 @@ async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
         assert_eq!(payloads(&fixture).await, "[1]", "{change}");
         assert_eq!(fixture.db.psql("SELECT * FROM cutover_t.drain()"), "f|1", "{change}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mark_is_never_earlier_than_a_time_that_a_constraint_compares_it_with() {
+    let fixture = Fixture::shared("adopt_related").await;
+    cut_over(&fixture, "ALTER TABLE t ADD CHECK (published_at IS NULL OR published_at >= created_at)", TIME).unwrap();
+    fixture.apply(&format!("{INSERT} INSERT INTO t (id, payload, created_at) VALUES (3, '[3]', now() + '1 minute')"));
+    assert_eq!(payloads(&fixture).await, "[1][3]");
+    assert_eq!(fixture.db.psql("SELECT count(*) FROM t WHERE published_at = created_at"), "2");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,8 +10,26 @@ CREATE FUNCTION {cutover}.is_pending() RETURNS text IMMUTABLE RETURN {is_pending
 -- Includes every status but the published one, because any other may mean that the old relay is still sending the row.
 CREATE FUNCTION {cutover}.is_unsent() RETURNS text IMMUTABLE RETURN {is_unsent};
 
+-- Returns the other timestamp columns that a check constraint relates to a column that gets the value `now`.
+CREATE FUNCTION {cutover}.related_times(col text, value text) RETURNS SETOF name STABLE
+BEGIN ATOMIC
+  SELECT DISTINCT other.attname
+    FROM pg_attribute AS own
+    JOIN pg_constraint AS c ON c.conrelid = own.attrelid AND c.contype = 'c' AND own.attnum = ANY (c.conkey)
+    JOIN pg_attribute AS other ON other.attrelid = own.attrelid AND other.attnum = ANY (c.conkey)
+   WHERE lower(value) = 'now' AND own.attrelid = {cutover}.old_table() AND own.attname = col
+     AND NOT {cutover}.published() ? other.attname
+     AND ARRAY[own.atttypid, other.atttypid] <@ ARRAY['timestamp'::regtype, 'timestamptz'::regtype]::oid[];
+END;
+
+-- `now` is raised to the related times. A service's clock can put created_at after the start of its transaction, and
+-- the mark must still satisfy a constraint such as sent_at >= created_at.
 CREATE FUNCTION {cutover}.assignments(marker jsonb) RETURNS text STABLE
-RETURN (SELECT string_agg(format('%I = %L', key, value), ', ') FROM jsonb_each_text(marker));
+RETURN (SELECT string_agg(format('%I = %s', key, coalesce(
+                 (SELECT format('greatest(%L, %s)', value, string_agg(quote_ident(related), ', '))
+                    FROM {cutover}.related_times(key, value) AS related HAVING count(*) > 0),
+                 quote_literal(value), 'NULL')), ', ')
+          FROM jsonb_each_text(marker));
 
 -- Marks a row as published, and returns whether that worked.
 CREATE FUNCTION {cutover}.mark(statement text, place tid) RETURNS boolean LANGUAGE plpgsql AS $$
@@ -49,9 +67,12 @@ DECLARE
   has_triggers constant boolean := EXISTS (SELECT FROM pg_trigger WHERE tgrelid = ANY (tables) AND tgtype & 16 <> 0 AND NOT tgisinternal);
   own_path constant text := current_setting('search_path');
   mark constant text := format('%I.mark', (current_schemas(false))[2]);
+  moment constant timestamptz := date_trunc('second', now()) + interval '0.4 s';
   col record;
   sample record;
   rule text;
+  earlier interval;
+  marked jsonb;
   accepted boolean;
 BEGIN
   EXECUTE format('UPDATE %s SET %s WHERE false', old_table(), assignments(published()));
@@ -67,10 +88,13 @@ BEGIN
                                          AND indkey[0] = col.attnum) THEN
       RAISE 'column % is unique, so rows cannot share a published value', col.key USING HINT = advice;
     END IF;
-    -- The other columns are NULL here, so a result that depends on their values is unknown.
-    FOR rule IN SELECT pg_get_expr(conbin, conrelid) FROM pg_constraint
-                 WHERE conrelid = col.attrelid AND contype = 'c' AND col.attnum = ANY (conkey) LOOP
-      EXECUTE format('SELECT %s FROM jsonb_populate_record(NULL::%s, $1)', rule, old_table()) INTO accepted USING published();
+    -- A related time is at most the mark, so it is tested as earlier and as equal. The fraction of a second reveals a
+    -- mark that would be rounded down. The other columns are NULL, so a result that depends on their values is unknown.
+    FOR rule, earlier IN SELECT pg_get_expr(conbin, conrelid), unnest(ARRAY[interval '1 day', interval '0']) FROM pg_constraint
+                          WHERE conrelid = col.attrelid AND contype = 'c' AND col.attnum = ANY (conkey) LOOP
+      SELECT published() || coalesce(jsonb_object_agg(related, moment - earlier) || jsonb_build_object(col.key, moment), '{}')
+        INTO marked FROM related_times(col.key, col.value) AS related;
+      EXECUTE format('SELECT %s FROM jsonb_populate_record(NULL::%s, $1)', rule, old_table()) INTO accepted USING marked;
       IF accepted IS NOT TRUE THEN
         RAISE 'a row with % can violate check constraint %', published(), rule
           USING HINT = 'Give its other columns a value with --published, or use capture, which does not change the table.';
