@@ -108,7 +108,8 @@ async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
         ),
         (&trigger("RAISE 'append only'"), TIME, "append only"),
         (&trigger("RETURN NULL"), TIME, "prevents marking"),
-        (&format!("{audit} DELETE FROM t"), TIME, "no row with which to test"),
+        (&(trigger("RAISE 'append only'") + "DELETE FROM t"), TIME, "no row with which to test"),
+        (&(trigger("RETURN OLD") + "DELETE FROM t"), TIME, "no row with which to test"),
         ("INSERT INTO t (id, status) VALUES (0, 'SENT')", STATUS, "{SENT,pending}"),
         ("INSERT INTO t (id, status) VALUES (0, 'done')", STATUS, "{done,pending}"),
         (
@@ -129,6 +130,10 @@ async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
         assert_eq!(payloads(&fixture).await, "[1]", "{change}");
         assert_eq!(fixture.db.psql("SELECT * FROM cutover_t.drain()"), "f|1", "{change}");
     }
+    let touch = trigger("NEW.updated_at := now(); RETURN NEW");
+    cut_over(&fixture, &format!("DELETE FROM t; ALTER TABLE t ADD updated_at timestamptz; {touch}"), TIME).unwrap();
+    fixture.apply(INSERT);
+    assert_eq!(payloads(&fixture).await, "[1]");
 }
 
 #[tokio::test(flavor = "multi_thread")]

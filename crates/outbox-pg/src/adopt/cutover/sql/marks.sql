@@ -10,26 +10,41 @@ CREATE FUNCTION {cutover}.is_pending() RETURNS text IMMUTABLE RETURN {is_pending
 -- Includes every status but the published one, because any other may mean that the old relay is still sending the row.
 CREATE FUNCTION {cutover}.is_unsent() RETURNS text IMMUTABLE RETURN {is_unsent};
 
--- Returns the other timestamp columns that a check constraint relates to a column that gets the value `now`.
-CREATE FUNCTION {cutover}.related_times(col text, value text) RETURNS SETOF name STABLE
-BEGIN ATOMIC
-  SELECT DISTINCT other.attname
-    FROM pg_attribute AS own
-    JOIN pg_constraint AS c ON c.conrelid = own.attrelid AND c.contype = 'c' AND own.attnum = ANY (c.conkey)
-    JOIN pg_attribute AS other ON other.attrelid = own.attrelid AND other.attnum = ANY (c.conkey)
-   WHERE lower(value) = 'now' AND own.attrelid = {cutover}.old_table() AND own.attname = col
-     AND NOT {cutover}.published() ? other.attname
-     AND ARRAY[own.atttypid, other.atttypid] <@ ARRAY['timestamp'::regtype, 'timestamptz'::regtype]::oid[];
-END;
-
--- `now` is raised to the related times. A service's clock can put created_at after the start of its transaction, and
--- the mark must still satisfy a constraint such as sent_at >= created_at.
 CREATE FUNCTION {cutover}.assignments(marker jsonb) RETURNS text STABLE
-RETURN (SELECT string_agg(format('%I = %s', key, coalesce(
-                 (SELECT format('greatest(%L, %s)', value, string_agg(quote_ident(related), ', '))
-                    FROM {cutover}.related_times(key, value) AS related HAVING count(*) > 0),
-                 quote_literal(value), 'NULL')), ', ')
-          FROM jsonb_each_text(marker));
+RETURN (SELECT string_agg(format('%I = %L', key, value), ', ') FROM jsonb_each_text(marker));
+
+-- Returns the other timestamp columns that a check constraint relates to a column that gets the value `now`.
+CREATE FUNCTION {cutover}.related_times(col text, value text) RETURNS SETOF name LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  IF lower(value) = 'now' THEN
+    RETURN QUERY
+      SELECT DISTINCT other.attname
+        FROM pg_attribute AS own
+        JOIN pg_constraint AS c ON c.conrelid = own.attrelid AND c.contype = 'c' AND own.attnum = ANY (c.conkey)
+        JOIN pg_attribute AS other ON other.attrelid = own.attrelid AND other.attnum = ANY (c.conkey)
+       WHERE own.attrelid = old_table() AND own.attname = col::name AND NOT published() ? other.attname
+         AND ARRAY[own.atttypid, other.atttypid] <@ ARRAY['timestamp'::regtype, 'timestamptz'::regtype]::oid[];
+  END IF;
+END $$;
+
+-- Returns the assignments that mark a row. `now` is raised to the related times: a service's clock can put created_at
+-- after the start of its transaction, and the mark must still satisfy a constraint such as sent_at >= created_at.
+CREATE FUNCTION {cutover}.marking() RETURNS text LANGUAGE plpgsql STABLE AS $$
+DECLARE
+  col record;
+  others text;
+  parts text[];
+BEGIN
+  FOR col IN SELECT * FROM jsonb_each_text(published()) LOOP
+    others := (SELECT string_agg(quote_ident(related), ', ') FROM related_times(col.key, col.value) AS related);
+    IF others IS NULL THEN
+      parts := parts || format('%I = %L', col.key, col.value);
+    ELSE
+      parts := parts || format('%I = greatest(%L, %s)', col.key, col.value, others);
+    END IF;
+  END LOOP;
+  RETURN array_to_string(parts, ', ');
+END $$;
 
 -- Marks a row as published, and returns whether that worked.
 CREATE FUNCTION {cutover}.mark(statement text, place tid) RETURNS boolean LANGUAGE plpgsql AS $$
@@ -53,7 +68,7 @@ BEGIN
     RETURN;
   END IF;
   PERFORM store(to_event(texts));
-  IF mark(format('UPDATE ONLY %s AS t SET %s WHERE t.ctid = $1 RETURNING %s', part, assignments(published()), is_published()),
+  IF mark(format('UPDATE ONLY %s AS t SET %s WHERE t.ctid = $1 RETURNING %s', part, marking(), is_published()),
           place) IS NOT TRUE THEN
     RAISE 'a trigger on % prevents marking a row as published', part;
   END IF;
@@ -67,7 +82,7 @@ DECLARE
   has_triggers constant boolean := EXISTS (SELECT FROM pg_trigger WHERE tgrelid = ANY (tables) AND tgtype & 16 <> 0 AND NOT tgisinternal);
   own_path constant text := current_setting('search_path');
   mark constant text := format('%I.mark', (current_schemas(false))[2]);
-  moment constant timestamptz := date_trunc('second', now()) + interval '0.4 s';
+  moment constant timestamptz := date_trunc('second', now()) + interval '0.444444 s';
   col record;
   sample record;
   rule text;
@@ -75,7 +90,7 @@ DECLARE
   marked jsonb;
   accepted boolean;
 BEGIN
-  EXECUTE format('UPDATE %s SET %s WHERE false', old_table(), assignments(published()));
+  EXECUTE format('UPDATE %s SET %s WHERE false', old_table(), marking());
   EXECUTE format('UPDATE %s SET %s WHERE false', old_table(), assignments(pending()));
   FOR col IN SELECT * FROM jsonb_each_text(published()) JOIN pg_attribute ON attrelid = ANY (tables) AND attname = key LOOP
     EXECUTE format('SELECT %L::%s', col.value, format_type(col.atttypid, col.atttypmod));
@@ -121,9 +136,16 @@ BEGIN
     WHEN SQLSTATE 'UNDO0' THEN -- discards the test
     WHEN OTHERS THEN RAISE 'marking a row of % as published fails: %', old_table(), SQLERRM USING HINT = advice, ERRCODE = SQLSTATE;
   END;
-  IF NOT accepted THEN
-    RAISE '% has a trigger on UPDATE, and no row with which to test it', old_table()
+  -- Without a row, the source code must show whether a trigger can refuse the update. One that sets updated_at cannot.
+  IF NOT accepted AND EXISTS (
+    SELECT FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+     WHERE tgrelid = ANY (tables) AND tgtype & 16 <> 0 AND NOT tgisinternal
+       AND (prosrc ~* '[[:<:]](assert|raise)[[:>:]](?![[:space:]]+(debug|log|info|notice|warning))'
+            OR tgtype & 3 = 3 AND prosrc ~* '[[:<:]]return[[:space:]]+(null|old)[[:>:]]')) THEN
+    RAISE '% has a trigger that can refuse an UPDATE, and no row with which to test it', old_table()
       USING HINT = 'Run this again when it has one, or use capture, which does not change the table.';
+  ELSIF NOT accepted THEN
+    RAISE WARNING '% has a trigger on UPDATE, which was not tested because the table has no row', old_table();
   END IF;
 END $$;
 
@@ -186,7 +208,7 @@ DECLARE
 BEGIN
   FOR failed IN EXECUTE format(
     'WITH marked AS (UPDATE %1$s AS t SET %2$s WHERE (%3$s) AND is_selected(t.*) RETURNING t.*::%1$s AS r) '
-    'SELECT cells(r) FROM marked %4$s', old_table(), assignments(published()), is_unsent(), 'ORDER BY ' || ordering)
+    'SELECT cells(r) FROM marked %4$s', old_table(), marking(), is_unsent(), 'ORDER BY ' || ordering)
   LOOP
     PERFORM store(to_event(failed.cells));
     total := total + 1;
