@@ -186,6 +186,24 @@ async fn scope_and_zone_are_proposed_and_apply_to_capture_and_the_trigger() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn due_time_a_moment_ahead_keeps_the_order_in_capture_and_the_trigger() {
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_due").await);
+    let create = format!("{TABLE} DELETE FROM t; ALTER TABLE t ADD available_at timestamptz");
+    capture.apply(&create);
+    trigger.apply(&create);
+    let mapping = trigger.adopt("t", "", &[]);
+    trigger.apply(&trigger.adopt("t", &mapping, &[&["--sql"], DELETES].concat()));
+    let inserts = "INSERT INTO t (id, payload, available_at) VALUES
+        (1, '[1]', now() + '1 hour'), (2, '[2]', now() + '0.9 s'), (3, '[3]', now() + '30 ms'), (4, '[4]', now())";
+    trigger.apply(inserts);
+    capture.capture(&mapping, inserts).await;
+    for fixture in [capture, trigger] {
+        assert_eq!(payloads(&fixture).await, "[2][3][4][1]");
+        assert_eq!(fixture.db.count("scheduled").await, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn check_reports_a_cut_over_that_a_later_change_broke() {
     let fixture = Fixture::own().await;
     fixture.apply("CREATE ROLE owner");

@@ -2,10 +2,12 @@
 -- Index: none. Locks: AccessShareLock on the table.
 
 -- Errors are not caught here: if the event cannot be stored, the service's INSERT must fail.
+-- A due time up to a second ahead is no delay: rounding and the service's clock produce those, and scheduling the
+-- event would let later ones overtake it.
 -- created_at is named only if it is set, because producers do not have that privilege by default.
 CREATE FUNCTION {cutover}.store(e {cutover}.cutover_pending) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  is_later constant boolean := e.due_at > greatest(e.created_at, clock_timestamp());
+  is_later constant boolean := e.due_at > greatest(e.created_at, clock_timestamp()) + interval '1 s';
 BEGIN
   IF is_later AND e.created_at IS NULL THEN
     INSERT INTO cutover_scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
