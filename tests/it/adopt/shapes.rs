@@ -156,8 +156,8 @@ async fn table_with_a_status_column_is_adopted() {
                    event_type TEXT NOT NULL, payload JSONB NOT NULL, status TEXT NOT NULL DEFAULT 'pending',
                    available_at TIMESTAMPTZ NOT NULL DEFAULT now(), attempts INT NOT NULL DEFAULT 0, locked_at TIMESTAMPTZ,
                    locked_by TEXT, created_at TIMESTAMPTZ NOT NULL DEFAULT now())",
-        insert: "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload) VALUES
-                 (1, 'order', '42', 'order.placed', '[1]'), (2, 'order', '42', 'order.paid', '[2]')",
+        insert: "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload, created_at) VALUES
+                 (1, 'order', '42', 'order.placed', '[1]', '$time'), (2, 'order', '42', 'order.paid', '[2]', '$time')",
         old_relay: &["--published", "status=sent"],
         events: &[["order", "42", "order.placed", "[1]"], ["order", "42", "order.paid", "[2]"]],
         ..Shape::default()

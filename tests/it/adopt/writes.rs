@@ -186,6 +186,22 @@ async fn scope_and_zone_are_proposed_and_apply_to_capture_and_the_trigger() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn row_that_reuses_a_serial_id_gets_its_own_event_id_in_capture_and_the_trigger() {
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_salt").await);
+    capture.apply(TABLE);
+    trigger.apply(TABLE);
+    let mapping = trigger.adopt("t", "", &[]);
+    trigger.apply(&trigger.adopt("t", &mapping, &[&["--sql"], STATUS].concat()));
+    let insert = |time| format!("DELETE FROM t; INSERT INTO t (id, payload, created_at) VALUES (2, '[]', {time});");
+    let inserts = ["'2024-01-02 03:04:05Z'", "'2024-01-02 03:04:06Z'", "NULL"].map(insert).concat();
+    trigger.apply(&inserts);
+    let events = capture.capture(&mapping, &inserts).await;
+    assert_identical(&events, &trigger.stored().await);
+    let ids: std::collections::BTreeSet<_> = events.iter().map(|event| event.event_id).collect();
+    assert_eq!(ids.len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn due_time_a_moment_ahead_keeps_the_order_in_capture_and_the_trigger() {
     let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_due").await);
     let create = format!("{TABLE} DELETE FROM t; ALTER TABLE t ADD available_at timestamptz");

@@ -111,6 +111,12 @@ fn complete(table: &Table, mapping: &mut TableMapping) -> Vec<(&'static str, Str
         evidence
             .push(("id_scope", "the IDs are not UUIDs; give each database its own, and never change it".to_owned()));
     }
+    if serial_id(table, mapping).is_some()
+        && let Some(column) = column_of(table, mapping, Field::CreatedAt)
+    {
+        mapping.id_salt = Some(column.name.clone());
+        evidence.push(("id_salt", "the IDs are numbers, which new rows reuse after a restore".to_owned()));
+    }
     // The server fills such a column in the session's zone.
     let is_local = |column: &&Column| column.default.as_ref().is_some_and(|sql| !sql.to_lowercase().contains("utc"));
     if let Some(column) = zoneless(table, mapping).iter().copied().find(is_local)
@@ -128,6 +134,11 @@ fn complete(table: &Table, mapping: &mut TableMapping) -> Vec<(&'static str, Str
 /// Returns the column that a field reads first, unless it reads only a member.
 fn column_of<'t>(table: &'t Table, mapping: &TableMapping, field: Field) -> Option<&'t Column> {
     table.column(&mapping.source(field).filter(|source| source.path.is_empty())?.column?)
+}
+
+/// Returns the event ID's column if it holds numbers, which come from a sequence.
+fn serial_id<'t>(table: &'t Table, mapping: &TableMapping) -> Option<&'t Column> {
+    column_of(table, mapping, Field::EventId).filter(|column| column.category == 'N')
 }
 
 fn has_hashed_ids(table: &Table, mapping: &TableMapping) -> bool {
@@ -177,6 +188,12 @@ fn caveats(table: &Table, mapping: &TableMapping) -> Vec<String> {
                 .to_owned(),
         );
     }
+    if let Some(Column { name, .. }) = serial_id(table, mapping).filter(|_| mapping.id_salt.is_none()) {
+        notes.push(format!(
+            "After a restore, new rows reuse the numbers in {name:?} and so the IDs of published events. Brokers and \
+             consumers then drop them as duplicates. Advance the sequence after each restore, as the backup guide shows."
+        ));
+    }
     if let Some(Column { name, .. }) = zoneless(table, mapping).first().filter(|_| mapping.time_zone.is_none()) {
         let zone = &table.time_zone;
         notes.push(format!("Column {name:?} is read as UTC unless you set time_zone. The database uses {zone}."));
@@ -210,8 +227,9 @@ pub(super) fn check(table: &Table, mapping: &TableMapping) -> Result<(), String>
     let headers = mapping.all_headers().into_values().map(|source| ("header_columns", source));
     let filter = mapping.filter.iter().map(|filter| (FILTER, FieldSource::column(filter.column.as_str())));
     let key = mapping.key_columns().into_iter().map(|column| ("retention_key", FieldSource::column(column)));
+    let salt = mapping.id_salt.iter().map(|column| ("id_salt", FieldSource::column(column)));
     let mut problems = Vec::new();
-    for (key, source) in fields.chain(headers).chain(filter).chain(key) {
+    for (key, source) in fields.chain(headers).chain(filter).chain(key).chain(salt) {
         let missing =
             source.chain().filter_map(|link| link.column.as_deref()).find(|name| table.column(name).is_none());
         problems.extend(missing.map(|name| format!("{key}: {} has no column {name:?}", mapping.name)));

@@ -37,6 +37,7 @@ pub(super) fn entry(mapping: &TableMapping, unresolved: &[&str]) -> String {
     }
     pairs.extend(mapping.time_zone.as_deref().map(|zone| ("time_zone", string(zone))));
     pairs.extend(mapping.id_scope.as_deref().map(|scope| ("id_scope", string(scope))));
+    pairs.extend(mapping.id_salt.as_deref().map(|column| ("id_salt", string(column))));
     pairs.extend(mapping.large_object.then(|| ("large_object", "true".to_owned())));
     pairs.extend(mapping.tombstone_on_null.then(|| ("tombstone_on_null", "true".to_owned())));
     pairs.extend(mapping.tombstone_on_empty.then(|| ("tombstone_on_empty", "true".to_owned())));

@@ -204,6 +204,14 @@ fn scope_zone_and_large_object_follow_from_the_columns() {
 }
 
 #[test]
+fn serial_ids_get_a_salt_or_a_warning() {
+    let salted = infer("id:int8 type payload created_at:timestamptz");
+    assert!(salted.mapping.id_salt.as_deref() == Some("created_at") && !has_note(&salted, "restore"), "{salted:?}");
+    assert!(has_note(&infer("id:int8 type payload"), "After a restore"));
+    assert_eq!(infer("id:uuid type payload created_at:timestamptz").mapping.id_salt, None);
+}
+
+#[test]
 fn modulith_gets_a_filter_only_for_a_single_listener() {
     let listeners = ["a".to_owned(), "b".to_owned()];
     let with = |count: usize| Proposal::infer(&table(MODULITH), &listeners[..count]);

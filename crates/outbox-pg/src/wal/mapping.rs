@@ -34,6 +34,8 @@ pub(super) struct RowMapper<'c> {
     table: &'c TableMapping,
     /// The scope, if any, and the table's name.
     id_prefix: String,
+    /// The index of the salt's column.
+    id_salt: Option<usize>,
     column_count: usize,
     /// The name and index of every mapped column.
     mapped: Vec<(&'c str, usize)>,
@@ -66,11 +68,13 @@ impl<'c> RowMapper<'c> {
         for source in required.chain(table.filter.iter().map(|filter| FieldSource::column(&filter.column))) {
             source.columns().try_for_each(require)?;
         }
+        table.id_salt.as_deref().map(require).transpose()?;
         let indexed = |name: &'c str| Some((name, index_of(name)?));
         let reader = |source: FieldSource| Reader::new(&source, columns);
         Ok(Self {
             table,
             id_prefix: table.id_scope.iter().flat_map(|scope| [scope, "\0"]).chain([table.name.as_str()]).collect(),
+            id_salt: table.id_salt.as_deref().and_then(index_of),
             column_count: columns.len(),
             mapped: table.columns().into_iter().filter_map(indexed).collect(),
             fields: Field::ALL.map(|field| table.source(field).map(reader).unwrap_or_default()),
@@ -91,11 +95,23 @@ impl<'c> RowMapper<'c> {
         }
         let values = Values::read(&self.fields, row);
         let names = [Field::AggregateType, Field::AggregateId, Field::EventType].map(|field| values.text(field));
-        // An ID that is not a UUID is hashed together with the scope, the table name and the aggregate. Otherwise serial
-        // IDs would collide between services that share a broker or a consumer.
+        // An ID that is not a UUID is hashed together with the scope, the table name, the aggregate and the salt.
+        // Otherwise serial IDs would collide between services that share a broker or a consumer, and after a restore.
         let hashed = |id: &str| {
             let [aggregate_type, aggregate_id, _] = names.map(|name| name.unwrap_or_default().as_bytes());
-            hashed_id(&[self.id_prefix.as_bytes(), b"\0", aggregate_type, b"\0", aggregate_id, b"\0", id.as_bytes()])
+            let salt = self.id_salt.and_then(|index| row[index]);
+            let separator = if salt.is_some() { "\0" } else { "" };
+            hashed_id(&[
+                self.id_prefix.as_bytes(),
+                b"\0",
+                aggregate_type,
+                b"\0",
+                aggregate_id,
+                b"\0",
+                id.as_bytes(),
+                separator.as_bytes(),
+                salt.unwrap_or_default().as_bytes(),
+            ])
         };
         let id = values.text(Field::EventId).map(|id| Uuid::try_parse(id).unwrap_or_else(|_| hashed(id)));
         let key = self.key(row);

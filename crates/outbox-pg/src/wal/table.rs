@@ -65,6 +65,9 @@ pub struct TableMapping {
     /// Text that is hashed with IDs that are not UUIDs, so that same-named tables of two databases give different event
     /// IDs. Changing it changes those IDs. Default `None`.
     pub id_scope: Option<String>,
+    /// A column that is hashed with IDs that are not UUIDs, usually the creation time. Rows that reuse serial IDs after a
+    /// restore then get new event IDs. Changing it changes those IDs. Default `None`.
+    pub id_salt: Option<String>,
     /// Whether the payload's column holds the number of a large object, as Hibernate's `@Lob` does. Only a cut-over can
     /// read one; capture refuses it. Default `false`.
     pub large_object: bool,
@@ -93,6 +96,7 @@ impl Default for TableMapping {
             retention_key: Vec::new(),
             time_zone: None,
             id_scope: None,
+            id_salt: None,
             large_object: false,
         }
     }
@@ -249,6 +253,13 @@ impl TableMapping {
         self
     }
 
+    /// Sets [`id_salt`](Self::id_salt).
+    #[must_use]
+    pub fn with_id_salt(mut self, column: impl Into<String>) -> Self {
+        self.id_salt = Some(column.into());
+        self
+    }
+
     /// Sets [`large_object`](Self::large_object).
     #[must_use]
     pub fn with_large_object(mut self, large_object: bool) -> Self {
@@ -304,6 +315,7 @@ impl TableMapping {
         columns.extend(headers.map(|(_, column)| column.as_str()));
         columns.extend(self.header_sources.values().flat_map(FieldSource::columns));
         columns.extend(self.filter.iter().map(|filter| filter.column.as_str()));
+        columns.extend(self.id_salt.as_deref());
         columns.extend(self.key_columns());
         let mut seen = BTreeSet::new();
         columns.retain(|column| seen.insert(*column));
@@ -406,6 +418,7 @@ struct Keys {
     retention_key: Vec<String>,
     time_zone: Option<String>,
     id_scope: Option<String>,
+    id_salt: Option<String>,
     large_object: bool,
 }
 
@@ -430,6 +443,7 @@ impl<'de> Deserialize<'de> for TableMapping {
             retention_key: keys.retention_key,
             time_zone: keys.time_zone,
             id_scope: keys.id_scope,
+            id_salt: keys.id_salt,
             large_object: keys.large_object,
             ..Self::default()
         };

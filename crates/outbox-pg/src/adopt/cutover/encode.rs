@@ -58,6 +58,9 @@ impl<'a> Encoder<'a> {
                 set(field.name(), self.source(&source));
             }
         }
+        if let Some(column) = &mapping.id_salt {
+            set("id_salt", self.source(&FieldSource::column(column)));
+        }
         if let Some(filter) = &mapping.filter {
             set("filter", self.source(&FieldSource::member(filter.column.clone(), filter.path.clone())));
             set("equals", json!(filter.equals));

@@ -55,6 +55,7 @@ mod tests {
             tombstone_on_empty = true
             time_zone = "America/New_York"
             id_scope = "shop"
+            id_salt = "time"
             large_object = true
             retention = "7d"
             retention_key = ["id", "time"]

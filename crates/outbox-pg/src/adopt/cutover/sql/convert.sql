@@ -189,8 +189,9 @@ BEGIN
   RETURN result;
 END $$;
 
--- Returns an ID that is a UUID as it is. Hashes any other, with the scope, table and aggregate, into a version 8 UUID.
-CREATE FUNCTION {cutover}.to_event_id(id text, aggregate_type text, aggregate_id text) RETURNS uuid
+-- Returns an ID that is a UUID as it is. Hashes any other, with the scope, table, aggregate and salt, into a version 8
+-- UUID.
+CREATE FUNCTION {cutover}.to_event_id(id text, aggregate_type text, aggregate_id text, salt text) RETURNS uuid
 LANGUAGE plpgsql STABLE AS $$
 DECLARE
   bare constant text := CASE WHEN length(id) = 38 AND id LIKE '{%}' THEN substr(id, 2, 36)
@@ -205,7 +206,8 @@ BEGIN
   END IF;
   hash := sha256(coalesce(convert_to(mapping() ->> 'id_scope', 'UTF8') || nul, '')
                  || convert_to(mapping() ->> 'name', 'UTF8') || nul || convert_to(coalesce(aggregate_type, ''), 'UTF8')
-                 || nul || convert_to(coalesce(aggregate_id, ''), 'UTF8') || nul || convert_to(id, 'UTF8'));
+                 || nul || convert_to(coalesce(aggregate_id, ''), 'UTF8') || nul || convert_to(id, 'UTF8')
+                 || coalesce(nul || convert_to(salt, 'UTF8'), ''));
   hash := set_byte(set_byte(hash, 6, (get_byte(hash, 6) & 15) | 128), 8, (get_byte(hash, 8) & 63) | 128);
   RETURN encode(substr(hash, 1, 16), 'hex')::uuid;
 END $$;
@@ -220,10 +222,11 @@ DECLARE
                                      resolve(mapping() -> 'aggregate_id', cells),
                                      resolve(mapping() -> 'event_type', cells)];
   body constant resolved := resolve(mapping() -> 'payload', cells);
+  salt constant resolved := resolve(mapping() -> 'id_salt', cells);
   extra jsonb;
   e cutover_pending;
 BEGIN
-  e.event_id := coalesce(to_event_id(id.value, names[1].value, names[2].value), gen_random_uuid());
+  e.event_id := coalesce(to_event_id(id.value, names[1].value, names[2].value, salt.value), gen_random_uuid());
   e.aggregate_type := CASE WHEN octet_length(names[1].value) BETWEEN 1 AND 255 THEN names[1].value ELSE 'invalid' END;
   e.aggregate_id := CASE WHEN octet_length(names[2].value) BETWEEN 1 AND 255 THEN names[2].value ELSE 'invalid' END;
   e.event_type := CASE WHEN octet_length(names[3].value) BETWEEN 1 AND 255 THEN names[3].value ELSE 'invalid' END;
