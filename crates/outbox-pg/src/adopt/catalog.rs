@@ -81,7 +81,8 @@ pub(super) async fn describe(conn: &mut PgConnection, wanted: &str) -> Result<Ta
     let columns = columns.into_iter().map(column).collect();
     let mut table = Table { schema, name, columns, primary_key, is_partitioned: kind == "p", ..Table::default() };
     let surroundings = sqlx::query(include_str!("sql/surroundings.sql")).bind(oid);
-    (table.slots, table.database, table.time_zone) = query(conn, surroundings).await?.pop().ok_or_else(missing)?;
+    (table.slots, table.database, table.time_zone, table.sampled_at) =
+        query(conn, surroundings).await?.pop().ok_or_else(missing)?;
     // Some providers deny this, and the database's name must then suffice.
     let cluster: Readable<Vec<String>> =
         readable(query(conn, sqlx::query(include_str!("sql/cluster.sql"))).await, &table)?;

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::members::{self, Member};
-use super::names;
 use super::table::{Column, Table};
+use super::{marker, names};
 use crate::wal::{Epoch, Field, FieldSource};
 
 /// The aggregate ID of tables whose key cannot be known. A constant keeps all events in order.
@@ -20,7 +20,8 @@ const AGGREGATE_TYPE: &str = "aggregate_type aggregate_name aggregate_root_type 
 const AGGREGATE_ID: &str = "aggregate_id aggregate_key aggregate_root_id entity_id entity_key stream_id resource_id \
     partition_key partition_id ordering_key order_key message_key *group_id *group_key event_key kafka_key record_key key \
     object_id subject_id *aggregate_id *entity_id";
-const EVENT_TYPE: &str = "event_type event_name message_type message_name *event_type *event_name event_kind";
+const EVENT_TYPE: &str = "event_type event_name message_type message_name *event_type *event_name event_kind \
+    event_type_name message_type_name";
 const GENERIC_TYPE: &str = "type name kind event type_name payload_type action operation event_class";
 const DESTINATION: &str = "topic destination *topic *topic_name routing_key subject channel queue *queue_name stream \
     stream_name exchange *exchange_name";
@@ -30,12 +31,14 @@ const HEADERS: &str = "headers metadata *header* *metadata meta";
 const CREATED_AT: &str = "created_at occurred_at occurred_on inserted_at creat* occur* insert* timestamp enqueue* added* \
     recorded* raised* emitted* queued* stored* *created* event_time* event_date* time ts";
 const DUE_AT: &str = "due* deliver_at deliver_after publish_at publish_after schedule* available* not_before visible* \
-    process_at run_at send_at execute_at delay* *able_at \
-    *able_from process_after run_after send_after execute_after *able_after";
+    process_at run_at send_at execute_at delay* -able_at \
+    -able_from process_after run_after send_after execute_after -able_after";
 
 /// IDs that refer to something other than an aggregate.
 const NOT_AN_AGGREGATE: &str = "event message msg outbox correlation causation conversation trace span request \
     transaction tx lock* lease* claim* worker* instance node schema *by *event *message idempotency dedup* batch";
+/// IDs that belong to the event itself.
+const OWN_ID: &str = "*event_id *message_id delivery_id dedup* idempotency* outbox_id";
 const TENANT: &str = "tenant org organization organisation workspace company";
 
 /// The source of a field, and why it was chosen.
@@ -66,7 +69,8 @@ impl Guess {
 
 /// Returns a guess for each field that has one. Adds a note for each column that looks like a field but is not used.
 pub(super) fn fields(table: &Table, notes: &mut Vec<String>) -> BTreeMap<Field, Guess> {
-    let free = table.columns.iter().filter(|column| !column.is_generated).collect();
+    let is_free = |column: &&Column| !column.is_generated && !marker::is_time_of_sending(table, column);
+    let free = table.columns.iter().filter(is_free).collect();
     let mut search = Search { table, free, members: Vec::new(), notes };
     // Each column is taken once, so the fields with the least doubt come first.
     let mut found = vec![
@@ -117,6 +121,24 @@ fn is_scalar(column: &Column) -> bool {
 fn is_document(column: &Column) -> bool {
     let has_json = is_text(column) && column.values().any(|value| value.starts_with(['{', '[']));
     column.is_json() || column.base_type == "bytea" || column.is_large_object || has_json
+}
+
+/// Whether every sampled value is made of words, as `order.placed.v2` is. IDs contain numbers.
+fn holds_names(column: &Column) -> bool {
+    let is_word = |word: &str| word.chars().all(char::is_alphabetic) || word.starts_with('v') && word.len() <= 3;
+    let is_name = |value: &str| names::words(value).iter().all(|word| is_word(word));
+    column.values().next().is_some() && column.values().all(is_name)
+}
+
+/// Returns what an ID refers to, if that could be an aggregate.
+fn referent(name: &str) -> Option<String> {
+    names::referent(name).filter(|stem| names::rank(stem, NOT_AN_AGGREGATE).is_none())
+}
+
+/// Counts the event `types` that mention what the ID `name` refers to, if any do.
+fn mentions(types: &[String], name: &str) -> Option<usize> {
+    let pattern = format!("*{}*", referent(name)?);
+    Some(types.iter().filter(|text| names::rank(text, &pattern).is_some()).count()).filter(|&count| count > 0)
 }
 
 struct Search<'t, 'n> {
@@ -222,6 +244,15 @@ impl<'t> Search<'t, '_> {
             .or_else(|| self.free.iter().copied().find(|column| is_key(column)))
             .or_else(|| self.free.iter().copied().find(|column| is_scalar(column) && is_constrained(column)))
             .or_else(|| self.best(EVENT_ID, |column| is_scalar(column) && column.distinct().len() == rows))?;
+        if column.category == 'N'
+            && let Some(uuid) = self.own_uuid()
+        {
+            let evidence = format!(
+                "CHECK: a UUID of each row, by which consumers probably deduplicate; {} also fits",
+                column.name
+            );
+            return Some(Guess::column(self.claim(uuid), evidence));
+        }
         let evidence = match (is_key(column), is_constrained(column)) {
             (true, _) => "the primary key".to_owned(),
             (false, true) => "by name; unique and never NULL".to_owned(),
@@ -237,16 +268,41 @@ impl<'t> Search<'t, '_> {
         Some(Guess::column(self.claim(column), evidence))
     }
 
+    /// Returns a column that gives each row a UUID of its own. Distinct values alone do not show that: in a sample of
+    /// `order.placed` events, the orders' UUIDs are distinct too.
+    fn own_uuid(&self) -> Option<&'t Column> {
+        let rows = self.table.sampled_rows();
+        let is_own = |column: &&Column| {
+            let is_random = column.default.as_ref().is_some_and(|sql| sql.contains("uuid") && sql.contains("()"));
+            let is_distinct = rows > 1 && column.distinct().len() == rows;
+            column.is_unique || is_random || is_distinct && column.is_named(OWN_ID)
+        };
+        let is_filled = |column: &&Column| column.not_null || rows > 0 && column.values().count() == rows;
+        let uuids = self.free.iter().copied().filter(|column| column.has_uuids() && !column.is_named(AGGREGATE_ID));
+        uuids.filter(is_filled).find(is_own)
+    }
+
+    /// Returns the columns that hold the ID of something that could be an aggregate.
+    fn other_ids(&self) -> Vec<&'t Column> {
+        let is_id = |column: &&Column| is_scalar(column) && !column.is_unique && referent(&column.name).is_some();
+        self.free.iter().copied().filter(is_id).collect()
+    }
+
     /// Returns the columns of the aggregate's type and ID, by their own names or as a pair such as `owner_type` and
     /// `owner_id`.
     fn aggregate_columns(&mut self) -> (Option<&'t Column>, Option<&'t Column>) {
         let type_of = |search: &Self, id: &Column| {
-            let stem = names::referent(&id.name).filter(|stem| names::rank(stem, NOT_AN_AGGREGATE).is_none())?;
+            let stem = referent(&id.name)?;
             search.best(&format!("{stem}_type {stem}_kind {stem}"), is_scalar)
         };
         let is_key = |column: &Column| is_scalar(column) && (!column.is_unique || column.is_named("aggregate_id"));
         let paired = self.free.iter().copied().find(|id| is_key(id) && type_of(self, id).is_some());
-        let id = self.best(AGGREGATE_ID, is_key).or(paired).map(|column| self.claim(column));
+        let has_other_ids = !self.other_ids().is_empty();
+        let is_misnamed = |column: &Column| has_other_ids && column.is_named("*key") && holds_names(column);
+        let id = self
+            .best(AGGREGATE_ID, |column| is_key(column) && !is_misnamed(column))
+            .or(paired)
+            .map(|column| self.claim(column));
         let kind = self.best(AGGREGATE_TYPE, is_scalar).or_else(|| type_of(self, id?));
         (kind.or_else(|| self.best("aggregate entity", is_text)).map(|column| self.claim(column)), id)
     }
@@ -268,6 +324,9 @@ impl<'t> Search<'t, '_> {
         }
         if let Some(member) = self.member(EVENT_TYPE, |_| true) {
             return of_member(member);
+        }
+        if let Some(column) = self.take("event_key", holds_names) {
+            return of_column(column, "CHECK: by name, and its values are names rather than IDs");
         }
         if let Some(column) = self.take(DESTINATION, is_scalar) {
             return of_column(column, "CHECK: the destination, because no column holds the type");
@@ -291,19 +350,17 @@ impl<'t> Search<'t, '_> {
         };
         let of_member = |member: &Member<'_>| Guess { source: member.source().or(single()), ..Guess::member(member) };
         if let Some(column) = key {
-            return of_column(column, "by name");
+            let is_rival = |other: &&Column| mentions(types, &other.name).is_some() && other.sample != column.sample;
+            let rival = self.other_ids().into_iter().find(is_rival).filter(|_| !column.is_named("aggregate*"));
+            let doubt = rival.map(|rival| format!("CHECK: by name, but the event types mention {}", rival.name));
+            return of_column(column, doubt.as_deref().unwrap_or("by name"));
         }
         if let Some(member) = self.member(AGGREGATE_ID, |member| names::rank(member.name(), "key *group_id").is_none())
         {
             return of_member(member);
         }
-        let referent = |name: &str| names::referent(name).filter(|stem| names::rank(stem, NOT_AN_AGGREGATE).is_none());
-        let mentions = |name: &str| {
-            let pattern = format!("*{}*", referent(name)?);
-            Some(types.iter().filter(|text| names::rank(text, &pattern).is_some()).count()).filter(|&count| count > 0)
-        };
-        let is_id = |column: &&Column| is_scalar(column) && !column.is_unique && referent(&column.name).is_some();
-        let ids: Vec<&Column> = self.free.iter().copied().filter(is_id).collect();
+        let mentions = |name: &str| mentions(types, name);
+        let ids = self.other_ids();
         // `max_by_key` returns the last of equals.
         let column = ids.iter().rev().filter_map(|&id| Some((mentions(&id.name)?, id))).max_by_key(|found| found.0);
         if let Some((_, column)) = column {

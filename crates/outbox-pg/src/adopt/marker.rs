@@ -35,12 +35,42 @@ pub(super) fn readings(table: &Table) -> Vec<Reading> {
         }
         None => table.columns.iter().filter_map(of_column).collect(),
     };
+    readings.extend(times_of_sending(table).into_iter().map(|column| Reading {
+        relay: None,
+        ..certain(column, "now", None, "only sent rows seem to have it; if it is a due time instead, map it to due_at")
+    }));
     readings.extend(table.slots.iter().map(|slot| Reading {
         column: None,
         text: format!("--old-slot {slot} (this slot may read the table, and a mark does not hide a row from it)"),
         relay: None,
     }));
     readings
+}
+
+/// Returns the columns such as `send_at` whose values show when a row was sent, rather than when it is due.
+pub(super) fn times_of_sending(table: &Table) -> Vec<&Column> {
+    table.columns.iter().filter(|column| is_time_of_sending(table, column)).collect()
+}
+
+fn is_time_of_sending(table: &Table, column: &Column) -> bool {
+    let is_optional = column.is_timestamp() && !column.not_null && column.default.is_none();
+    if !is_optional || !column.is_named("send_at publish_at process_at deliver_at") {
+        return false;
+    }
+    let has_past_times_only =
+        column.values().next().is_some() && column.values().all(|time| *time <= *table.sampled_at);
+    let markers: Vec<&Column> = table.columns.iter().filter(|other| of_column(other).is_some()).collect();
+    let is_set_together = |marker: &&Column| {
+        let is_marked = |value: &str| marker.is_timestamp() || value == "t" || is_published(value);
+        let mut rows = column.sample.iter().zip(&marker.sample);
+        column.sample.contains(&None)
+            && rows.all(|(time, mark)| time.is_some() == mark.as_deref().is_some_and(is_marked))
+    };
+    has_past_times_only && (markers.is_empty() || markers.iter().any(is_set_together))
+}
+
+fn is_published(value: &str) -> bool {
+    PUBLISHED.split(' ').any(|word| value.eq_ignore_ascii_case(word))
 }
 
 fn certain(column: &Column, published: &str, pending: Option<&str>, evidence: &str) -> Reading {
@@ -82,7 +112,6 @@ fn of_column(column: &Column) -> Option<Reading> {
     }
     let mut values = column.distinct();
     values.extend(column.allowed.iter().map(String::as_str).filter(|value| !column.distinct().contains(value)));
-    let is_published = |value: &str| PUBLISHED.split(' ').any(|word| value.eq_ignore_ascii_case(word));
     let published = match values.iter().find(|value| is_published(value)) {
         Some(value) => value,
         None if column.category == 'B' && is_named_published(column) => "true",

@@ -31,17 +31,25 @@ fn essential_words(name: &str) -> Vec<String> {
     words
 }
 
-/// Returns the position of the first of the space-separated `patterns` that `name` matches. A pattern may start or end
-/// with `*`.
+/// Returns the position of the first of the space-separated `patterns` that `name` matches.
+///
+/// A leading `*` stands for whole words, so `*entity_id` does not match `identity_id`. A leading `-` or a trailing `*`
+/// stands for any letters, as in `-able_at` and `creat*`.
 pub(super) fn rank(name: &str, patterns: &str) -> Option<usize> {
-    let name = essential_words(name).concat();
+    let parts = essential_words(name);
+    let name = parts.concat();
+    let from_each_word: Vec<String> = (0..parts.len()).map(|first| parts[first..].concat()).collect();
     patterns.split_whitespace().position(|pattern| {
         let text = words(pattern).concat();
-        match (pattern.starts_with('*'), pattern.ends_with('*')) {
-            (true, true) => name.contains(&text),
-            (true, false) => name.ends_with(&text),
-            (false, true) => name.starts_with(&text),
-            (false, false) => name == text,
+        let is_open = pattern.ends_with('*');
+        let fits = |rest: &str| if is_open { rest.starts_with(&text) } else { rest == text };
+        // A name that is written as one word does not show where its words begin.
+        if pattern.starts_with('-') || pattern.starts_with('*') && parts.len() == 1 {
+            name.char_indices().any(|(at, _)| fits(&name[at..]))
+        } else if pattern.starts_with('*') {
+            from_each_word.iter().any(|rest| fits(rest))
+        } else {
+            fits(&name)
         }
     })
 }
@@ -64,6 +72,8 @@ mod tests {
         }
         assert_eq!(rank("PayloadJSON", "*load* payload"), Some(0));
         assert_eq!(rank("json", "payload"), None);
+        assert_eq!(["identity_id", "parentEntityId"].map(|name| rank(name, "*entity_id")), [None, Some(0)]);
+        assert_eq!(rank("processable_at", "*able_at -able_at"), Some(1));
         assert_eq!(["orderLineId", "paid", "id"].map(referent), [Some("order_line".to_owned()), None, None]);
     }
 }

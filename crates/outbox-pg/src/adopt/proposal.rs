@@ -1,7 +1,5 @@
 //! Proposes a mapping for a table, and reviews a mapping against the table's definition.
 
-use uuid::Uuid;
-
 use super::infer::{self, Guess};
 use super::shapes::Shape;
 use super::table::{Column, Table};
@@ -47,7 +45,7 @@ impl Proposal {
         let mut notes = Vec::new();
         let guesses = match shape.filter(|shape| shape.has_sources()) {
             Some(shape) => shape.guesses(table),
-            None => infer::fields(table, &mut notes),
+            None => infer::fields(table, &marker::times_of_sending(table), &mut notes),
         };
         let is_missing = |field: &Field| field.is_required() && !guesses.contains_key(field);
         let mut unresolved: Vec<_> = Field::ALL.into_iter().filter(is_missing).map(Field::name).collect();
@@ -142,10 +140,7 @@ fn serial_id<'t>(table: &'t Table, mapping: &TableMapping) -> Option<&'t Column>
 }
 
 fn has_hashed_ids(table: &Table, mapping: &TableMapping) -> bool {
-    column_of(table, mapping, Field::EventId).is_some_and(|column| {
-        let has_uuids = column.values().next().is_some() && column.values().all(|id| Uuid::try_parse(id).is_ok());
-        column.base_type != "uuid" && !has_uuids
-    })
+    column_of(table, mapping, Field::EventId).is_some_and(|column| !column.has_uuids())
 }
 
 /// Returns the mapped times whose zone neither their type nor their name gives.

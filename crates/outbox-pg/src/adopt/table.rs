@@ -1,5 +1,7 @@
 //! What the catalog and a sample of the rows say about a table.
 
+use uuid::Uuid;
+
 use super::names;
 use crate::wal::{Field, TableMapping};
 
@@ -16,6 +18,8 @@ pub(crate) struct Table {
     pub(crate) slots: Vec<String>,
     /// The time zone with which sessions probably start.
     pub(crate) time_zone: String,
+    /// The time of the sample, in the format of its timestamps.
+    pub(crate) sampled_at: String,
     /// Text that tells this database from others.
     pub(crate) database: String,
     /// Why the columns have no samples, unless the table is empty.
@@ -76,6 +80,12 @@ impl Column {
 
     pub(crate) fn is_timestamp(&self) -> bool {
         matches!(self.base_type.as_str(), "timestamp" | "timestamptz")
+    }
+
+    /// Whether the type or the sampled values show that the column holds UUIDs.
+    pub(crate) fn has_uuids(&self) -> bool {
+        self.base_type == "uuid"
+            || self.values().next().is_some() && self.values().all(|id| Uuid::try_parse(id).is_ok())
     }
 
     pub(crate) fn is_json(&self) -> bool {

@@ -36,7 +36,8 @@ fn table(columns: &str) -> Table {
     let columns: Vec<Column> = columns.split_whitespace().map(column).collect();
     let primary_key = vec![columns[0].name.clone()];
     let [schema, name, time_zone, database] = ["public", "t", "America/New_York", "shop"].map(str::to_owned);
-    Table { schema, name, columns, primary_key, time_zone, database, ..Table::default() }
+    let sampled_at = "2026-06-01".to_owned();
+    Table { schema, name, columns, primary_key, time_zone, database, sampled_at, ..Table::default() }
 }
 
 #[track_caller]
@@ -201,6 +202,50 @@ fn scope_zone_and_large_object_follow_from_the_columns() {
     let expected = [r#"id_scope = "shop""#, r#"time_zone = "America/New_York""#, "large_object = true"];
     assert_lines(&Proposal::infer(&table, &[]), &expected);
     assert_eq!(infer("id:uuid type payload").mapping.id_scope, None);
+}
+
+#[test]
+fn aggregate_is_not_a_column_that_only_looks_like_a_key() {
+    let orders = "id:uuid=1,2 order_id=7,8 payload={},{}";
+    for (other, event_type) in [
+        ("identity_id=3,3 type=order.placed,order.paid", "type"),
+        ("event_key=order.placed.v2,order.paid", "event_key"),
+    ] {
+        let mapping = infer(&format!("{orders} {other}")).mapping;
+        assert_eq!((mapping.aggregate_id.as_str(), mapping.event_type.as_str()), ("order_id", event_type));
+    }
+    let doubtful = infer(&format!("{orders} event_key=user-1,user-2 type=order.placed,order.paid"));
+    assert_eq!(doubtful.mapping.aggregate_id, "event_key");
+    assert!(doubtful.evidence.iter().any(|(_, why)| why.starts_with("CHECK") && why.contains("mention order_id")));
+}
+
+#[test]
+fn uuid_of_each_row_is_preferred_to_a_serial_key() {
+    assert_eq!(infer("id:int8=1,2 delivery_uuid:uuid=a,b").mapping.event_id, "delivery_uuid");
+    let mut table = table("id:int8=1,2 order_uuid:uuid=a,b");
+    assert_eq!(Proposal::infer(&table, &[]).mapping.event_id, "id", "the next event of an order would be dropped");
+    table.columns[1].is_unique = true;
+    assert_eq!(Proposal::infer(&table, &[]).mapping.event_id, "order_uuid");
+}
+
+#[test]
+fn event_type_can_be_named_as_the_name_of_a_type() {
+    assert_eq!(infer("Id:uuid EventTypeName Content").mapping.event_type, "EventTypeName");
+}
+
+#[test]
+fn time_that_only_sent_rows_have_is_a_possible_marker_and_not_the_due_time() {
+    for (columns, is_marker) in [
+        ("send_at:timestamptz?=2026-01-01,-", true),
+        ("send_at:timestamptz?=2026-01-01,- status=sent,pending", true),
+        ("send_at:timestamptz?=2026-01-01,- status=sent,sent", false),
+        ("send_at:timestamptz?=2026-12-01,-", false),
+        ("send_at:timestamptz=2026-01-01,2026-01-01", false),
+    ] {
+        let proposal = infer(&format!("id:uuid=1,2 type=a,b payload={{}},{{}} {columns}"));
+        assert_eq!(proposal.mapping.source(Field::DueAt).is_none(), is_marker, "{columns}");
+        assert_eq!(proposal.old_relays.iter().any(|text| text.starts_with("--published send_at=now")), is_marker);
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
--- Called by: catalog::describe. Returns the logical slots that may read table $1, the database's name, and the time zone
--- with which the table owner's sessions start. A pgoutput slot reads only published tables.
+-- Called by: catalog::describe. Returns the logical slots that may read table $1, the database's name, the time zone
+-- with which the table owner's sessions start, and the time. A pgoutput slot reads only published tables.
 -- The driver overrides the server's TimeZone, so log_timezone stands in for it; initdb sets both alike.
 -- Index: catalogs only. Locks: none.
 SELECT ARRAY(SELECT slot_name::text FROM pg_replication_slots
@@ -15,5 +15,6 @@ SELECT ARRAY(SELECT slot_name::text FROM pg_replication_slots
                   WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
                     AND setrole IN (0, c.relowner) AND lower(setting) LIKE 'timezone=%'
                   ORDER BY setrole DESC, setdatabase DESC LIMIT 1),
-                current_setting('log_timezone'))
+                current_setting('log_timezone')),
+       now()::text
   FROM pg_class AS c WHERE c.oid = $1::int8::oid
