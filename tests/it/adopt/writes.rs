@@ -102,7 +102,7 @@ async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
         (needs_attempt, TIME, "use capture"),
         ("ALTER TABLE t ADD CHECK (published_at <= created_at)", TIME, "use capture"),
         (
-            "ALTER TABLE t ALTER published_at TYPE timestamptz(0), ADD CHECK (published_at >= created_at)",
+            "ALTER TABLE t ALTER published_at TYPE timestamptz(3), ADD CHECK (published_at >= created_at)",
             TIME,
             "use capture",
         ),
@@ -143,6 +143,22 @@ async fn mark_is_never_earlier_than_a_time_that_a_constraint_compares_it_with() 
     fixture.apply(&format!("{INSERT} INSERT INTO t (id, payload, created_at) VALUES (3, '[3]', now() + '1 minute')"));
     assert_eq!(payloads(&fixture).await, "[1][3]");
     assert_eq!(fixture.db.psql("SELECT count(*) FROM t WHERE published_at = created_at"), "2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cut_over_warns_of_a_rollback_that_would_fail() {
+    let fixture = Fixture::shared("adopt_rollback").await;
+    let required = "ALTER TABLE t ALTER attempts SET NOT NULL, ALTER attempts DROP DEFAULT";
+    let identity = "ALTER TABLE t ADD place int GENERATED ALWAYS AS IDENTITY";
+    for (change, fails) in [(required, true), (identity, false)] {
+        fixture.apply(&format!("{TABLE} {change}"));
+        let output = fixture.relay.call(&["adopt", "t", "--sql=cutover", "--delete-rows"]);
+        let [script, log] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+        assert_eq!([&script, &log].map(|text| text.contains("A rollback will fail")), [fails; 2], "{log}");
+        fixture.apply(&format!("{script} INSERT INTO t (id, payload, attempts) VALUES (2, '[]', 0)"));
+        let rollback = fixture.adopt("t", "", &["--sql=rollback", "--delete-rows"]);
+        assert_eq!(fixture.try_apply(&rollback).is_err(), fails);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -36,7 +36,8 @@ pub(crate) struct Column {
     /// `pg_type.typcategory` of the base type.
     pub(crate) category: char,
     pub(crate) not_null: bool,
-    /// The default, or the expression of a generated column, as `pg_get_expr` prints it.
+    /// The default, or the expression of a generated column, as `pg_get_expr` prints it. An identity
+    /// column has one too.
     pub(crate) default: Option<String>,
     /// Whether the column is `GENERATED ALWAYS AS (...)`. Identity columns are not.
     pub(crate) is_generated: bool,

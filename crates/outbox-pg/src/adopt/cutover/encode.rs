@@ -68,6 +68,26 @@ impl<'a> Encoder<'a> {
         document
     }
 
+    /// Returns why a rollback could not rebuild the rows of pending events, if it could not.
+    pub(super) fn rollback_problem(&self, table: &Table) -> Option<String> {
+        let is_mapped = |column: &Column| self.columns.iter().any(|mapped| mapped.name == column.name);
+        let problem = |column: &Column| {
+            let name = &column.name;
+            if is_mapped(column) {
+                let is_lost = self.column(column).get("field").is_none();
+                is_lost.then(|| format!("the mapping does not preserve column {name:?}"))
+            } else {
+                let is_required = column.not_null && column.default.is_none();
+                is_required.then(|| format!("column {name:?} is NOT NULL without a default"))
+            }
+        };
+        let problems: Vec<String> = table.columns.iter().filter_map(problem).collect();
+        let advice = "To roll back, first pause the writers and let outbox-relay publish those events.";
+        (!problems.is_empty()).then(|| {
+            format!("A rollback will fail while events are pending, because {}. {advice}", problems.join(" and "))
+        })
+    }
+
     fn source(&self, source: &FieldSource) -> Value {
         let link = |link: &FieldSource| {
             let index = self.columns.iter().position(|column| link.column.as_ref() == Some(&column.name));

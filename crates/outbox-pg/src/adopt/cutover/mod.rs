@@ -25,6 +25,7 @@ const MARKS: &str = include_str!("sql/marks.sql");
 const REINSERT: &str = include_str!("sql/reinsert.sql");
 const DELETES: &str = include_str!("sql/deletes.sql");
 const SLOT: &str = include_str!("sql/slot.sql");
+const WARN: &str = include_str!("sql/warn.sql");
 const COMMIT: &str = include_str!("sql/commit.sql");
 const DRAIN: &str = include_str!("sql/drain.sql");
 const STEP_BEGIN: &str = include_str!("sql/step_begin.sql");
@@ -82,6 +83,8 @@ pub struct Cutover {
     pub rollback: String,
     /// Removes the trigger once no service writes to the table. Unless the mapping has a filter, later inserts fail.
     pub cleanup: String,
+    /// Why the rollback would fail while events are pending. The script raises this as a warning too.
+    pub rollback_problem: Option<String>,
 }
 
 impl Cutover {
@@ -123,7 +126,7 @@ impl Cutover {
             ("before_name", identifier(&before)),
             ("mapping", json_literal(&encoder.document())),
         ];
-        let (install, rollback) = match old {
+        let (mut install, rollback) = match old {
             OldRelay::Marks { published, pending } => {
                 values.extend(marks::placeholders(table, &mapping, published, pending)?);
                 (vec![MARKS], vec![STEP_BEGIN, ROLLBACK])
@@ -140,6 +143,11 @@ impl Cutover {
                 (vec![REINSERT, SLOT], vec![STEP_BEGIN, ROLLBACK_SLOT, ROLLBACK])
             }
         };
+        let rollback_problem = encoder.rollback_problem(table).filter(|_| install.contains(&REINSERT));
+        if let Some(problem) = &rollback_problem {
+            values.push(("warning", literal(problem)));
+            install.insert(0, WARN);
+        }
         let sql = |templates: &[&str], separator: &str| {
             templates.iter().map(|template| render(template, &values)).collect::<Vec<_>>().join(separator)
         };
@@ -149,6 +157,7 @@ impl Cutover {
             requeue: matches!(old, OldRelay::Marks { .. }).then(|| sql(&[STEP_BEGIN, REQUEUE], "")),
             rollback: sql(&rollback, ""),
             cleanup: render(CLEANUP, &values),
+            rollback_problem,
         })
     }
 

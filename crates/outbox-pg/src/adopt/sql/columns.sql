@@ -5,7 +5,8 @@ WITH RECURSIVE chain (attnum, type_oid) AS (
   UNION ALL
   SELECT chain.attnum, t.typbasetype FROM chain JOIN pg_type AS t ON t.oid = chain.type_oid WHERE t.typbasetype <> 0
 )
-SELECT a.attname::text, t.oid, t.typname::text, t.typcategory::text, a.attnotnull, pg_get_expr(d.adbin, d.adrelid),
+SELECT a.attname::text, t.oid, t.typname::text, t.typcategory::text, a.attnotnull,
+       CASE WHEN a.attidentity = '' THEN pg_get_expr(d.adbin, d.adrelid) ELSE 'GENERATED AS IDENTITY' END,
        a.attgenerated <> '',
        EXISTS (SELECT FROM pg_index WHERE indrelid = a.attrelid AND indisunique AND indisvalid AND indnkeyatts = 1
                                       AND indkey[0] = a.attnum AND indpred IS NULL),

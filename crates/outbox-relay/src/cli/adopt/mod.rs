@@ -143,8 +143,8 @@ fn sql(
     let cutover = table.cutover_at(&settings.database.schema, proposal, &old_relay, forward_at).map_err(failure)?;
     if matches!(part, Part::All | Part::Cutover) {
         // The SQL may be piped straight into psql, so the caveats go to stderr.
-        for note in report::caveats(proposal, &old_relay, forward_at) {
-            tracing::warn!("{}", one_line(&note));
+        for note in report::caveats(proposal, &old_relay, forward_at).iter().chain(&cutover.rollback_problem) {
+            tracing::warn!("{}", one_line(note));
         }
     }
     Ok(match part {
