@@ -19,7 +19,7 @@ use crate::admin::response::Items;
 use crate::admin::{AdminService, Due};
 use crate::escape::excerpt;
 use crate::failure::Failure;
-use crate::settings::parse_duration;
+use crate::settings::{parse_duration, text_file};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -131,7 +131,11 @@ fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, Failure> {
             let data = read(std::fs::File::open(path).map_err(unreadable)?, &shown)?;
             match &args.content_type {
                 Some(content_type) => Payload::bytes(data, content_type.clone()),
-                None => Payload::raw_json(data),
+                None => {
+                    let json =
+                        text_file::to_utf8(&data).map_err(|problem| unreadable(std::io::Error::other(problem)))?;
+                    Payload::raw_json(json.into_owned())
+                }
             }
         }
         (payload, None) => Payload::raw_json(payload.clone().unwrap_or_default()),
@@ -160,7 +164,8 @@ fn with_headers(mut event: NewEvent, headers: Vec<(String, String)>) -> Result<N
 }
 
 pub(super) fn from_lines(input: &[u8]) -> Result<Vec<NewEvent>, Failure> {
-    let input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
+    let input =
+        text_file::to_utf8(input).map_err(|problem| Failure::Usage(format!("stdin can't be read: {problem}")))?;
     let mut events = Vec::new();
     for (index, line) in input.split(|&byte| byte == b'\n').enumerate() {
         if line.trim_ascii().is_empty() {

@@ -18,11 +18,11 @@ mod secret;
 mod secret_file;
 mod show;
 pub(crate) mod table;
+pub(crate) mod text_file;
 pub(crate) mod traces;
 pub(crate) mod warnings;
 
 use std::ffi::OsString;
-use std::io::Read as _;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -52,9 +52,6 @@ use crate::failure::problem;
 
 /// The file that is read, if it exists, when `--config` is not given.
 pub(crate) const DEFAULT_FILE: &str = "outbox.toml";
-
-/// Size limit for the configuration file. A larger file is almost certainly the wrong one.
-const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// The sources of the configuration.
 #[derive(Debug, Default)]
@@ -271,11 +268,7 @@ fn read_file(explicit: Option<&std::path::Path>) -> Result<Option<(String, Strin
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && explicit.is_none() => return Ok(None),
         Err(error) => return Err(unreadable(&error)),
     };
-    let mut text = String::new();
-    file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(|error| unreadable(&error))?;
-    if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(unreadable(&format!("it exceeds {MAX_FILE_BYTES} bytes")));
-    }
+    let text = text_file::read(file).map_err(|error| unreadable(&error))?;
     Ok(Some((name, text)))
 }
 

@@ -7,9 +7,11 @@ use serde_json::Value;
 
 use crate::escape::one_line;
 use crate::failure::Failure;
+use crate::settings::text_file;
 
 pub(super) fn read(path: &Path) -> Result<Vec<TableMapping>, Failure> {
-    let mappings = std::fs::read_to_string(path).map_err(|error| error.to_string()).and_then(|text| parse(&text));
+    let text = std::fs::File::open(path).and_then(text_file::read);
+    let mappings = text.map_err(|error| error.to_string()).and_then(|text| parse(&text));
     mappings.map_err(|problem| Failure::Usage(one_line(&format!("--mapping {}: {problem}", path.display()))))
 }
 
