@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::members::{self, Member};
+use super::names;
 use super::table::{Column, Table};
-use super::{marker, names};
 use crate::wal::{Epoch, Field, FieldSource};
 
 /// The aggregate ID of tables whose key cannot be known. A constant keeps all events in order.
@@ -39,6 +39,8 @@ const NOT_AN_AGGREGATE: &str = "event message msg outbox correlation causation c
     transaction tx lock* lease* claim* worker* instance node schema *by *event *message idempotency dedup* batch";
 /// IDs that belong to the event itself.
 const OWN_ID: &str = "*event_id *message_id delivery_id dedup* idempotency* outbox_id";
+/// IDs that several events can share, even if a default generates them.
+const SHARED_ID: &str = "correlation* causation* conversation* trace* request* transaction* saga* batch*";
 const TENANT: &str = "tenant org organization organisation workspace company";
 
 /// The source of a field, and why it was chosen.
@@ -68,8 +70,9 @@ impl Guess {
 }
 
 /// Returns a guess for each field that has one. Adds a note for each column that looks like a field but is not used.
-pub(super) fn fields(table: &Table, notes: &mut Vec<String>) -> BTreeMap<Field, Guess> {
-    let is_free = |column: &&Column| !column.is_generated && !marker::is_time_of_sending(table, column);
+/// No field reads one of the `markers`.
+pub(super) fn fields(table: &Table, markers: &[&Column], notes: &mut Vec<String>) -> BTreeMap<Field, Guess> {
+    let is_free = |column: &&Column| !column.is_generated && markers.iter().all(|marker| marker.name != column.name);
     let free = table.columns.iter().filter(is_free).collect();
     let mut search = Search { table, free, members: Vec::new(), notes };
     // Each column is taken once, so the fields with the least doubt come first.
@@ -274,12 +277,12 @@ impl<'t> Search<'t, '_> {
         let rows = self.table.sampled_rows();
         let is_own = |column: &&Column| {
             let is_random = column.default.as_ref().is_some_and(|sql| sql.contains("uuid") && sql.contains("()"));
-            let is_distinct = rows > 1 && column.distinct().len() == rows;
-            column.is_unique || is_random || is_distinct && column.is_named(OWN_ID)
+            let is_generated = is_random && !column.is_named(SHARED_ID);
+            let is_distinct = column.distinct().len() == rows;
+            column.is_unique || is_distinct && (is_generated || rows > 1 && column.is_named(OWN_ID))
         };
-        let is_filled = |column: &&Column| column.not_null || rows > 0 && column.values().count() == rows;
         let uuids = self.free.iter().copied().filter(|column| column.has_uuids() && !column.is_named(AGGREGATE_ID));
-        uuids.filter(is_filled).find(is_own)
+        uuids.filter(|column| column.not_null).find(is_own)
     }
 
     /// Returns the columns that hold the ID of something that could be an aggregate.
