@@ -4,6 +4,7 @@ mod deadlocks;
 mod failover;
 mod locked_rows;
 mod lost_access;
+mod moves;
 mod pooler;
 mod schema_changes;
 mod server_settings;

@@ -1,7 +1,4 @@
-//! Restores a dump into a new cluster and over a live outbox, with the commands in `docs/operations/backup.md`.
-
-use std::path::Path;
-use std::process::Command;
+//! Restores a dump into a new cluster, over a live outbox and as a staging clone, with the commands in `docs/operations/backup.md`.
 
 use outbox_pg::{SchemaName, check, migrate};
 use outbox_testkit::services::postgres::{Options, Postgres};
@@ -9,8 +6,9 @@ use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::destination::{Destination as _, NatsStream};
 use crate::fixtures::load::{self, Load};
-use crate::fixtures::pages::{below, page};
+use crate::fixtures::pages::{below, page, shell};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
@@ -30,15 +28,6 @@ const OTHER_STATES: &str = "
 /// would then miss events after the restore.
 const ADVANCE_TRANSACTION_ID: &str =
     "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
-
-/// Runs shell commands from the manual with the server's client programs on `PATH`.
-fn shell(commands: &str, server: &Postgres, directory: &Path, variables: &[(&str, &str)]) {
-    let path = format!("{}:{}", server.binaries().dir.display(), std::env::var("PATH").unwrap());
-    let mut bash = Command::new("bash");
-    bash.args(["-euo", "pipefail", "-c", commands]).current_dir(directory).env("PATH", path);
-    let output = block_in_place(|| bash.envs(variables.iter().copied()).output()).unwrap();
-    assert!(output.status.success(), "{commands}\n{}", String::from_utf8_lossy(&output.stderr));
-}
 
 /// Returns the database URL for a login that is a member of `outbox_relay`.
 fn as_relay(db: &Database) -> String {
@@ -141,4 +130,64 @@ async fn roles_script_revokes_public_function_access_after_a_restore_without_pri
     db.psql(&migrate::roles_sql(&schema));
     assert_eq!(db.number(CALLABLE).await, 0);
     assert!(!is_reported(check::facts(&mut conn, &schema).await.unwrap()));
+}
+
+/// Copies the database to a new server, as the manual does.
+fn restored(db: &mut Database) -> Postgres {
+    let page = page("operations/backup.md");
+    let [move_all] = below(&page, "## Dump and restore", "sh");
+    let new = block_in_place(|| Postgres::start(Options::default())).unwrap();
+    shell(move_all, &new, tempfile::tempdir().unwrap().path(), &[("OLD", &db.url()), ("NEW", &new.url())]);
+    new
+}
+
+/// Publishes what is due in a database, and returns the number of messages that the stream then holds.
+async fn publish(url: &str, stream: &mut NatsStream) -> usize {
+    let output = block_in_place(|| stream.configure(RelayConfig::new(url)).call(&["run", "--until-idle"]));
+    assert!(output.status.success(), "{output:?}");
+    stream.arrived().await.len()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nats_stores_the_new_rows_of_an_adopted_table_after_a_restore() {
+    const TABLE: &str = "CREATE TABLE outbox_events (id serial PRIMARY KEY, aggregate_type text DEFAULT 'order', \
+                         aggregate_id text DEFAULT '7', event_type text DEFAULT 'changed', payload json DEFAULT '{}')";
+    const FIVE_ROWS: &str = "INSERT INTO outbox_events SELECT FROM generate_series(1, 5)";
+    let page = page("operations/backup.md");
+    let [advance] = below(&page, "## Adopted tables", "sql");
+    let mut db = Database::own().await;
+    let mut stream = NatsStream::shared().await;
+    stream.provision().await;
+    db.psql(TABLE);
+    let adopt = RelayConfig::new(&db.url()).call(&["adopt", "outbox_events", "--sql", "--delete-rows"]);
+    assert!(String::from_utf8(adopt.stderr).unwrap().contains("Advance the sequence after each restore"));
+    db.psql(&String::from_utf8(adopt.stdout).unwrap());
+    let backup = restored(&mut db);
+    db.psql(FIVE_ROWS);
+    assert_eq!(publish(&db.url(), &mut stream).await, 5);
+
+    drop(db.replace_server(backup));
+    db.psql(&format!("{advance} {FIVE_ROWS}"));
+    assert_eq!(publish(&db.url(), &mut stream).await, 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn staging_clone_publishes_no_event_of_production_to_nats() {
+    const SCHEDULE: &str = "
+        INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+        SELECT 'order', n, 'order.reminded', '{}', now() FROM generate_series(1, 20) AS n";
+    let page = page("operations/backup.md");
+    let [clean] = below(&page, "## Staging clones", "sql");
+    let mut production = Database::own().await;
+    let mut stream = NatsStream::shared().await;
+    stream.provision().await;
+    load::prepare(&production).await;
+    load::fill(&production, 30, 3).await;
+    production.psql(&format!("{OTHER_STATES}; UPDATE outbox.scheduled SET due_at = now(); {SCHEDULE}"));
+
+    let staging = restored(&mut production);
+    assert_eq!(staging.psql(&format!("{clean} SELECT count(*) FROM outbox.all_events")).unwrap(), "0");
+    staging.psql("SELECT outbox.enqueue('order', '1', 'order.tested', '{}')").unwrap();
+    assert_eq!(publish(&staging.url(), &mut stream).await, 1);
+    assert_eq!(publish(&production.url(), &mut stream).await, 1 + 30 + 1 + 20);
 }

@@ -1,6 +1,7 @@
 //! Runs the commands, scripts and example programs in the manual.
 
 mod backup;
+mod blue_green;
 mod idempotent_consumer;
 mod journal_relay;
 mod modular_monolith;

@@ -1,6 +1,6 @@
 //! Which tests need which servers and tools. A run fails if a test uses one that is not declared here.
 
-use outbox_services::{Result, browser, drivers, install, nats, orms};
+use outbox_services::{Result, browser, drivers, install, nats, orms, postgres};
 
 use super::scope::Scope;
 use crate::progress;
@@ -73,6 +73,17 @@ pub(super) static NEEDS: &[Need] = &[
         source: Source::PostgresSince(18),
         prerequisite: "`--pg 18`",
         tests: Scope(&[(PG, "wal::failover::failover_before_*")]),
+    },
+    Need {
+        key: "pg-15-and-18",
+        source: Source::Tool(&[], || {
+            let find = |major| postgres::Binaries::find(Some(major)).map(drop);
+            [15, 18]
+                .into_iter()
+                .try_for_each(|major| find(major).or_else(|_| install::postgres(major, &progress).map(drop)))
+        }),
+        prerequisite: "micromamba, or PostgreSQL 15 and 18",
+        tests: Scope(&[(END_TO_END, "manual::blue_green::*")]),
     },
     Need {
         key: "relay",
