@@ -28,6 +28,7 @@ mod payloads;
 mod plans;
 mod plans_matching;
 mod races;
+mod replication;
 mod resets;
 mod retention;
 mod roles;

@@ -1,11 +1,12 @@
 //! Tests that WAL capture reports the cause when it cannot make progress.
 
 use outbox_pg::operator::Operator;
+use outbox_pg::wal::Start;
 use outbox_testkit::proxy::Mode;
 use outbox_testkit::services::postgres::Mode as Shutdown;
 use outbox_testkit::services::postgres::require_major;
 
-use crate::wal::fixture::{Fixture, Running, eventually, insert};
+use crate::wal::fixture::{Fixture, NEVER, Running, TABLE, eventually, insert, logical};
 
 /// Asserts that both the task's health and the stored status report the cause.
 async fn reports(pg: &Fixture, capture: &Running, cause: &str) {
@@ -60,4 +61,43 @@ async fn missing_source_column_is_named_by_the_status_and_accept_commands() {
     reports(&pg, &capture, "has no column").await;
     let error = pg.admin().accept(&Operator::default()).await.unwrap_err().to_string();
     assert!(error.contains("has no column payload"), "{error}");
+}
+
+#[tokio::test]
+async fn status_gives_the_reason_for_a_halt_that_no_relay_has_reported() {
+    let pg = Fixture::initialized().await;
+    let rename = |from, to| format!("ALTER TABLE outboxevent RENAME {from} TO {to};");
+    pg.sql(&insert("good")).await;
+    pg.sql(&[rename("aggregateid", "other"), insert("older"), rename("other", "aggregateid")].concat()).await;
+    pg.sql("CHECKPOINT").await;
+    for _ in 0..2 {
+        let status = pg.admin().status().await.unwrap();
+        assert!(
+            !status.slot_active && status.problem.as_ref().unwrap().contains("no column \"aggregateid\""),
+            "{status:?}"
+        );
+    }
+    let _capture = pg.capture();
+    pg.expect("good").await;
+}
+
+#[tokio::test]
+async fn idle_session_timeout_ends_neither_a_waiting_init_nor_capture() {
+    let mut pg = Fixture::with(logical(), TABLE).await;
+    pg.config = pg.config.with_idle_checkpoint(NEVER);
+    pg.publish().await;
+    pg.sql("CREATE ROLE relay LOGIN SUPERUSER; ALTER ROLE relay SET idle_session_timeout = '1s'").await;
+    pg.database.url = pg.database.url.replacen("postgres@", "relay@", 1);
+    let outlasts_the_timeout = "pg_stat_activity WHERE usename = 'relay' AND backend_type = 'client backend'
+                                   AND state = 'idle' AND state_change < now() - interval '2 s'";
+    let writer = pg.session(&format!("BEGIN; {}", insert("open"))).await;
+    let finish_writer = async {
+        pg.until(outlasts_the_timeout).await;
+        drop(writer);
+    };
+    let (admin, operator) = (pg.admin(), Operator::default());
+    assert_eq!(tokio::join!(admin.init(&Start::Now, &operator, drop), finish_writer).0, Ok(Some(0)));
+    let capture = pg.capture();
+    recovers(&pg, &capture).await;
+    pg.until(outlasts_the_timeout).await;
 }

@@ -1,11 +1,12 @@
 //! Paginated replay and purge of event history.
 
 use outbox_testkit::services::postgres::require_database;
+use outbox_testkit::services::process::wait_until;
 use serde_json::{Value, json};
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
-use crate::cli::running::Running;
+use crate::cli::running::{Running, TIMEOUT};
 
 /// Inserts 5,000 history rows, half of them 40 days old.
 const HISTORY_ROWS: &str = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
@@ -91,4 +92,24 @@ fn replay_tolerates_concurrent_updates_to_history_and_reports_rows_that_are_not_
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let response = Client::new(&address, "Host: localhost\r\n").post("/history/replay", r#"{"all": true}"#);
     assert_eq!((&response["affected"], response["unfit"].as_array().unwrap().len()), (&json!(0), 1), "{response}");
+}
+
+#[test]
+fn publication_that_a_new_partition_would_break_is_reported() {
+    let db = require_database("history_published");
+    let directory = tempfile::tempdir().unwrap();
+    let env = [
+        ("OUTBOX__DATABASE__URL", db.url.as_str()),
+        ("OUTBOX__ROUTE__0__STDOUT", "{}"),
+        ("OUTBOX__HISTORY__KEEP", "1d"),
+    ];
+    let call = |arguments: &[&str]| relay(directory.path(), arguments, &env, "").stdout;
+    call(&["migrate", "up"]);
+    db.psql("CREATE PUBLICATION blue FOR TABLE outbox.history").unwrap();
+    let fix = "ALTER PUBLICATION blue SET (publish_via_partition_root = true)";
+    assert!(call(&["check", "--connect"]).contains(fix));
+    let _running = Running::start(directory.path(), &env);
+    assert!(wait_until(TIMEOUT, || call(&["status"]).contains("replication_at_risk")));
+    db.psql(fix).unwrap();
+    assert!(!call(&["status"]).contains("replication_at_risk") && !call(&["check", "--connect"]).contains(fix));
 }

@@ -30,6 +30,7 @@ mod run;
 mod running;
 mod scheduled;
 mod time_formats;
+mod until_idle;
 mod usage;
 mod wal;
 #[cfg(feature = "webhook")]
