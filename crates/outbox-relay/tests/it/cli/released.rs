@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
-use crate::cli::running::{Running, TIMEOUT};
+use crate::cli::running::{Running, TIMEOUT, released};
 
 #[test]
 fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
@@ -97,4 +97,45 @@ fn released_relay_shares_a_route_with_the_current_version_on_the_new_schema() {
         delivered.extend(numbers);
     }
     assert_eq!(delivered.len(), 2000);
+}
+
+#[test]
+#[ignore = "needs the released binary; run `cargo xtask compat`"]
+fn released_relay_records_its_history_through_the_migration_and_that_history_replays_in_order() {
+    let db = require_database("released_history");
+    let directory = tempfile::tempdir().unwrap();
+    let env = [
+        ("OUTBOX__DATABASE__URL", db.url.as_str()),
+        ("OUTBOX__ROUTE__0__STDOUT", "{}"),
+        ("OUTBOX__HISTORY__KEEP", "1d"),
+    ];
+    let new = |args: &str| {
+        let finished = relay(directory.path(), &args.split(' ').collect::<Vec<_>>(), &env, "");
+        assert_eq!(finished.code, Some(0), "{args}: {finished:?}");
+    };
+    assert!(released(directory.path(), "migrate up", &env).output().unwrap().status.success());
+    let old = Running::start_released(directory.path(), &env);
+    let expect = |numbers: &[u64], kept: &str| {
+        let next = || old.stdout.recv_timeout(TIMEOUT).unwrap().parse::<Value>().unwrap()["payload"].as_u64().unwrap();
+        assert_eq!(numbers.iter().map(|_| next()).collect::<Vec<_>>(), numbers);
+        assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.history").unwrap() == kept));
+    };
+    let enqueue =
+        |number: u8| db.psql(&format!("SELECT outbox.enqueue('order', '1', 'n{number}', '{number}')")).unwrap();
+    enqueue(1);
+    enqueue(2);
+    expect(&[1, 2], "2");
+    let stored = || db.psql("SELECT * FROM outbox.history ORDER BY id").unwrap();
+    let before = stored();
+    new("migrate up");
+    assert_eq!(stored(), before);
+
+    enqueue(3);
+    expect(&[3], "3");
+    new("replay --event-type n1");
+    expect(&[1], "3");
+    new("replay --all");
+    expect(&[1, 2, 3], "3");
+    assert!(released(directory.path(), "replay --event-type n2", &env).output().unwrap().status.success());
+    expect(&[2], "3");
 }

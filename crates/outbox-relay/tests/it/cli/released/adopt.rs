@@ -59,7 +59,7 @@ fn released_cut_over_keeps_forwarding_rows_with_the_same_event_ids() {
     assert!(preview.contains(&hashed) && preview.contains(UUID), "{preview}");
 
     // So does a cut-over that is regenerated as the upgrade guide describes.
-    assert!(new("check --connect").contains("regenerate it"));
+    assert_eq!(new("check --connect").contains("regenerate it"), old("--version").contains("0.1.2"));
     let script = new("adopt legacy --mapping mapping.toml --published processed_at=now --sql=cutover");
     db.psql(&format!("BEGIN; LOCK legacy; DROP SCHEMA cutover_legacy CASCADE; {script}")).unwrap();
     db.psql(&format!("DELETE FROM legacy; {insert}")).unwrap();
