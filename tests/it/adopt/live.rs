@@ -106,7 +106,7 @@ const STATUS: Legacy = Legacy {
              VALUES ('order', $2, 'changed', jsonb_build_object('event', $1::uuid))",
     delete: None,
     publish: "WITH batch AS (
-                SELECT id FROM outbox WHERE status = 'pending' AND available_at <= now()
+                SELECT id FROM outbox WHERE status = 'pending' AND available_at <= clock_timestamp()
                  ORDER BY id LIMIT 50 FOR UPDATE SKIP LOCKED
               ), sent AS (
                 UPDATE outbox AS o SET status = 'sent' FROM batch WHERE o.id = batch.id RETURNING o.*
