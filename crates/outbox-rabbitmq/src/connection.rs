@@ -136,9 +136,8 @@ impl Session {
         self.with_deadline(open, config, until, traffic, Stage::Opening, NO_CHANNEL).await
     }
 
-    /// Marks the connection for replacement after a channel could not be opened. lapin's channel IDs wrap around after
-    /// `channel_max`, and it cannot reuse the ID of a channel that the broker closed, for example because the exchange
-    /// was missing, so further attempts could fail too. Requests in flight may still finish on this connection.
+    /// Marks the connection for replacement after a channel could not be opened, because further attempts could fail
+    /// too. Requests in flight may still finish on this connection.
     fn on_channel_open_error(&self, error: &lapin::Error) {
         let is_owned = self.socket.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         if is_owned && !is_channel_limit(error) {

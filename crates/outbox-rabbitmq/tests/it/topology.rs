@@ -35,10 +35,9 @@ async fn missing_exchange_is_reported_as_misconfigured_until_declared() {
     assert_eq!(broker.take().await, []);
 }
 
-/// Each failed check closes a channel, and lapin cannot reuse the ID of a channel that the broker closed. At one check
-/// every two seconds, the connection's 2047 IDs run out in about an hour.
+/// Each failed check closes a channel. Unless their IDs are reused, the connection's 2047 run out in about an hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_check_recovers_after_channel_ids_are_exhausted() {
+async fn failed_health_checks_do_not_exhaust_the_channel_ids() {
     let url = shared_url();
     let broker = Broker::bare(&url).await;
     let config = RabbitMqConfig::new(format!("{url}?channel_max=10"), &broker.exchange);
@@ -47,7 +46,7 @@ async fn health_check_recovers_after_channel_ids_are_exhausted() {
     for _ in 0..55 {
         misconfigured += usize::from(publisher.check().await.unwrap_err().kind() == ErrorKind::Misconfigured);
     }
-    assert_eq!(misconfigured, 50, "every 11th check needs a new connection");
+    assert_eq!(misconfigured, 55);
     broker.declare_exchange(&[]).await;
     publisher.check().await.unwrap();
 }
