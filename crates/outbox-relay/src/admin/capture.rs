@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::wire::Format;
+use outbox_core::units::format_duration;
 use outbox_pg::check::Severity;
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{
@@ -12,7 +12,6 @@ use outbox_pg::wal::{
 use super::check::Finding;
 use super::error::{AdminError, ErrorCode, Result};
 use super::request::ensure_auditable;
-use crate::settings::{Settings, format_duration};
 
 /// Sets up, inspects and removes capture. Separate from `AdminService` because it also uses a replication connection.
 #[derive(Debug)]
@@ -23,13 +22,9 @@ pub(crate) struct CaptureService {
 }
 
 impl CaptureService {
-    pub(crate) fn new(settings: &Settings) -> Result<Self> {
-        let invalid = |message: String| AdminError::new(ErrorCode::Invalid, message);
-        let database = settings.database.pg.as_ref().ok_or_else(|| invalid("database.url: is missing".to_owned()))?;
-        let mut config = settings.capture.clone().unwrap_or_default();
-        config.url.clone_from(&settings.wal_url);
-        let admin = CaptureAdmin::new(database, &config).map_err(|error| invalid(error.to_string()))?;
-        Ok(Self { admin, is_configured: settings.capture.is_some(), debezium_outputs: debezium_outputs(settings) })
+    /// Without `is_configured`, the service can only report on a capture that others have set up, or remove it.
+    pub(crate) const fn new(admin: CaptureAdmin, is_configured: bool, debezium_outputs: Vec<DebeziumOutput>) -> Self {
+        Self { admin, is_configured, debezium_outputs }
     }
 
     pub(crate) fn setup_sql(&self) -> Result<String> {
@@ -134,21 +129,6 @@ impl CaptureService {
         let missing = || AdminError::new(ErrorCode::Invalid, "capture.slot: is missing; this command needs [capture]");
         self.is_configured.then_some(&self.admin).ok_or_else(missing)
     }
-}
-
-/// Lists the parts of Debezium's output that any destination is configured to reproduce.
-fn debezium_outputs(settings: &Settings) -> Vec<DebeziumOutput> {
-    let converts_keys = |converter: &str| {
-        settings
-            .destinations()
-            .any(|destination| destination.broker.text("key_converter").as_deref() == Some(converter))
-    };
-    let outputs = [
-        (DebeziumOutput::Headers, settings.destinations().any(|destination| destination.format == Format::Debezium)),
-        (DebeziumOutput::JsonKey, converts_keys("json")),
-        (DebeziumOutput::JsonKeyWithSchema, converts_keys("json-with-schema")),
-    ];
-    outputs.into_iter().filter_map(|(output, is_used)| is_used.then_some(output)).collect()
 }
 
 fn require_reason(operator: &Operator) -> Result<()> {

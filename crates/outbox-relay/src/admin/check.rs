@@ -1,5 +1,7 @@
 //! The database checks of `check --connect`.
 
+use std::time::Duration;
+
 use outbox_pg::adopt::check_cutovers;
 use outbox_pg::check::{Facts, Severity, facts, is_same_database, partition_publications};
 use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
@@ -10,7 +12,18 @@ use sqlx::PgConnection;
 use super::database::{Database, connect, query};
 use super::error::{AdminError, Result};
 use crate::failure::with_causes;
-use crate::settings::{Settings, Wakeup};
+
+/// What a relay's configuration requires of the database.
+#[derive(Debug)]
+pub(crate) struct Requirements<'a> {
+    pub(crate) keeps_history: bool,
+    pub(crate) expires_dead_letters: bool,
+    /// The fallback poll interval if the relay waits for the doorbell, or `None` if it only polls.
+    pub(crate) doorbell_fallback: Option<Duration>,
+    pub(crate) relay_login: Option<&'a PgConfig>,
+    /// The login of the HTTP API, if it is served.
+    pub(crate) api_login: Option<&'a PgConfig>,
+}
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Finding {
@@ -34,7 +47,7 @@ impl From<AdminError> for Finding {
     }
 }
 
-pub(super) async fn database(database: &mut Database, settings: &Settings, listens: bool) -> Result<Vec<Finding>> {
+pub(super) async fn database(database: &mut Database, needs: &Requirements<'_>, listens: bool) -> Result<Vec<Finding>> {
     let config = database.config.clone();
     let (connection, name) = database.open().await?;
     let facts = query(name, facts(connection, name)).await?;
@@ -49,15 +62,17 @@ pub(super) async fn database(database: &mut Database, settings: &Settings, liste
             Severity::Error => Finding::new("database", "error", finding.text),
         }
     }));
-    if settings.history.is_some() {
+    if needs.keeps_history {
         findings.extend(query(name, partition_publications(connection, name)).await?.into_iter().map(warning));
     }
     let has_doorbell = facts.table.as_ref().map(|table| table.has_doorbell);
-    findings.extend(doorbell(settings.wakeup, has_doorbell));
-    findings.extend(retention(settings, connection, name).await.unwrap_or_else(|error| vec![error.into()]));
+    findings.extend(doorbell(needs.doorbell_fallback.is_some(), has_doorbell));
+    findings.extend(retention(needs, connection, name).await.unwrap_or_else(|error| vec![error.into()]));
     if let Some(config) = config.filter(|_| listens) {
-        findings.extend(api_login(settings, &config, connection).await);
-        findings.extend(listener(&config, settings.wakeup, has_doorbell == Some(true)).await);
+        findings.extend(api_login(needs, &config, connection).await);
+        if let Some(fallback) = needs.doorbell_fallback {
+            findings.extend(listener(&config, fallback, has_doorbell == Some(true)).await);
+        }
     }
     Ok(findings)
 }
@@ -66,13 +81,13 @@ fn warning(text: impl Into<String>) -> Finding {
     Finding::new("database", "warning", text.into())
 }
 
-fn doorbell(wakeup: Wakeup, has_trigger: Option<bool>) -> Option<Finding> {
-    match (wakeup, has_trigger?) {
-        (Wakeup::Doorbell { .. }, false) => Some(warning(
+fn doorbell(is_used: bool, has_trigger: Option<bool>) -> Option<Finding> {
+    match (is_used, has_trigger?) {
+        (true, false) => Some(warning(
             "relay.wakeup is \"doorbell\", but the doorbell trigger is missing or disabled, so an idle relay polls: \
              run `migrate up --doorbell`, or set relay.wakeup = \"poll\"",
         )),
-        (Wakeup::Poll, true) => Some(warning(
+        (false, true) => Some(warning(
             "relay.wakeup is \"poll\", but producers still run the doorbell trigger: run `migrate up \
              --no-doorbell` if no other relay uses it",
         )),
@@ -82,24 +97,28 @@ fn doorbell(wakeup: Wakeup, has_trigger: Option<bool>) -> Option<Finding> {
 
 /// Checks the privileges needed to expire history and dead letters. A missing one is only a warning, because delivery
 /// works without it.
-async fn retention(settings: &Settings, connection: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Finding>> {
+async fn retention(
+    needs: &Requirements<'_>,
+    connection: &mut PgConnection,
+    schema: &SchemaName,
+) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     let mut report = |task: &str, grants: Vec<String>| {
         findings.extend(grants.iter().map(|grant| warning(format!("this role cannot {task}: {grant}"))));
     };
-    if settings.history.is_some() {
+    if needs.keeps_history {
         report("maintain history partitions", query(schema, missing_rights(connection, schema)).await?);
     }
-    if settings.dead_letters.is_some() {
+    if needs.expires_dead_letters {
         report("delete expired dead letters", query(schema, missing_rights_to_dead_letters(connection, schema)).await?);
     }
     Ok(findings)
 }
 
 /// Checks that the API's separate login reaches the relay's database.
-async fn api_login(settings: &Settings, checked: &PgConfig, connection: &mut PgConnection) -> Option<Finding> {
-    let relay = settings.database.pg.as_ref().filter(|relay| relay.url == checked.url && checked.dbname.is_none())?;
-    let api = settings.admin.pg.as_ref().filter(|api| settings.admin.listen.is_some() && api.url != relay.url)?;
+async fn api_login(needs: &Requirements<'_>, checked: &PgConfig, connection: &mut PgConnection) -> Option<Finding> {
+    let relay = needs.relay_login.filter(|relay| relay.url == checked.url && checked.dbname.is_none())?;
+    let api = needs.api_login.filter(|api| api.url != relay.url)?;
     let is_same = async { query(&api.schema, is_same_database(connection, &mut connect(api).await?)).await };
     let text = match is_same.await {
         Ok(true) => return None,
@@ -110,8 +129,7 @@ async fn api_login(settings: &Settings, checked: &PgConfig, connection: &mut PgC
 }
 
 /// Checks that notifications arrive on the listening connection.
-async fn listener(config: &PgConfig, wakeup: Wakeup, has_trigger: bool) -> Option<Finding> {
-    let Wakeup::Doorbell { fallback } = wakeup else { return None };
+async fn listener(config: &PgConfig, fallback: Duration, has_trigger: bool) -> Option<Finding> {
     let key = if config.listen_url.is_some() { "database.listen_url" } else { "database.url" };
     let mut listening = config.clone();
     if let Some(url) = &config.listen_url {

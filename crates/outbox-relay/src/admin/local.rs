@@ -15,16 +15,6 @@ pub(crate) struct LocalConfig {
 }
 
 impl LocalConfig {
-    #[cfg(feature = "cli")]
-    pub(crate) fn of(settings: &crate::settings::Settings) -> Self {
-        let routes = settings.routes.iter().map(|route| &route.config);
-        Self {
-            routes: routes.map(|route| (route.name.clone(), route.ordering == crate::Ordering::Aggregate)).collect(),
-            keeps_history: settings.history.is_some(),
-            takes_turns: settings.outboxes.is_some(),
-        }
-    }
-
     pub(super) fn is_ordered(&self, routing: &Routing, route: &str) -> bool {
         let reported = reports(routing, route).map(|report| report.is_ordered).max();
         reported.unwrap_or_else(|| self.routes.iter().all(|(name, is_ordered)| name != route || *is_ordered))

@@ -306,14 +306,14 @@ impl AdminService {
         query(schema, migrate::status(connection, schema)).await
     }
 
-    /// Checks that a relay with these settings could run on the database, and optionally that notifications arrive.
+    /// Checks that a relay with these requirements could run on the database, and optionally that notifications arrive.
     #[cfg(feature = "cli")]
     pub(crate) async fn check(
         &mut self,
-        settings: &crate::settings::Settings,
+        needs: &super::check::Requirements<'_>,
         listens: bool,
     ) -> Vec<super::check::Finding> {
-        super::check::database(&mut self.database, settings, listens).await.unwrap_or_else(|error| vec![error.into()])
+        super::check::database(&mut self.database, needs, listens).await.unwrap_or_else(|error| vec![error.into()])
     }
 
     async fn selector(&mut self, filter: Filter) -> Result<Selector> {

@@ -4,11 +4,11 @@ use outbox_core::{Envelope, ErrorKind, NewEvent, Payload, Publisher, Routes};
 use serde::Serialize;
 
 use super::output::{Output, print};
+use crate::admin::AdminService;
 use crate::admin::check::Finding;
-use crate::admin::{AdminService, CaptureService};
 use crate::failure::Failure;
 use crate::settings::table::State;
-use crate::settings::{DestinationSettings, Settings, Shown, joined};
+use crate::settings::{DestinationSettings, Settings, Shown, for_admin, joined};
 
 /// The maximum number of routes that one warning names.
 const MAX_NAMES: usize = 5;
@@ -43,12 +43,12 @@ pub(crate) async fn run(
     if connect {
         report.findings.extend(match settings.outboxes {
             Some(_) => super::outboxes::check(settings).await?,
-            None => admin.check(settings, true).await,
+            None => admin.check(&for_admin::requirements(settings), true).await,
         });
         // Check capture only if the database check passed. Otherwise it would only repeat the connection error.
         let is_reachable = |finding: &Finding| (finding.about, finding.severity) == ("database", "ok");
         if settings.outboxes.is_none() && report.findings.iter().any(is_reachable) {
-            report.findings.extend(CaptureService::new(settings)?.check().await);
+            report.findings.extend(for_admin::capture_service(settings)?.check().await);
         }
         for (destination, publisher) in settings.destinations().zip(&publishers) {
             report.broker(destination, publisher.as_ref()).await;

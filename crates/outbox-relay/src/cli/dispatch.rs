@@ -11,11 +11,11 @@ use super::{
     adopt, all_outboxes, audit, blocked, check, dead_letters, enqueue, events, generate, history, inbox, init, logging,
     migrate, outboxes, retries, routes, scheduled, status, wal,
 };
-use crate::admin::{AdminService, CaptureService, Limits, LocalConfig};
+use crate::admin::{AdminService, Limits};
 use crate::brokers::Transforms;
 use crate::failure::Failure;
 use crate::settings::table::Broker;
-use crate::settings::{self, Inputs, Needs};
+use crate::settings::{self, Inputs, Needs, for_admin};
 
 const NEEDS_OUTBOX: &str = "--outbox NAME is required with `[outboxes]`; `status` lists the names";
 
@@ -61,7 +61,7 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(format!("cannot start the runtime: {error}")))?;
     let output = args.output;
-    let local = Arc::new(LocalConfig::of(&settings));
+    let local = Arc::new(for_admin::local_config(&settings));
     let result = runtime.block_on(async {
         match (&args.outbox, &command) {
             (Some(_), Command::Run { .. } | Command::Console) => {
@@ -104,7 +104,7 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
             Command::Scheduled(command) => scheduled::run(admin, command, output).await,
             Command::Replay(args) => history::replay(admin, args, output).await,
             Command::Purge(args) => history::purge(admin, &settings, args, output).await,
-            Command::Wal(command) => Box::pin(wal::run(CaptureService::new(&settings)?, command, output)).await,
+            Command::Wal(command) => Box::pin(wal::run(for_admin::capture_service(&settings)?, command, output)).await,
             Command::Adopt(args) => Box::pin(adopt::run(&settings, &args, output)).await,
             Command::Enqueue(args) => enqueue::run(admin, &args, output).await,
         }

@@ -15,13 +15,13 @@ use serde_json::json;
 use super::output::{Output, print};
 use crate::admin::check::Finding;
 use crate::admin::response::{Count, Status};
-use crate::admin::{AdminService, Limits, LocalConfig};
+use crate::admin::{AdminService, Limits};
 use crate::escape::{excerpt, one_line};
 use crate::failure::Failure;
 use crate::failure::problem::nearest;
 use crate::outboxes::{Discovery, Listing};
 use crate::problems::{Code, Problem};
-use crate::settings::Settings;
+use crate::settings::{Settings, for_admin};
 
 /// How many outboxes a command works on at once, each on one connection. It is below the smallest connection budget.
 const CONCURRENCY: usize = 4;
@@ -96,7 +96,7 @@ pub(super) async fn for_all<T>(
 ) -> Result<Results<T>, Failure> {
     let sources = settings.outboxes.as_ref().map_or(&[][..], |outboxes| &outboxes.sources);
     let (Listing { outboxes, errors, warnings }, local) =
-        (Discovery::list(sources).await, Arc::new(LocalConfig::of(settings)));
+        (Discovery::list(sources).await, Arc::new(for_admin::local_config(settings)));
     warnings.iter().for_each(|warning| tracing::warn!("{}", one_line(warning)));
     let (total, mut reported, mut items) = (outboxes.len(), Instant::now(), Vec::new());
     let run = async |(outbox, config): (String, Result<PgConfig, String>)| {
@@ -230,7 +230,7 @@ pub(super) async fn check(settings: &Settings) -> Result<Vec<Finding>, Failure> 
     let tested = std::sync::Mutex::new(HashSet::new());
     let call = async |mut admin: AdminService, config: PgConfig| {
         let is_first = tested.lock().is_ok_and(|mut tested| tested.insert(Database::key(&config)));
-        Ok(admin.check(settings, is_first).await)
+        Ok(admin.check(&for_admin::requirements(settings), is_first).await)
     };
     let Results { items, discovery_errors, .. } = for_all(settings, call, |_| Ok(())).await?;
     let mut findings: Vec<_> =

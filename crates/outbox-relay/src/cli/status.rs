@@ -4,13 +4,13 @@ use outbox_core::{BreakerState, Condition, rfc3339_micros};
 use serde::Serialize;
 
 use super::output::{Output, print};
+use crate::admin::AdminService;
 use crate::admin::response::{Count, Owner, Status};
-use crate::admin::{AdminService, CaptureService};
 use crate::escape::one_line;
 use crate::failure::Failure;
 use crate::fan_out::DESCRIPTION_PREFIX;
 use crate::problems::Code;
-use crate::settings::Settings;
+use crate::settings::{Settings, for_admin};
 
 #[derive(Serialize)]
 struct Report {
@@ -27,7 +27,7 @@ struct Report {
 pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), Failure> {
     // Fail after one connection timeout, not two, if the database is unreachable.
     admin.connect().await?;
-    let capture = CaptureService::new(settings)?.status_if_used().await;
+    let capture = for_admin::capture_service(settings)?.status_if_used().await;
     let capture_error = capture.as_ref().err().map(ToString::to_string);
     let (status, routes) = Box::pin(admin.overview_with(Some(capture))).await?;
     let mut fan_outs = Vec::new();

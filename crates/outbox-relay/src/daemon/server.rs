@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use tokio::net::TcpListener;
 
 use super::listener::BoundedListener;
-use crate::admin::LocalConfig;
 use crate::failure::Failure;
 use crate::http::{AdminRouter, Auth, Deadline};
-use crate::settings::Settings;
+use crate::settings::{Settings, for_admin};
 
 /// The admin server's listener. It is bound early, so that startup fails if the port is already in use.
 pub(super) struct Server {
@@ -51,7 +50,7 @@ impl Server {
         router: AdminRouter,
         settings: &Settings,
     ) -> impl Future<Output = std::io::Result<()>> + use<> {
-        let mut router = router.with_public_probes().with_local_config(LocalConfig::of(settings));
+        let mut router = router.with_public_probes().with_local_config(for_admin::local_config(settings));
         if let Some(database) = &settings.admin.pg {
             router = router.with_database(database.clone());
         }

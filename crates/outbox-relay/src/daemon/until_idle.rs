@@ -10,12 +10,12 @@ use super::traces::Tracer;
 use super::{build_relay, publishers, signals};
 use crate::admin::response::Status;
 use crate::admin::routes::RouteList;
-use crate::admin::{AdminService, Limits, LocalConfig};
+use crate::admin::{AdminService, Limits};
 use crate::brokers::Transforms;
 use crate::escape::one_line;
 use crate::failure::Failure;
 use crate::problems::{Code, Problem, Severity};
-use crate::settings::{Settings, format_duration};
+use crate::settings::{Settings, for_admin, format_duration};
 use crate::{PgRelayHealth, Rest};
 
 /// The delay before asking capture for its position again after an outage.
@@ -57,7 +57,8 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
         return Err(not_idle(&interruption.unwrap_or_default()));
     }
 
-    let mut admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, Arc::new(LocalConfig::of(&settings)));
+    let mut admin =
+        AdminService::new(settings.database.pg.clone(), Limits::CLI, Arc::new(for_admin::local_config(&settings)));
     let (status, routes) = admin.overview().await?;
     let mut reasons = left_due(&status, &routes, rest, started.elapsed());
     reasons.extend(capture_error);

@@ -2,6 +2,7 @@
 
 mod capture;
 mod destinations;
+pub(crate) mod for_admin;
 mod key_table;
 pub(crate) mod keys;
 mod layers;
