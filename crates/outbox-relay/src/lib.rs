@@ -104,13 +104,7 @@ mod wakeup;
 #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line uses some of it"))]
 mod admin;
 #[cfg(feature = "cli")]
-mod brokers;
-#[cfg(feature = "cli")]
 pub mod cli;
-#[cfg(feature = "cli")]
-mod credentials;
-#[cfg(feature = "cli")]
-mod daemon;
 #[cfg(feature = "admin")]
 mod escape;
 #[cfg(feature = "admin")]
@@ -118,8 +112,6 @@ mod escape;
 mod failure;
 #[cfg(feature = "admin")]
 pub mod http;
-#[cfg(feature = "cli")]
-mod settings;
 #[cfg(feature = "admin")]
 #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line uses some of it"))]
 mod token;

@@ -9,11 +9,8 @@ use crate::Outcome;
 use crate::cargo::{output, root};
 
 /// Paths that may access environment variables and files: the relay binary and the development tools.
-const MAY_ACCESS_SYSTEM: [&str; 10] = [
-    "crates/outbox-relay/src/brokers/",
+const MAY_ACCESS_SYSTEM: [&str; 7] = [
     "crates/outbox-relay/src/cli/",
-    "crates/outbox-relay/src/daemon/",
-    "crates/outbox-relay/src/settings/",
     "crates/outbox-relay/src/main.rs",
     "crates/outbox-testkit/",
     "crates/outbox-services/",

@@ -11,9 +11,9 @@ use super::outboxes::{Item, Results, for_all};
 use super::output::{Output, print, render_failure};
 use super::routes::{self, RoutesCommand};
 use crate::admin::{Action, AdminService, Change, EventQuery, RouteChange};
+use crate::cli::settings::Settings;
 use crate::escape::one_line;
 use crate::failure::Failure;
-use crate::settings::Settings;
 
 const SUPPORTED: &str = "--all-outboxes applies to `routes pause`, `routes resume`, `dead-letters redrive`, \
                          `events list` and `migrate roles`";

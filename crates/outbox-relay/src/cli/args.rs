@@ -21,8 +21,8 @@ use super::retries::RetriesCommand;
 use super::routes::RoutesCommand;
 use super::scheduled::ScheduledCommand;
 use super::wal::WalCommand;
-use crate::brokers;
-use crate::settings::parse_duration;
+use crate::cli::brokers;
+use crate::cli::settings::parse_duration;
 
 const EXAMPLES: &str = "\
 Examples:

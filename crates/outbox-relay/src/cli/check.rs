@@ -6,9 +6,9 @@ use serde::Serialize;
 use super::output::{Output, print};
 use crate::admin::AdminService;
 use crate::admin::check::Finding;
+use crate::cli::settings::table::State;
+use crate::cli::settings::{DestinationSettings, Settings, Shown, for_admin, joined};
 use crate::failure::Failure;
-use crate::settings::table::State;
-use crate::settings::{DestinationSettings, Settings, Shown, for_admin, joined};
 
 /// The maximum number of routes that one warning names.
 const MAX_NAMES: usize = 5;
@@ -29,10 +29,10 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let mut report = Report { config: show.then(|| settings.shown.clone()), findings: Vec::new() };
     // Publishers validate their own configuration, so they are built even without --connect.
-    let publishers = crate::brokers::connect(settings)?;
+    let publishers = crate::cli::brokers::connect(settings)?;
     report.findings.push(Finding::new("config", "ok", "the configuration is valid".to_owned()));
     report.splits(settings);
-    let warnings = crate::settings::warnings::all(settings);
+    let warnings = crate::cli::settings::warnings::all(settings);
     report.findings.extend(warnings.into_iter().map(|text| Finding::new("config", "warning", text)));
     report.findings.extend(
         settings

@@ -12,10 +12,10 @@ use super::{
     migrate, outboxes, retries, routes, scheduled, status, wal,
 };
 use crate::admin::{AdminService, Limits};
-use crate::brokers::Transforms;
+use crate::cli::brokers::Transforms;
+use crate::cli::settings::table::Broker;
+use crate::cli::settings::{self, Inputs, Needs, for_admin};
 use crate::failure::Failure;
-use crate::settings::table::Broker;
-use crate::settings::{self, Inputs, Needs, for_admin};
 
 const NEEDS_OUTBOX: &str = "--outbox NAME is required with `[outboxes]`; `status` lists the names";
 
@@ -75,10 +75,10 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
         match command {
             command if args.all_outboxes => Box::pin(all_outboxes::run(&settings, command, output)).await,
             Command::Run { until_idle: true, timeout } => {
-                Box::pin(crate::daemon::until_idle::run(settings, transforms, timeout)).await
+                Box::pin(crate::cli::daemon::until_idle::run(settings, transforms, timeout)).await
             }
-            Command::Run { .. } => crate::daemon::run(settings, transforms).await,
-            Command::Console => crate::daemon::console::run(&settings).await,
+            Command::Run { .. } => crate::cli::daemon::run(settings, transforms).await,
+            Command::Console => crate::cli::daemon::console::run(&settings).await,
             Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
                 let wanted = (doorbell || no_doorbell).then_some(doorbell);
                 match is_many {

@@ -17,9 +17,9 @@ use uuid::Uuid;
 use super::output::{Output, print};
 use crate::admin::response::Items;
 use crate::admin::{AdminService, Due};
+use crate::cli::settings::{parse_duration, text_file};
 use crate::escape::excerpt;
 use crate::failure::Failure;
-use crate::settings::{parse_duration, text_file};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

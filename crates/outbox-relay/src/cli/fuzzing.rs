@@ -4,8 +4,8 @@ use std::ffi::OsString;
 
 use super::enqueue;
 use super::output::{Output, render_failure};
+use crate::cli::settings::{self, Inputs, Needs};
 use crate::http::api;
-use crate::settings::{self, Inputs, Needs};
 
 /// Loads a configuration and returns all text that an operator could see: its errors or its effective values.
 ///
@@ -19,11 +19,11 @@ pub fn config(file: &str, variables: &[(&str, &str)]) -> Vec<String> {
     std::fs::write(&path, file).expect("the config file can be written");
     let env = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))).collect();
     let inputs = Inputs { file: Some(path), env, flags: Vec::new() };
-    let mut shown = match settings::load(&inputs, Needs { database: true, route: true }, crate::brokers::ALL) {
+    let mut shown = match settings::load(&inputs, Needs { database: true, route: true }, crate::cli::brokers::ALL) {
         Ok(settings) => vec![format!("{settings:?}")],
         Err(problems) => problems.iter().map(ToString::to_string).collect(),
     };
-    shown.extend(settings::near_miss::variables(&inputs.env, crate::brokers::ALL).iter().map(ToString::to_string));
+    shown.extend(settings::near_miss::variables(&inputs.env, crate::cli::brokers::ALL).iter().map(ToString::to_string));
     shown
 }
 

@@ -5,8 +5,8 @@ use clap::Args;
 use super::change::{RepublishArgs, apply};
 use super::output::Output;
 use crate::admin::{Action, AdminService, Change, Filter};
+use crate::cli::settings::{Settings, format_duration};
 use crate::failure::Failure;
-use crate::settings::{Settings, format_duration};
 
 pub(crate) const REPLAY_EXAMPLES: &str = "\
 Examples:

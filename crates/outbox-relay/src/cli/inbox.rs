@@ -9,8 +9,8 @@ use outbox_pg::inbox::{Inbox, InboxError};
 use serde_json::json;
 
 use super::output::{Output, print};
+use crate::cli::settings::Settings;
 use crate::failure::{Failure, with_causes};
-use crate::settings::Settings;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

@@ -7,8 +7,8 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::settings::table::Broker;
-use crate::settings::{Log, LogFormat};
+use crate::cli::settings::table::Broker;
+use crate::cli::settings::{Log, LogFormat};
 
 /// Crates that follow `log.level`, in addition to each broker's `log_targets`. Drivers log from `warn` only, because
 /// their debug lines may contain addresses and SQL.

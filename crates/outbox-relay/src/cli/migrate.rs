@@ -8,8 +8,8 @@ use serde_json::json;
 use super::output::{Output, print};
 use crate::admin::AdminService;
 use crate::admin::response::Items;
+use crate::cli::settings::Settings;
 use crate::failure::Failure;
-use crate::settings::Settings;
 
 #[derive(Debug, Args)]
 pub(crate) struct SqlArgs {

@@ -7,9 +7,12 @@ mod all_outboxes;
 mod args;
 mod audit;
 mod blocked;
+mod brokers;
 mod builder;
 mod change;
 mod check;
+mod credentials;
+mod daemon;
 mod dead_letters;
 mod dispatch;
 mod enqueue;
@@ -30,13 +33,14 @@ mod output;
 mod retries;
 mod routes;
 mod scheduled;
+mod settings;
 mod status;
 mod wal;
 
 use std::process::ExitCode;
 
+pub use self::brokers::custom::Secret;
 pub use self::builder::Cli;
-pub use crate::brokers::custom::Secret;
 
 /// Runs the command-line interface without additions. This is the binary's `main`; see [`Cli::run`].
 #[must_use]

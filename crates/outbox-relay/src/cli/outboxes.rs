@@ -16,12 +16,12 @@ use super::output::{Output, print};
 use crate::admin::check::Finding;
 use crate::admin::response::{Count, Status};
 use crate::admin::{AdminService, Limits};
+use crate::cli::settings::{Settings, for_admin};
 use crate::escape::{excerpt, one_line};
 use crate::failure::Failure;
 use crate::failure::problem::nearest;
 use crate::outboxes::{Discovery, Listing};
 use crate::problems::{Code, Problem};
-use crate::settings::{Settings, for_admin};
 
 /// How many outboxes a command works on at once, each on one connection. It is below the smallest connection budget.
 const CONCURRENCY: usize = 4;

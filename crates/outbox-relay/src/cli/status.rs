@@ -6,11 +6,11 @@ use serde::Serialize;
 use super::output::{Output, print};
 use crate::admin::AdminService;
 use crate::admin::response::{Count, Owner, Status};
+use crate::cli::settings::{Settings, for_admin};
 use crate::escape::one_line;
 use crate::failure::Failure;
 use crate::fan_out::DESCRIPTION_PREFIX;
 use crate::problems::Code;
-use crate::settings::{Settings, for_admin};
 
 #[derive(Serialize)]
 struct Report {

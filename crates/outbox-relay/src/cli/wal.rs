@@ -10,8 +10,8 @@ use serde_json::json;
 use super::change::os_user;
 use super::output::{Output, print};
 use crate::admin::{CaptureService, length_warnings};
+use crate::cli::settings::parse_duration;
 use crate::failure::Failure;
-use crate::settings::parse_duration;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -5,10 +5,10 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use super::output::{Output, print};
-use crate::brokers::custom;
+use crate::cli::brokers::custom;
+use crate::cli::settings::compiled_in;
+use crate::cli::settings::table::{Broker, State};
 use crate::failure::Failure;
-use crate::settings::compiled_in;
-use crate::settings::table::{Broker, State};
 
 pub(super) fn init(
     brokers: &[Broker],
@@ -54,7 +54,7 @@ fn create(path: &Path, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brokers::ALL;
+    use crate::cli::brokers::ALL;
 
     #[test]
     fn every_broker_has_a_config_template_that_is_available_only_with_its_cargo_feature() {

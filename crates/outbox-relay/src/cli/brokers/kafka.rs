@@ -1,0 +1,266 @@
+//! Configuration keys and publisher setup for Kafka.
+
+use super::{Broker, State};
+use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
+
+const KAFKA: Place = Place::Table("route.kafka");
+
+pub(super) const BROKER: Broker = Broker {
+    name: "kafka",
+    about: "Apache Kafka (feature `kafka`).",
+    keys: KEYS,
+    destination_keys: &["", "brokers", "", "", "topic"],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_kafka"],
+    muted_log_targets: &["krafka"],
+    messaging_system: "kafka",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.kafka]
+brokers = "localhost:9092"
+# The topic must exist. Use "{aggregate_type}" for one topic per aggregate type.
+topic = "events"
+"#;
+
+#[cfg(feature = "kafka")]
+const STATE: State =
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+#[cfg(not(feature = "kafka"))]
+const STATE: State = State::Disabled;
+
+const CONVERTERS: &[&str] = &["string", "json", "json-with-schema"];
+
+const KEYS: &[Key] = &[
+    key(
+        KAFKA,
+        "brokers",
+        Kind::CommaSeparated,
+        Default::Required("localhost:9092"),
+        "Bootstrap servers: 1 to 100 `host:port` pairs. A listener scheme such as `SASL_SSL://` must agree with `tls` and `sasl`.",
+    ),
+    key(KAFKA, "client_id", Kind::Text, Default::Is("outbox"), "Client ID for broker logs and quotas, 1 to 255 bytes."),
+    key(
+        KAFKA,
+        "partitioner",
+        Kind::Choice(&["murmur2", "crc32"]),
+        Default::Is("murmur2"),
+        "Hash of the record key: `murmur2` as in the Java client, or `crc32` as in librdkafka. Changing it moves aggregates to other partitions.",
+    ),
+    key(
+        KAFKA,
+        "topic",
+        Kind::Text,
+        Default::Is("{aggregate_type}"),
+        "Topic template with the placeholders `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`; at most 249 bytes when rendered. Topics must exist. Order is preserved only within a topic.",
+    ),
+    key(
+        KAFKA,
+        "key_converter",
+        Kind::Choice(CONVERTERS),
+        Default::Is("string"),
+        "Kafka Connect converter to reproduce for record keys. Changing it moves aggregates to other partitions.",
+    ),
+    key(
+        KAFKA,
+        "value_converter",
+        Kind::Choice(CONVERTERS),
+        Default::Is("string"),
+        "Kafka Connect converter to reproduce for record values. The JSON converters require the `debezium` format.",
+    ),
+    key(
+        KAFKA,
+        "id_header",
+        Kind::Text,
+        Default::Absent("none"),
+        "Name of a header, such as `outbox-id`, whose value replaces the event ID in the `id` header. Requires the `debezium` format.",
+    ),
+    key(
+        KAFKA,
+        "tombstone_header",
+        Kind::Text,
+        Default::Absent("no tombstones"),
+        "Name of the header that marks tombstones. If its value is `true`, the record has a null value, which deletes its key from a compacted topic.",
+    ),
+    key(
+        KAFKA,
+        "tls",
+        Kind::Switch,
+        Default::Is("false"),
+        "Connect with TLS. The certificate and hostname are always verified.",
+    ),
+    key(
+        KAFKA,
+        "ca_file",
+        Kind::Path,
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `tls`.",
+    ),
+    key(
+        KAFKA,
+        "cert_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file with the client certificate chain. Requires `tls` and `key_file`.",
+    ),
+    key(
+        KAFKA,
+        "key_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file with the unencrypted client private key. Requires `cert_file`.",
+    ),
+    key(
+        KAFKA,
+        "sasl",
+        Kind::Choice(&["none", "plain", "scram-sha-256", "scram-sha-512", "oauthbearer", "aws-msk-iam"]),
+        Default::Is("none"),
+        "SASL mechanism. Can be combined with a client certificate.",
+    ),
+    key(KAFKA, "username", Kind::Text, Default::Absent("none"), "Username for SASL PLAIN and SCRAM."),
+    key(KAFKA, "password", Kind::Secret, Default::Absent("none"), "Password for SASL PLAIN and SCRAM."),
+    key(
+        KAFKA,
+        "token",
+        Kind::Secret,
+        Default::Absent("none"),
+        "Bearer token for `oauthbearer`. Mutually exclusive with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_token_url",
+        Kind::Text,
+        Default::Absent("none"),
+        "HTTPS endpoint that issues `oauthbearer` tokens with the client credentials grant.",
+    ),
+    key(
+        KAFKA,
+        "oauth_client_id",
+        Kind::Text,
+        Default::Absent("none"),
+        "OAuth client ID. Required with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_client_secret",
+        Kind::Secret,
+        Default::Absent("none"),
+        "OAuth client secret. Required with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_scope",
+        Kind::Text,
+        Default::Absent("none"),
+        "Space-separated scopes to request from `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_extensions",
+        Kind::List,
+        Default::Absent("none"),
+        "SASL extensions for `oauthbearer`, each `name=value`.",
+    ),
+    key(
+        KAFKA,
+        "aws_region",
+        Kind::Text,
+        Default::Absent("none"),
+        "AWS region of the cluster. Required for `aws-msk-iam`.",
+    ),
+    key(
+        KAFKA,
+        "compression",
+        Kind::Choice(&["none", "gzip", "snappy", "lz4", "zstd"]),
+        Default::Is("none"),
+        "Compression codec for record batches.",
+    ),
+    key(
+        KAFKA,
+        "confirm_timeout",
+        Kind::Duration,
+        Default::Is("12s"),
+        "Time to wait for acknowledgement by all in-sync replicas: 100ms to 1h, and at least `connect_timeout`. This plus three times `connect_timeout` must be less than `publish_timeout`.",
+    ),
+    key(
+        KAFKA,
+        "connect_timeout",
+        Kind::Duration,
+        Default::Is("5s"),
+        "Timeout for connecting and for metadata requests: 100ms to 1h.",
+    ),
+    key(
+        KAFKA,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("1MiB"),
+        "Maximum uncompressed record size, including key and headers: 2KiB to 256MiB. Larger events are dead-lettered. Keep it within the topic's `max.message.bytes`.",
+    ),
+    key(
+        KAFKA,
+        "ordered_batches",
+        Kind::Switch,
+        Default::Is("true"),
+        "Send several events of an aggregate per round trip. With `false`, lowering a topic's size limit cannot [reorder events](../brokers/kafka.md#ordered-batches).",
+    ),
+    key(
+        KAFKA,
+        "topic_max_bytes",
+        Kind::Size,
+        Default::Absent("read from each topic"),
+        "The smallest `max.message.bytes` of the topics, at least 2KiB. Enables [ordered batches](../brokers/kafka.md#ordered-batches) where the relay may not read that setting. A value that is too high can break order.",
+    ),
+];
+
+#[cfg(feature = "kafka")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_kafka::{ConfigError, KafkaConfig, KafkaPublisher};
+
+    use crate::cli::settings::table::Diagnostics;
+    use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
+    use crate::failure::Failure;
+
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
+        let timeout =
+            table.duration("confirm_timeout").saturating_add(table.duration("connect_timeout").saturating_mul(3));
+        if timeout < destination.route.publish_timeout {
+            return Vec::new();
+        }
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
+        vec![(
+            "confirm_timeout",
+            format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
+        )]
+    }
+
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        Ok(Arc::new(build_publisher(table, destination)?))
+    }
+
+    pub(super) fn examine(table: &Table, destination: &DestinationSettings) -> Diagnostics {
+        let built = build_publisher(table, destination);
+        Box::pin(async move {
+            let Ok(publisher) = built else { return Ok(Vec::new()) }; // configuration loading reports this error
+            let warnings = publisher.unbatched_topics().await;
+            publisher.close().await;
+            warnings
+        })
+    }
+
+    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<KafkaPublisher, Failure> {
+        let mut config: KafkaConfig = table.config()?;
+        config.format = destination.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let credentials = crate::aws::msk(&config);
+        let publisher = KafkaPublisher::connect_with(config, credentials);
+        publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
+    }
+}

@@ -1,0 +1,213 @@
+//! Configuration keys and publisher setup for NATS JetStream.
+
+use super::{Broker, State};
+use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
+
+const NATS: Place = Place::Table("route.nats");
+
+pub(super) const BROKER: Broker = Broker {
+    name: "nats",
+    about: "NATS JetStream (feature `nats`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "", "topic"],
+    url_keys: &["url"],
+    literal_keys: &["expected_stream"],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_nats"],
+    muted_log_targets: &["async_nats"],
+    messaging_system: "nats",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.nats]
+url = "nats://localhost:4222"
+# The subject, such as events.order.placed. Create a JetStream stream for "events.>".
+topic = "events.{event_type:tokens}"
+"#;
+
+#[cfg(feature = "nats")]
+const STATE: State =
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+#[cfg(not(feature = "nats"))]
+const STATE: State = State::Disabled;
+
+const KEYS: &[Key] = &[
+    key(
+        NATS,
+        "url",
+        // The whole value is redacted, not only its password: a user name without a password is a token, and the value
+        // may list several servers.
+        Kind::Secret,
+        Default::Required("nats://localhost:4222"),
+        "Server URL: `nats://user:password@host:4222` or `tls://…`. Separate several servers of one cluster with commas.",
+    ),
+    key(
+        NATS,
+        "topic",
+        Kind::Text,
+        Default::Is("{aggregate_type}.{event_type}"),
+        "Subject template, up to 4000 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in values are escaped as `%2E`; add `:tokens` to any placeholder to keep them, as in `{event_type:tokens}`. A stream must capture the subject.",
+    ),
+    key(
+        NATS,
+        "expected_stream",
+        Kind::Text,
+        Default::Absent("any stream"),
+        "Name of the stream that must store the events. Publishing to any other stream fails.",
+    ),
+    key(
+        NATS,
+        "creds_file",
+        Kind::Path,
+        Default::Absent("none"),
+        "Credentials file with the user JWT and NKey seed. Reloaded on every connect.",
+    ),
+    key(NATS, "user", Kind::Text, Default::Absent("none"), "User name. Requires `password` or `password_file`."),
+    key(NATS, "password", Kind::Secret, Default::Absent("none"), "Password for `user`."),
+    key(
+        NATS,
+        "password_file",
+        Kind::Path,
+        Default::Absent("none"),
+        "File containing the password. Reloaded on every connect.",
+    ),
+    key(NATS, "token", Kind::Secret, Default::Absent("none"), "Authentication token, as an alternative to `user`."),
+    key(
+        NATS,
+        "token_file",
+        Kind::Path,
+        Default::Absent("none"),
+        "File containing the token. Reloaded on every connect.",
+    ),
+    key(NATS, "nkey", Kind::Secret, Default::Absent("none"), "User NKey seed, for NKey authentication without a JWT."),
+    key(
+        NATS,
+        "tls_first",
+        Kind::Switch,
+        Default::Is("false"),
+        "Start TLS before the server's greeting (`handshake_first`). Needs `tls://`.",
+    ),
+    key(
+        NATS,
+        "inbox_prefix",
+        Kind::Text,
+        Default::Is("_INBOX"),
+        "Subject prefix for acknowledgements, up to 40 bytes.",
+    ),
+    key(
+        NATS,
+        "ca_file",
+        Kind::Path,
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `tls://`.",
+    ),
+    key(
+        NATS,
+        "cert_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client certificate chain. Requires `key_file`.",
+    ),
+    key(
+        NATS,
+        "key_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client private key. Requires `cert_file`.",
+    ),
+    key(
+        NATS,
+        "confirm_timeout",
+        Kind::Duration,
+        Default::Is("10s"),
+        "Time to wait for the stream's acknowledgement: 100ms to 1h. Twice this, plus `connect_timeout` and the stream lookup, must be less than `publish_timeout`. A low value causes duplicates when the server is slow.",
+    ),
+    key(
+        NATS,
+        "connect_timeout",
+        Kind::Duration,
+        Default::Is("5s"),
+        "Total connection timeout across all servers: 100ms to 1h.",
+    ),
+    key(
+        NATS,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("1MiB"),
+        "Maximum body size: 1B to 64MiB. Larger events are dead-lettered. Headers and body together must also fit the server's `max_payload`.",
+    ),
+    key(
+        NATS,
+        "max_in_flight",
+        Kind::Number,
+        Default::Is("1000"),
+        "Maximum number of unacknowledged events: 1 to 65536.",
+    ),
+    key(
+        NATS,
+        "ordered_batches",
+        Kind::Switch,
+        Default::Is("true"),
+        "Send several events of an aggregate at once to streams with `allow_batched`. If `false`, each aggregate delivers one event per round trip.",
+    ),
+];
+
+#[cfg(feature = "nats")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_nats::{ConfigError, NatsConfig, NatsPublisher, QUESTION_TIMEOUT};
+
+    use crate::cli::settings::table::Diagnostics;
+    use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
+    use crate::failure::Failure;
+
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
+        let timeout = table.duration("confirm_timeout").saturating_mul(2);
+        let timeout = timeout.saturating_add(table.duration("connect_timeout")).saturating_add(QUESTION_TIMEOUT);
+        if timeout < destination.route.publish_timeout {
+            return Vec::new();
+        }
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
+        vec![(
+            "confirm_timeout",
+            format!(
+                "2 × confirm_timeout + connect_timeout + {QUESTION_TIMEOUT:?} stream lookup ({total}) must be less than publish_timeout ({limit})"
+            ),
+        )]
+    }
+
+    pub(super) fn examine(table: &Table, _: &DestinationSettings) -> Diagnostics {
+        let publisher = table.config().ok().and_then(|config| NatsPublisher::connect(config).ok());
+        Box::pin(async move {
+            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
+            let warning = |name| {
+                format!(
+                    "stream {name:?} has interest retention and no consumer, so it discards events; add a durable consumer"
+                )
+            };
+            let mut warnings: Vec<String> = publisher.discarding_streams().await?.iter().map(warning).collect();
+            warnings.extend(publisher.missing_stream().await?);
+            warnings.extend(publisher.unbatched_streams().await?.iter().map(|name| {
+                format!(
+                    "stream {name:?} gets one event per aggregate and round trip; if aggregates need more, set \
+                     allow_batched on it, which needs NATS 2.14"
+                )
+            }));
+            Ok(warnings)
+        })
+    }
+
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        let mut config: NatsConfig = table.config()?;
+        config.format = destination.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let publisher = NatsPublisher::connect(config);
+        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        Ok(Arc::new(publisher))
+    }
+}

@@ -1,0 +1,172 @@
+//! Configuration keys and publisher setup for RabbitMQ.
+
+use super::{Broker, State};
+use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
+
+const RABBITMQ: Place = Place::Table("route.rabbitmq");
+
+pub(super) const BROKER: Broker = Broker {
+    name: "rabbitmq",
+    about: "RabbitMQ (feature `rabbitmq`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "exchange", "topic"],
+    url_keys: &["url"],
+    literal_keys: &["exchange"],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_rabbitmq"],
+    muted_log_targets: &["lapin"],
+    messaging_system: "rabbitmq",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.rabbitmq]
+url = "amqp://localhost"
+# The exchange must exist and have a bound queue. amq.topic exists on every broker.
+exchange = "amq.topic"
+# The routing key, such as order.placed.
+topic = "{event_type:tokens}"
+# An event without a bound queue holds up its aggregate. The alternatives are "dead_letter" and "drop".
+on_unroutable = "pause"
+"#;
+
+#[cfg(feature = "rabbitmq")]
+const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };
+#[cfg(not(feature = "rabbitmq"))]
+const STATE: State = State::Disabled;
+
+const KEYS: &[Key] = &[
+    key(
+        RABBITMQ,
+        "url",
+        Kind::SecretUrl,
+        Default::Required("amqp://localhost"),
+        "Broker URL: `amqp://user:password@host/vhost` or `amqps://…`. Separate the URLs of several nodes with commas.",
+    ),
+    key(
+        RABBITMQ,
+        "exchange",
+        Kind::Text,
+        Default::Required("orders"),
+        "Name of an existing exchange, up to 255 bytes. `\"\"` is the default exchange, which routes to the queue named by `topic`.",
+    ),
+    key(
+        RABBITMQ,
+        "topic",
+        Kind::Text,
+        Default::Is("{aggregate_type}.{event_type}"),
+        "Routing key template, up to 255 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in values are escaped as `%2E`; add `:tokens` to any placeholder to keep them, as in `{event_type:tokens}`.",
+    ),
+    key(
+        RABBITMQ,
+        "on_unroutable",
+        Kind::Choice(&["pause", "dead_letter", "drop"]),
+        Default::Is("pause"),
+        "How to handle an event that matches no queue. `pause` holds its routing key and aggregate until a queue is bound, `dead_letter` applies `on_dead`, and `drop` discards and counts it.",
+    ),
+    key(
+        RABBITMQ,
+        "properties_from_headers",
+        Kind::List,
+        Default::Absent("none"),
+        "Headers that are also set as AMQP properties: any of `correlation_id`, `reply_to`, `priority`, `expiration` and `app_id`.",
+    ),
+    key(
+        RABBITMQ,
+        "cloudevents_prefix",
+        Kind::Choice(&["cloudEvents:", "cloudEvents_", "ce-"]),
+        Default::Is("cloudEvents:"),
+        "Prefix of CloudEvents attributes in binary mode. The Python SDK's `from_rabbitmq` needs `ce-`.",
+    ),
+    key(
+        RABBITMQ,
+        "ca_file",
+        Kind::Path,
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `amqps://`.",
+    ),
+    key(
+        RABBITMQ,
+        "cert_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client certificate chain. Requires `key_file`.",
+    ),
+    key(
+        RABBITMQ,
+        "key_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client private key (PKCS#8). Requires `cert_file`.",
+    ),
+    key(
+        RABBITMQ,
+        "channels",
+        Kind::Number,
+        Default::Is("16"),
+        "Maximum number of publishing channels, opened on demand: 1 to 64. More channels reduce waiting for earlier confirms but use more broker memory.",
+    ),
+    key(
+        RABBITMQ,
+        "confirm_timeout",
+        Kind::Duration,
+        Default::Is("12s"),
+        "Time to wait for a publisher confirm: 100ms to 1h. This plus three times `connect_timeout` must be less than `publish_timeout`. A low value causes duplicates when the broker is slow.",
+    ),
+    key(
+        RABBITMQ,
+        "connect_timeout",
+        Kind::Duration,
+        Default::Is("5s"),
+        "Timeout for opening a connection, including the handshake, or a channel: 100ms to 1h.",
+    ),
+    key(
+        RABBITMQ,
+        "heartbeat",
+        Kind::Duration,
+        Default::Is("10s"),
+        "AMQP heartbeat interval in whole seconds: 1s to 1h. The connection is closed after two missed heartbeats.",
+    ),
+    key(
+        RABBITMQ,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("16MiB"),
+        "Maximum body size: 1B to 512MiB. Larger events are dead-lettered. Do not exceed the broker's `max_message_size`.",
+    ),
+];
+
+#[cfg(feature = "rabbitmq")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_rabbitmq::{ConfigError, RabbitMqConfig, RabbitMqPublisher};
+
+    use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
+    use crate::failure::Failure;
+
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
+        let connects = table.duration("connect_timeout").saturating_mul(3);
+        let timeout = table.duration("confirm_timeout").saturating_add(connects);
+        if timeout < destination.route.publish_timeout {
+            return Vec::new();
+        }
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
+        vec![(
+            "confirm_timeout",
+            format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
+        )]
+    }
+
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        let mut config: RabbitMqConfig = table.config()?;
+        config.format = destination.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let publisher = RabbitMqPublisher::connect(config);
+        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        Ok(Arc::new(publisher))
+    }
+}

@@ -1,0 +1,165 @@
+//! Configuration keys and publisher setup for Redis Streams.
+
+use super::{Broker, State};
+use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
+
+const REDIS: Place = Place::Table("route.redis");
+
+pub(super) const BROKER: Broker = Broker {
+    name: "redis",
+    about: "Redis Streams, on Redis or Valkey (feature `redis`).",
+    keys: KEYS,
+    destination_keys: &["url", "stream"],
+    url_keys: &["url"],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_redis"],
+    muted_log_targets: &[],
+    messaging_system: "redis",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.redis]
+url = "redis://localhost:6379"
+# The stream's key, such as events:order. Redis creates a missing stream.
+stream = "events:{aggregate_type}"
+# By default, a crash of the server can lose acknowledged events. This needs Redis 7.2 and "appendonly yes".
+# wait_aof = true
+"#;
+
+#[cfg(feature = "redis")]
+const STATE: State =
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+#[cfg(not(feature = "redis"))]
+const STATE: State = State::Disabled;
+
+const KEYS: &[Key] = &[
+    key(
+        REDIS,
+        "url",
+        Kind::Secret,
+        Default::Required("redis://localhost:6379"),
+        "Server URL: `redis://user:password@host:6379/0`, or `rediss://…` for TLS. Percent-encode the user and password. A cluster must have only one shard.",
+    ),
+    key(
+        REDIS,
+        "stream",
+        Kind::Text,
+        Default::Is("{aggregate_type}"),
+        "Template for the stream's key, up to 1,024 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. A missing stream is created. Order holds only within a stream.",
+    ),
+    key(
+        REDIS,
+        "dedup_window",
+        Kind::Duration,
+        Default::Is("2m"),
+        "Minimum time for which a stream drops a repeated event ID: up to 7d. `0s` turns deduplication off.",
+    ),
+    key(
+        REDIS,
+        "max_len",
+        Kind::Number,
+        Default::Absent("no trimming"),
+        "Trim each stream to approximately this many entries, including entries that no consumer has read.",
+    ),
+    key(
+        REDIS,
+        "wait_aof",
+        Kind::Switch,
+        Default::Is("false"),
+        "Acknowledge an event only after the server has synced it to its append-only file. Requires Redis 7.2 and `appendonly yes`.",
+    ),
+    key(
+        REDIS,
+        "wait_replicas",
+        Kind::Number,
+        Default::Is("0"),
+        "Acknowledge an event only after this many replicas have received it.",
+    ),
+    key(
+        REDIS,
+        "allow_eviction",
+        Kind::Switch,
+        Default::Is("false"),
+        "Publish even if the server's `maxmemory-policy` can evict streams, which loses acknowledged events.",
+    ),
+    key(
+        REDIS,
+        "timeout",
+        Kind::Duration,
+        Default::Is("10s"),
+        "Timeout for connecting, and separately for a batch's acknowledgement: 100ms to 1h, and less than half of `publish_timeout`.",
+    ),
+    key(
+        REDIS,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("16MiB"),
+        "Maximum body size: 1B to 256MiB. Larger events are dead-lettered.",
+    ),
+    key(
+        REDIS,
+        "ca_file",
+        Kind::Path,
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `rediss://`.",
+    ),
+    key(
+        REDIS,
+        "cert_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client certificate chain. Requires `key_file`.",
+    ),
+    key(
+        REDIS,
+        "key_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client private key. Requires `cert_file`.",
+    ),
+];
+
+#[cfg(feature = "redis")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_redis::{ConfigError, RedisConfig, RedisPublisher};
+
+    use crate::cli::settings::table::Diagnostics;
+    use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
+    use crate::failure::Failure;
+
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
+        let timeout = table.duration("timeout").saturating_mul(2);
+        if timeout < destination.route.publish_timeout {
+            return Vec::new();
+        }
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
+        vec![(
+            "timeout",
+            format!("2 × timeout ({total}) must be less than publish_timeout ({limit}), to allow for connecting"),
+        )]
+    }
+
+    pub(super) fn examine(table: &Table, _: &DestinationSettings) -> Diagnostics {
+        let publisher = table.config().ok().and_then(|config| RedisPublisher::connect(config).ok());
+        Box::pin(async move {
+            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
+            publisher.warnings().await
+        })
+    }
+
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        let mut config: RedisConfig = table.config()?;
+        config.format = destination.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let publisher = RedisPublisher::connect(config);
+        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        Ok(Arc::new(publisher))
+    }
+}

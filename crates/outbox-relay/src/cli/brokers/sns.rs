@@ -1,0 +1,102 @@
+//! Configuration keys and publisher setup for Amazon SNS.
+
+use super::{Broker, State, aws};
+use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
+
+const SNS: Place = Place::Table("route.sns");
+
+pub(super) const BROKER: Broker = Broker {
+    name: "sns",
+    about: "Amazon SNS (feature `sns`).",
+    keys: KEYS,
+    destination_keys: &["topic_arn"],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_sns", "outbox_aws"],
+    muted_log_targets: &[],
+    messaging_system: "aws.sns",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.sns]
+# Use a FIFO topic to preserve order. Credentials come from the AWS default credential chain.
+topic_arn = "arn:aws:sns:us-east-1:123456789012:events.fifo"
+"#;
+
+#[cfg(feature = "sns")]
+const STATE: State = State::Enabled { check: aws::check, connect: publisher::connect, examine: None };
+#[cfg(not(feature = "sns"))]
+const STATE: State = State::Disabled;
+
+const KEYS: &[Key] = &[
+    key(
+        SNS,
+        "topic_arn",
+        Kind::Text,
+        Default::Required("arn:aws:sns:eu-west-1:123456789012:orders.fifo"),
+        "ARN of an existing topic. Its name may contain the placeholders `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`. A `.fifo` suffix selects per-aggregate ordering and five-minute deduplication.",
+    ),
+    key(
+        SNS,
+        "region",
+        Kind::Text,
+        Default::Absent("the region in `topic_arn`"),
+        "AWS region for request signing. Must match `topic_arn`.",
+    ),
+    key(
+        SNS,
+        "endpoint_url",
+        Kind::Text,
+        Default::Absent("the regional endpoint"),
+        "Endpoint override, `https://` or `http://`, for a FIPS or VPC endpoint or an SNS-compatible server.",
+    ),
+    aws::access_key_id(SNS),
+    aws::secret_access_key(SNS),
+    aws::session_token(SNS),
+    aws::ca_file(SNS),
+    key(
+        SNS,
+        "request_timeout",
+        Kind::Duration,
+        Default::Is("10s"),
+        "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`. A low value causes duplicates when SNS is slow.",
+    ),
+    aws::connect_timeout(SNS),
+    aws::max_in_flight(SNS),
+    key(
+        SNS,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("256KiB"),
+        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are dead-lettered. Keep it within the topic's `MaximumMessageSize`.",
+    ),
+    key(
+        SNS,
+        "tenant_header",
+        Kind::Text,
+        Default::Absent("no fair queuing"),
+        "Name of the header whose value is sent as `MessageGroupId`, which enables fair queuing between tenants in subscribed SQS queues. Standard topics only.",
+    ),
+];
+
+#[cfg(feature = "sns")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_sns::{ConfigError, SnsConfig};
+
+    use crate::cli::settings::{DestinationSettings, Problem, Table};
+    use crate::failure::Failure;
+
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        let mut config: SnsConfig = table.config()?;
+        config.format = destination.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let publisher = crate::aws::sns_publisher(config);
+        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        Ok(Arc::new(publisher))
+    }
+}

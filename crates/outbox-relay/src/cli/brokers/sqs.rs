@@ -1,0 +1,102 @@
+//! Configuration keys and publisher setup for Amazon SQS.
+
+use super::{Broker, State, aws};
+use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
+
+const SQS: Place = Place::Table("route.sqs");
+
+pub(super) const BROKER: Broker = Broker {
+    name: "sqs",
+    about: "Amazon SQS (feature `sqs`).",
+    keys: KEYS,
+    destination_keys: &["", "", "queue_url", "", ""],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_sqs", "outbox_aws"],
+    muted_log_targets: &[],
+    messaging_system: "aws_sqs",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.sqs]
+# Use a FIFO queue to preserve order. Credentials come from the AWS default credential chain.
+queue_url = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"
+"#;
+
+#[cfg(feature = "sqs")]
+const STATE: State = State::Enabled { check: aws::check, connect: publisher::connect, examine: None };
+#[cfg(not(feature = "sqs"))]
+const STATE: State = State::Disabled;
+
+const KEYS: &[Key] = &[
+    key(
+        SQS,
+        "queue_url",
+        Kind::Text,
+        Default::Required("https://sqs.eu-west-1.amazonaws.com/123456789012/orders.fifo"),
+        "URL of an existing queue, at most 2,048 bytes. A `.fifo` suffix selects per-aggregate ordering and five-minute deduplication.",
+    ),
+    key(
+        SQS,
+        "region",
+        Kind::Text,
+        Default::Absent("the region in `queue_url`"),
+        "AWS region for request signing. Required if `queue_url` contains no region.",
+    ),
+    key(
+        SQS,
+        "endpoint_url",
+        Kind::Text,
+        Default::Absent("derived from `queue_url`"),
+        "Endpoint override, `https://` or `http://`, for a VPC endpoint or an SQS-compatible server.",
+    ),
+    aws::access_key_id(SQS),
+    aws::secret_access_key(SQS),
+    aws::session_token(SQS),
+    aws::ca_file(SQS),
+    key(
+        SQS,
+        "request_timeout",
+        Kind::Duration,
+        Default::Is("10s"),
+        "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`. A low value causes duplicates when SQS is slow.",
+    ),
+    aws::connect_timeout(SQS),
+    aws::max_in_flight(SQS),
+    key(
+        SQS,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("1MiB"),
+        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are dead-lettered. Keep it within the queue's `MaximumMessageSize`.",
+    ),
+    key(
+        SQS,
+        "tenant_header",
+        Kind::Text,
+        Default::Absent("no fair queuing"),
+        "Name of the header whose value is sent as `MessageGroupId`, which enables fair queuing between tenants. Standard queues only.",
+    ),
+];
+
+#[cfg(feature = "sqs")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_sqs::{ConfigError, SqsConfig};
+
+    use crate::cli::settings::{DestinationSettings, Problem, Table};
+    use crate::failure::Failure;
+
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        let mut config: SqsConfig = table.config()?;
+        config.format = destination.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let publisher = crate::aws::sqs_publisher(config);
+        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        Ok(Arc::new(publisher))
+    }
+}

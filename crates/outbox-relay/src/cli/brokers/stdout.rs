@@ -1,0 +1,65 @@
+//! Publisher setup for JSON lines on stdout.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use outbox_core::Publisher;
+
+use super::{Broker, State};
+use crate::StdoutPublisher;
+use crate::cli::settings::{DestinationSettings, Table};
+use crate::failure::Failure;
+
+pub(super) const BROKER: Broker = Broker {
+    name: "stdout",
+    about: "JSON lines on stdout. Has no keys; enable it with `[route.stdout]` or `OUTBOX__ROUTE__0__STDOUT={}`. At most one route can use it.",
+    keys: &[],
+    destination_keys: &["", "", "", "", ""],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: true,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &[],
+    muted_log_targets: &[],
+    messaging_system: "stdout",
+    state: State::Enabled { check, connect, examine: None },
+};
+
+const TEMPLATE: &str = "# Prints each event as a line of JSON.
+[route.stdout]
+";
+
+fn check(_table: &Table, _destination: &DestinationSettings) -> Vec<(&'static str, String)> {
+    Vec::new()
+}
+
+fn connect(table: &Table, _destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+    let path = table.path();
+    if stdout_was_closed() {
+        let problem = "stdout is closed, so every event would be lost; redirect it to a file or a pipe";
+        return Err(Failure::Failed(format!("{path}: {problem}")));
+    }
+    let closed = |error| Failure::Failed(format!("{path}: stdout can't be used: {error}"));
+    let publisher = StdoutPublisher::new().map_err(closed)?;
+    Ok(Arc::new(match reopen_for_reading() {
+        Some(file) => publisher.with_written(file),
+        None => publisher,
+    }))
+}
+
+/// Reopens stdout for reading if it is a regular file, which Linux allows although the descriptor is write-only. A pipe
+/// must not be reopened: the extra reader would hide that its consumer has exited.
+fn reopen_for_reading() -> Option<File> {
+    let path = "/proc/self/fd/1";
+    std::fs::metadata(path).is_ok_and(|found| found.is_file()).then(|| File::open(path).ok()).flatten()
+}
+
+/// Whether the process was started with stdout closed. The Rust runtime then substitutes `/dev/null` opened read-write,
+/// so writes succeed and are lost. A deliberate `>/dev/null` is opened write-only. Always false outside Linux.
+fn stdout_was_closed() -> bool {
+    let is_dev_null = std::fs::read_link("/proc/self/fd/1").is_ok_and(|path| path.as_os_str() == "/dev/null");
+    let flags = std::fs::read_to_string("/proc/self/fdinfo/1").unwrap_or_default();
+    // The last octal digit is the access mode: 0 is read-only, 1 is write-only and 2 is read-write.
+    let is_read_write = flags.lines().any(|line| line.starts_with("flags:") && line.ends_with('2'));
+    is_dev_null && is_read_write
+}

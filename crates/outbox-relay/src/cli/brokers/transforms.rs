@@ -1,0 +1,45 @@
+//! The transforms that a custom binary applies to its routes.
+
+use std::fmt;
+use std::sync::Arc;
+
+use outbox_core::Publisher;
+
+use crate::Transform;
+use crate::cli::settings::{Problem, Settings};
+use crate::failure::Failure;
+
+type Wrap = Box<dyn FnOnce(Arc<dyn Publisher>) -> Transform + Send>;
+
+/// Route names and their transforms, in the order in which events pass through them.
+#[derive(Default)]
+pub(crate) struct Transforms(Vec<(String, Wrap)>);
+
+impl Transforms {
+    pub(crate) fn add(&mut self, route: String, wrap: Wrap) {
+        self.0.push((route, wrap));
+    }
+
+    pub(crate) fn first_route(&self) -> Option<&str> {
+        self.0.first().map(|(route, _)| route.as_str())
+    }
+
+    /// Fails if a transform's route is missing. Renaming a route would otherwise publish its events unchanged.
+    pub(crate) fn check(&self, settings: &Settings) -> Result<(), Failure> {
+        let is_missing = |name: &&String| settings.routes.iter().all(|route| route.config.name != **name);
+        let Some(name) = self.0.iter().map(|(name, _)| name).find(is_missing) else { return Ok(()) };
+        let problem = Problem::new("route", format!("this binary transforms route `{name}`, which is not configured"));
+        Err(Failure::Config(vec![problem.remedy(format!("set `name = {name:?}` on a route"))]))
+    }
+
+    pub(crate) fn apply(&mut self, route: &str, publisher: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
+        let own: Vec<_> = self.0.extract_if(.., |(name, _)| name == route).collect();
+        own.into_iter().rfold(publisher, |inner, (_, wrap)| Arc::new(wrap(inner)))
+    }
+}
+
+impl fmt::Debug for Transforms {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.iter().map(|(route, _)| route)).finish()
+    }
+}

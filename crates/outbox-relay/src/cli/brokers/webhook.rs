@@ -1,0 +1,229 @@
+//! Configuration keys and publisher setup for webhooks.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use uuid::Uuid;
+
+use super::{Broker, State};
+use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
+
+const WEBHOOK: Place = Place::Table("route.webhook");
+
+pub(super) const BROKER: Broker = Broker {
+    name: "webhook",
+    about: "Signed HTTP POST (feature `webhook`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "", ""],
+    url_keys: &["url", "proxy_url"],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.replace("{secret}", &signing_secret()),
+    log_targets: &["outbox_webhook"],
+    muted_log_targets: &[],
+    messaging_system: "webhook",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.webhook]
+# Hosts other than loopback require https.
+url = "http://localhost:8080/events"
+# A newly generated signing secret. Share it with the receiver and keep it out of version control.
+secret = "{secret}"
+"#;
+
+/// Two version 4 UUIDs provide 244 bits from the operating system's secure random source.
+fn signing_secret() -> String {
+    format!("whsec_{}", BASE64_STANDARD.encode([Uuid::new_v4().into_bytes(), Uuid::new_v4().into_bytes()].concat()))
+}
+
+#[cfg(feature = "webhook")]
+const STATE: State =
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+#[cfg(not(feature = "webhook"))]
+const STATE: State = State::Disabled;
+
+const KEYS: &[Key] = &[
+    key(
+        WEBHOOK,
+        "url",
+        Kind::Secret,
+        Default::Required("https://example.com/hooks"),
+        "Endpoint URL. The path may contain `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`. Always redacted, because the path may contain a secret.",
+    ),
+    key(
+        WEBHOOK,
+        "secret",
+        Kind::Secret,
+        Default::Absent("none; required unless `signing = \"none\"`"),
+        "Space-separated Standard Webhooks signing secrets (`whsec_…`). Requests carry one signature per secret.",
+    ),
+    key(
+        WEBHOOK,
+        "signing",
+        Kind::Choice(&["standard", "none"]),
+        Default::Is("standard"),
+        "Request signing scheme. `standard` follows the Standard Webhooks specification.",
+    ),
+    key(
+        WEBHOOK,
+        "authorization",
+        Kind::Secret,
+        Default::Absent("none"),
+        "Value of the `Authorization` header sent with every request.",
+    ),
+    key(
+        WEBHOOK,
+        "oauth_token_url",
+        Kind::Text,
+        Default::Absent("none"),
+        "Endpoint that issues bearer tokens with the OAuth client credentials grant. Mutually exclusive with `authorization`. The proxy, address and TLS settings also apply to it.",
+    ),
+    key(
+        WEBHOOK,
+        "oauth_client_id",
+        Kind::Text,
+        Default::Absent("none"),
+        "OAuth client ID. Required with `oauth_token_url`.",
+    ),
+    key(
+        WEBHOOK,
+        "oauth_client_secret",
+        Kind::Secret,
+        Default::Absent("none"),
+        "OAuth client secret. Required with `oauth_token_url`.",
+    ),
+    key(
+        WEBHOOK,
+        "oauth_scope",
+        Kind::Text,
+        Default::Absent("none"),
+        "Space-separated scopes to request from `oauth_token_url`.",
+    ),
+    key(
+        WEBHOOK,
+        "proxy_url",
+        Kind::Secret,
+        Default::Absent("none"),
+        "HTTP proxy that tunnels every connection with `CONNECT`, such as `http://user:password@proxy:3128`. Cannot be combined with `private_addresses = \"refuse\"`.",
+    ),
+    key(
+        WEBHOOK,
+        "headers",
+        Kind::SecretTable,
+        Default::Absent("none"),
+        "Headers added to every request, such as `{ x-api-key = \"…\" }`. In a variable or file, a JSON object.",
+    ),
+    key(
+        WEBHOOK,
+        "request_timeout",
+        Kind::Duration,
+        Default::Is("15s"),
+        "Request timeout: 100ms to 1h. This plus `connect_timeout` and the queue wait must be less than `publish_timeout`. A low value causes duplicates when the endpoint is slow.",
+    ),
+    key(
+        WEBHOOK,
+        "connect_timeout",
+        Kind::Duration,
+        Default::Is("5s"),
+        "Total timeout for DNS resolution, connecting, the proxy tunnel and the TLS handshake: 100ms to 1h.",
+    ),
+    key(
+        WEBHOOK,
+        "max_in_flight",
+        Kind::Number,
+        Default::Is("32"),
+        "Maximum number of concurrent requests, each on its own connection: 1 to 1024.",
+    ),
+    key(
+        WEBHOOK,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("1MiB"),
+        "Maximum body size: 1B to 512MiB. Larger events are dead-lettered.",
+    ),
+    key(
+        WEBHOOK,
+        "private_addresses",
+        Kind::Choice(&["allow", "refuse"]),
+        Default::Is("allow"),
+        "Whether to allow connections to non-public IP addresses.",
+    ),
+    key(
+        WEBHOOK,
+        "plain_http",
+        Kind::Choice(&["loopback", "anywhere"]),
+        Default::Is("loopback"),
+        "Hosts for which unencrypted `http://` is allowed.",
+    ),
+    key(
+        WEBHOOK,
+        "ca_file",
+        Kind::Path,
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `https://`.",
+    ),
+    key(
+        WEBHOOK,
+        "cert_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client certificate chain. Requires `key_file`.",
+    ),
+    key(
+        WEBHOOK,
+        "key_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client private key. Requires `cert_file`.",
+    ),
+];
+
+#[cfg(feature = "webhook")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_webhook::{ConfigError, TURN_PATIENCE, WebhookConfig, WebhookPublisher};
+
+    use crate::cli::settings::table::Diagnostics;
+    use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
+    use crate::failure::Failure;
+
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
+    pub(super) fn check(table: &Table, destination: &DestinationSettings) -> Vec<(&'static str, String)> {
+        let connects = table.duration("connect_timeout");
+        let timeout = table.duration("request_timeout").saturating_add(connects).saturating_add(TURN_PATIENCE);
+        if timeout < destination.route.publish_timeout {
+            return Vec::new();
+        }
+        let (total, limit) = (format_duration(timeout), format_duration(destination.route.publish_timeout));
+        vec![(
+            "request_timeout",
+            format!(
+                "request_timeout + connect_timeout + {TURN_PATIENCE:?} queue wait ({total}) must be less than publish_timeout ({limit})"
+            ),
+        )]
+    }
+
+    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        Ok(Arc::new(build_publisher(table, destination)?))
+    }
+
+    pub(super) fn examine(table: &Table, destination: &DestinationSettings) -> Diagnostics {
+        let built = build_publisher(table, destination);
+        Box::pin(async move {
+            match built {
+                Ok(publisher) => publisher.examine().await.map(|()| Vec::new()),
+                Err(_) => Ok(Vec::new()), // configuration loading reports this error
+            }
+        })
+    }
+
+    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<WebhookPublisher, Failure> {
+        let mut config: WebhookConfig = table.config()?;
+        config.format = destination.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let publisher = WebhookPublisher::connect(config);
+        publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
+    }
+}

@@ -1,0 +1,152 @@
+//! The `run` command: wires the store, publishers, engine and HTTP server, and supervises them.
+
+pub(crate) mod console;
+mod listener;
+mod outboxes;
+mod server;
+mod signals;
+mod traces;
+pub(crate) mod until_idle;
+
+use std::sync::Arc;
+
+use outbox_core::Publisher;
+use tokio_util::sync::CancellationToken;
+
+use self::server::Server;
+use self::traces::Tracer;
+use crate::cli::brokers::{self, Transforms};
+use crate::cli::settings::{Problem, Settings, Wakeup};
+use crate::failure::{Failure, with_causes};
+use crate::http::AdminRouter;
+use crate::outboxes::PgOutboxes;
+use crate::{ConfigError, Errors, PgRelay, RunError};
+
+/// Runs until a signal. The database and brokers may be unavailable at startup.
+pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<(), Failure> {
+    let shutdown = signals::shutdown_token()?;
+    let server = match settings.admin.listen {
+        Some(address) => Some(Server::bind(address, ", or \"off\" for no probes").await?),
+        None => None,
+    };
+    let traces = Tracer::start(settings.traces.as_ref())?;
+    let relay = AnyRelay::build(&settings, publishers(&settings, &traces, transforms)?)?;
+    let (name, version) = (&settings.name, env!("CARGO_PKG_VERSION"));
+    let listen = server.as_ref().map_or_else(|| "off".to_owned(), |server| server.address.to_string());
+    let console = server.as_ref().map(Server::console_url);
+    let names: Vec<&str> = settings.routes.iter().map(|route| route.config.name.as_str()).collect();
+    tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, console, "starting the relay");
+    for warning in crate::cli::settings::warnings::all(&settings) {
+        tracing::warn!("{warning}");
+    }
+
+    let server = server.map(|server| {
+        let router = match &relay {
+            AnyRelay::One(relay) => AdminRouter::new(relay, server.auth(&settings)),
+            AnyRelay::Many(relay) => outboxes::router(relay, server.auth(&settings), &settings),
+        };
+        server.serve(router, &settings)
+    });
+    let mut running = tokio::spawn(relay.run(shutdown.clone()));
+    let server = async {
+        match server {
+            Some(server) => tokio::spawn(server).await,
+            None => std::future::pending().await,
+        }
+    };
+    let ended = tokio::select! {
+        ended = &mut running => ended,
+        probes = server => {
+            let why = match probes {
+                Ok(Ok(())) => "it ended".to_owned(),
+                Ok(Err(error)) => with_causes(&error),
+                Err(panicked) => with_causes(&panicked),
+            };
+            tracing::error!(error = why, "admin server failed; shutting down");
+            shutdown.cancel();
+            if let Ok(Err(error)) = running.await {
+                tracing::error!(error = %error, "route failed during shutdown");
+            }
+            return Err(Failure::Failed(format!("admin server failed: {why}")));
+        }
+    };
+    traces.finish().await;
+    match ended {
+        Ok(Ok(())) => {
+            tracing::info!("the relay has stopped");
+            Ok(())
+        }
+        Ok(Err(error)) => Err(Failure::failed(&error)),
+        Err(panicked) => Err(Failure::Failed(format!("the relay panicked: {panicked}"))),
+    }
+}
+
+enum AnyRelay {
+    One(Box<PgRelay>),
+    Many(Box<PgOutboxes>),
+}
+
+impl AnyRelay {
+    fn build(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<Self, Failure> {
+        let Some(many) = &settings.outboxes else { return Ok(Self::One(Box::new(build_relay(settings, publishers)?))) };
+        let mut relay = outboxes::builder(settings, many);
+        for (route, publisher) in settings.routes.iter().zip(publishers) {
+            relay = relay.route(route.config.clone(), publisher);
+        }
+        Ok(Self::Many(Box::new(relay.build().map_err(invalid)?)))
+    }
+
+    async fn run(self, shutdown: CancellationToken) -> Result<(), RunError> {
+        match self {
+            Self::One(relay) => relay.run(shutdown.cancelled()).await,
+            Self::Many(relay) => {
+                relay.run(shutdown.cancelled()).await;
+                Ok(())
+            }
+        }
+    }
+}
+
+fn publishers(
+    settings: &Settings,
+    traces: &Tracer,
+    mut transforms: Transforms,
+) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
+    let publishers = brokers::connect_routes(settings, |publisher, destination| traces.wrap(publisher, destination))?;
+    Ok(settings
+        .routes
+        .iter()
+        .zip(publishers)
+        .map(|(route, publisher)| transforms.apply(&route.config.name, publisher))
+        .collect())
+}
+
+fn invalid(errors: Errors<ConfigError>) -> Failure {
+    Failure::Config(errors.into_iter().map(|error| Problem::new(error.field.into_owned(), error.problem)).collect())
+}
+
+/// Maps the settings onto the library's builder.
+fn build_relay(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<PgRelay, Failure> {
+    let missing = || Failure::Config(vec![Problem::new("database.url", "is missing")]);
+    let mut relay = PgRelay::builder(settings.database.pg.clone().ok_or_else(missing)?)
+        .with_name(&settings.name)
+        .with_crash_detection(settings.crash_detection)
+        .with_database_metrics(settings.admin.listen.is_some());
+    relay = match settings.wakeup {
+        Wakeup::Doorbell { fallback } => relay.with_doorbell(fallback),
+        Wakeup::Poll => relay.without_doorbell(),
+    };
+    if let Some(history) = settings.history {
+        relay = relay.with_history(history.keep, history.partition);
+    }
+    if let Some(keep) = settings.dead_letters {
+        relay = relay.with_dead_letter_retention(keep);
+    }
+    if let Some(capture) = &settings.capture {
+        relay = relay.with_capture(capture.clone());
+    }
+    for (route, publisher) in settings.routes.iter().zip(publishers) {
+        relay = relay.route(route.config.clone(), publisher).with_destination(&route.config.name, route.destination());
+    }
+    relay.build().map_err(invalid)
+}

@@ -1,0 +1,44 @@
+//! Maps the settings onto the relay for many outboxes.
+
+use outbox_pg::PgConfig;
+use outbox_pg::outboxes::Database;
+
+use crate::cli::settings::{Outboxes, Settings, Wakeup};
+use crate::http::{AdminRouter, Auth};
+use crate::outboxes::{PgOutboxes, PgOutboxesBuilder};
+
+/// Returns a builder with everything but the routes.
+pub(super) fn builder(settings: &Settings, outboxes: &Outboxes) -> PgOutboxesBuilder {
+    let mut builder = outboxes
+        .sources
+        .iter()
+        .cloned()
+        .fold(PgOutboxes::builder(), PgOutboxesBuilder::discover)
+        .with_name(&settings.name)
+        .with_max_connections(outboxes.max_connections)
+        .with_discovery_interval(outboxes.discovery_interval)
+        .with_sleep_after(outboxes.sleep_after)
+        .with_poll_interval(outboxes.poll_interval);
+    if settings.wakeup == Wakeup::Poll {
+        builder = builder.without_doorbell();
+    }
+    if let Some(history) = settings.history {
+        builder = builder.with_history(history.keep, history.partition);
+    }
+    match settings.dead_letters {
+        Some(keep) => builder.with_dead_letter_retention(keep),
+        None => builder,
+    }
+}
+
+/// Returns a router that uses `admin.database_url` for the outboxes that are reached through `database.url`.
+pub(super) fn router(relay: &PgOutboxes, auth: Auth, settings: &Settings) -> AdminRouter {
+    let router = AdminRouter::for_outboxes(relay, auth);
+    let Some((database, admin)) = settings.database.pg.clone().zip(settings.admin.pg.clone()) else { return router };
+    router.with_outbox_login(move |mut config: PgConfig| {
+        if Database::key(&config)[0] == Database::key(&database)[0] {
+            (config.url, config.url_source) = (admin.url.clone(), admin.url_source.clone());
+        }
+        config
+    })
+}

@@ -1,0 +1,41 @@
+//! Wraps publishers to export spans. Does nothing without the `traces` feature.
+
+#![cfg_attr(not(feature = "traces"), allow(unused_variables, clippy::unused_async, reason = "nothing to export"))]
+
+use std::sync::Arc;
+
+use outbox_core::Publisher;
+
+use crate::cli::settings::{DestinationSettings, traces};
+use crate::failure::Failure;
+
+pub(super) struct Tracer {
+    #[cfg(feature = "traces")]
+    traces: Option<crate::traces::Traces>,
+}
+
+impl Tracer {
+    pub(super) fn start(config: Option<&traces::Config>) -> Result<Self, Failure> {
+        #[cfg(feature = "traces")]
+        let started = config.map(crate::traces::Traces::start).transpose().map_err(traces::problems);
+        Ok(Self {
+            #[cfg(feature = "traces")]
+            traces: started.map_err(Failure::Config)?,
+        })
+    }
+
+    pub(super) fn wrap(&self, publisher: Arc<dyn Publisher>, destination: &DestinationSettings) -> Arc<dyn Publisher> {
+        #[cfg(feature = "traces")]
+        if let Some(traces) = &self.traces {
+            return traces.watch(publisher, &destination.route.name, destination.broker.entry().messaging_system);
+        }
+        publisher
+    }
+
+    pub(super) async fn finish(self) {
+        #[cfg(feature = "traces")]
+        if let Some(traces) = self.traces {
+            traces.finish().await;
+        }
+    }
+}

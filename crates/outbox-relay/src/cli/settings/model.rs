@@ -1,0 +1,386 @@
+//! Builds the typed settings and validates across keys.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use outbox_core::{Filter, InvalidRoutes, Pattern, Routes, SecretSource};
+use outbox_pg::wal::CaptureConfig;
+use outbox_pg::{Partition, PasswordSource, PgConfig, SchemaName};
+
+use super::capture::parse_tables;
+use super::key_table::KEYS;
+use super::keys::{self, Field, Key, Place, Value};
+use super::lookup::Lookup;
+use super::path::Path;
+use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
+use super::{destinations, outboxes, traces};
+use crate::cli::credentials;
+use crate::failure::problem::Problem;
+use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
+use crate::token::Token;
+use crate::{OnDead, Ordering, RouteConfig};
+
+/// Builds the settings from the values that it dereferences to.
+pub(super) struct Reader<'a>(pub(super) Lookup<'a>);
+
+impl<'a> std::ops::Deref for Reader<'a> {
+    type Target = Lookup<'a>;
+
+    fn deref(&self) -> &Lookup<'a> {
+        &self.0
+    }
+}
+
+impl Reader<'_> {
+    /// Builds the settings and adds every error to `problems`. Invalid values fall back to their defaults, so that
+    /// validation can continue.
+    pub(super) fn build(&self, needs: Needs, problems: &mut Vec<Problem>) -> Option<Settings> {
+        let routes = self.routes(needs.route, problems);
+        let all = self.all_routes(&routes, problems);
+        let pg = self.database(needs.database && !outboxes::has_own_urls(self), all.as_ref(), problems);
+        let outboxes = pg.as_ref().and_then(|pg| outboxes::read(self, pg, problems));
+        let has_url = self.text(&Path::new(None, "database.url")).is_some();
+        let database = pg.map(|pg| Database { schema: pg.schema.clone(), pg: has_url.then_some(pg) });
+        let admin = self.admin(database.as_ref(), problems);
+        let traces = self.traces(problems);
+        let wal_url = self.wal_url(problems);
+        let capture = self.capture(wal_url.clone(), problems);
+        Some(Settings {
+            database: database?,
+            outboxes,
+            name: self.text(&relay("name"))?,
+            wakeup: match self.text(&relay("wakeup"))?.as_str() {
+                "poll" => Wakeup::Poll,
+                _ => Wakeup::Doorbell {
+                    fallback: match self.value(&relay("poll_interval")) {
+                        Some(Value::Duration(fallback)) => fallback,
+                        _ => DOORBELL_FALLBACK,
+                    },
+                },
+            },
+            crash_detection: matches!(self.value(&relay("crash_detection")), Some(Value::Switch(true))),
+            history: self.history(problems),
+            dead_letters: self.retention("dead_letters.keep", problems),
+            capture,
+            wal_url,
+            admin: admin?,
+            log: Log {
+                format: match self.text(&Path::new(None, "log.format"))?.as_str() {
+                    "json" => LogFormat::Json,
+                    _ => LogFormat::Text,
+                },
+                level: self.text(&Path::new(None, "log.level"))?.parse().ok()?,
+            },
+            traces,
+            trace_warnings: Vec::new(),
+            routes,
+            shown: show::all(self.values, self.layers),
+        })
+    }
+
+    fn admin(&self, database: Option<&Database>, problems: &mut Vec<Problem>) -> Option<Admin> {
+        let path = |name: &str| Path::new(None, format!("admin.{name}"));
+        let [token, read_token] = ["token", "read_token"].map(path).map(|path| match Token::new(self.text(&path)?) {
+            Ok(token) => Some(token.with_source(self.source(&path))),
+            Err(problem) => {
+                problems.push(self.problem(&path, problem).remedy("generate one with `openssl rand -hex 32`"));
+                None
+            }
+        });
+        if token.is_some() && self.text(&path("token")) == self.text(&path("read_token")) {
+            problems.push(self.problem(&path("read_token"), "must differ from admin.token"));
+        }
+        let mut pg = database.and_then(|database| database.pg.clone());
+        if let Some(url) = self.text(&path("database_url")) {
+            let mut own = pg.unwrap_or_else(|| PgConfig::new("postgres://localhost"));
+            (own.url, own.url_source) = (url, self.source(&path("database_url")));
+            if let Err(error) = own.connect_options() {
+                problems.push(self.problem(&path("database_url"), error.problem));
+            }
+            pg = Some(own);
+        }
+        let Value::Address(listen) = self.value(&path("listen"))? else { return None };
+        Some(Admin { listen, token, read_token, pg })
+    }
+
+    fn history(&self, problems: &mut Vec<Problem>) -> Option<History> {
+        let path = |name: &str| Path::new(None, format!("history.{name}"));
+        let partition = match self.text(&path("partition"))?.as_str() {
+            "month" => Partition::Month,
+            _ => Partition::Day,
+        };
+        Some(History { keep: self.retention("history.keep", problems)?, partition })
+    }
+
+    fn retention(&self, key: &str, problems: &mut Vec<Problem>) -> Option<Duration> {
+        let path = Path::new(None, key.to_owned());
+        let Value::OptionalDuration(Some(keep)) = self.value(&path)? else { return None };
+        if !RETENTION_PERIODS.contains(&keep) {
+            let problem = format!("must be 1h to 36500d, or `off`, got {}", format_duration(keep));
+            problems.push(self.problem(&path, problem));
+        }
+        Some(keep)
+    }
+
+    fn wal_url(&self, problems: &mut Vec<Problem>) -> Option<SecretSource> {
+        let path = Path::new(None, "wal.url");
+        let url = self.text(&path)?;
+        problems.extend(PgConfig::new(&url).connect_options().err().map(|error| self.problem(&path, error.problem)));
+        Some(self.source(&path).unwrap_or_else(|| SecretSource::new(move || url.clone())))
+    }
+
+    fn capture(&self, url: Option<SecretSource>, problems: &mut Vec<Problem>) -> Option<CaptureConfig> {
+        let path = |name: &str| Path::new(None, format!("capture.{name}"));
+        if !self.is_set(&path("slot")) && self.values.keys().any(|path| path.key.starts_with("capture.")) {
+            problems.push(self.missing(&path("slot"), "app_outbox"));
+        }
+        let mut config = CaptureConfig::new(self.text(&path("slot"))?);
+        (config.url, config.message_prefix) = (url, self.text(&path("message_prefix")));
+        config.public_messages = self.value(&path("public_messages")) == Some(Value::Switch(true));
+        if let Some(Value::Number(events)) = self.value(&path("batch_size")) {
+            config.batch_size = events.try_into().unwrap_or(usize::MAX);
+        }
+        if let Some(Value::Size(bytes)) = self.value(&path("max_batch_bytes")) {
+            config.max_batch_bytes = bytes;
+        }
+        if let Some(Value::Duration(interval)) = self.value(&path("idle_checkpoint")) {
+            config.idle_checkpoint = interval;
+        }
+        if let Some(json) = self.text(&path("table")) {
+            config.tables =
+                parse_tables(&json).map_err(|error| problems.push(self.problem(&path("table"), error))).ok()?;
+        }
+        problems.extend(config.validate().err().map(|error| self.problem(&path(&error.field), error.problem)));
+        // Capture uses `relay.lease`, which is validated with the routes. Capture also derives PostgreSQL timeouts
+        // from it, so clamp it to a value that those settings accept.
+        if let Some(Value::Duration(lease)) = self.value(&relay("lease")) {
+            config.lease = lease.min(Duration::from_hours(24));
+        }
+        Some(config)
+    }
+
+    fn traces(&self, problems: &mut Vec<Problem>) -> Option<traces::Config> {
+        let path = |name: &str| Path::new(None, format!("traces.{name}"));
+        let (endpoint, login) = (self.text(&path("endpoint")), self.text(&path("authorization")));
+        let Some(endpoint) = endpoint else {
+            if login.is_some() && !self.is_set(&path("endpoint")) {
+                let problem = self.problem(&path("authorization"), "requires an endpoint");
+                problems.push(problem.remedy("set `traces.endpoint`, or leave it out"));
+            }
+            return None;
+        };
+        let config = traces::config(endpoint, login, self.source(&path("authorization")), self.text(&relay("name"))?);
+        config.map_err(|own| problems.extend(own.into_iter().map(|problem| self.with_origin(problem)))).ok()
+    }
+
+    /// Reads `[database]`. Without a URL, the result has a placeholder.
+    fn database(&self, needed: bool, routes: Option<&Routes>, problems: &mut Vec<Problem>) -> Option<PgConfig> {
+        let path = |name: &str| Path::new(None, format!("database.{name}"));
+        let url = self.text(&path("url"));
+        if needed && url.is_none() && !self.is_set(&path("url")) {
+            problems.push(self.missing(&path("url"), "postgres://relay@localhost/app"));
+        }
+        let schema = SchemaName::new(self.text(&path("schema"))?);
+        if let Err(error) = &schema {
+            problems.push(self.problem(&path("schema"), error.to_string()));
+        }
+        let connections = match self.value(&path("max_connections")) {
+            Some(Value::Number(number)) => Some(u32::try_from(number).unwrap_or(u32::MAX)),
+            _ => None,
+        };
+        // Validate the connection limit with a placeholder URL, so that it is checked even if the real URL is missing
+        // or invalid.
+        let mut counted = PgConfig::new("postgres://localhost");
+        counted.max_connections = connections;
+        let counts = counted.connect_options().err();
+        let counts = counts.or_else(|| routes.and_then(|routes| counted.check_routes(routes).err()));
+        let mut pg = PgConfig::new(url.as_deref().unwrap_or("postgres://localhost"));
+        pg.listen_url = self.text(&path("listen_url"));
+        (pg.url_source, pg.listen_url_source) = (self.source(&path("url")), self.source(&path("listen_url")));
+        let listening = pg.listen_url.as_ref().and_then(|_| pg.listen_options().err());
+        for error in counts.into_iter().chain(pg.connect_options().err()).chain(listening) {
+            problems.push(self.problem(&path(&error.field), error.problem));
+        }
+        pg.password_source = self.password_source(problems);
+        let schema = schema.ok()?;
+        pg.max_connections = connections;
+        pg = pg.with_schema(schema);
+        if let Some(file) = self.text(&path("ca_file")) {
+            pg = pg.with_ca_file(file);
+        }
+        Some(pg)
+    }
+
+    fn password_source(&self, problems: &mut Vec<Problem>) -> Option<PasswordSource> {
+        let (command, iam) = (Path::new(None, "database.password_command"), Path::new(None, "database.rds_iam_region"));
+        match (self.value(&command), self.text(&iam)) {
+            (Some(Value::List(words)), None) => Some(credentials::password_command(words)),
+            (None, Some(region)) => {
+                credentials::rds_iam(&region).map_err(|problem| problems.push(self.problem(&iam, problem))).ok()
+            }
+            (Some(_), Some(_)) => {
+                problems.push(self.problem(&iam, "contradicts `database.password_command`").remedy("keep one of them"));
+                None
+            }
+            _ => None,
+        }
+    }
+
+    fn routes(&self, needed: bool, problems: &mut Vec<Problem>) -> Vec<RouteSettings> {
+        if self.layers.routes.is_empty() {
+            // Validate `[relay]` even without routes.
+            self.config(None, problems);
+            if needed {
+                let problem = self.missing(&Path::new(None, "route"), "a `[[route]]` with a table `[route.stdout]`");
+                // Suggest `console` first: a user who only wants the console must not add a route, which would publish
+                // and delete events.
+                let remedy = problem.remedy.clone().unwrap_or_default();
+                problems.push(
+                    problem.remedy(format!(
+                        "{remedy}; to inspect an outbox without publishing, run `outbox-relay console`"
+                    )),
+                );
+            }
+        }
+        let (mut routes, mut names) = (Vec::<RouteSettings>::new(), BTreeMap::new());
+        for index in self.layers.routes.iter().copied().take(outbox_core::MAX_ROUTES + 1) {
+            let config = self.config(Some(index), problems);
+            let earlier = *names.entry(config.name.clone()).or_insert(index);
+            if earlier != index {
+                let problem = format!("`{}` is the name of an earlier route", config.name);
+                let problem = self.problem(&Path::of_route(index, "name"), problem);
+                problems.push(problem.remedy(format!("use a different name from route[{earlier}]")));
+            }
+            if let Some(destinations) = destinations::read(self, index, &config, problems) {
+                routes.push(RouteSettings { index, config, destinations });
+            }
+        }
+        destinations::check_line_streams(&routes, problems);
+        routes
+    }
+
+    /// Validates the route filters as a set. Returns `None` if any route is invalid.
+    fn all_routes(&self, routes: &[RouteSettings], problems: &mut Vec<Problem>) -> Option<Routes> {
+        // Skip the check if a filter or route is invalid, because it would report misleading follow-up errors.
+        let unread = |path: &Path| path.key.starts_with("route.match.") && !self.values.contains_key(path);
+        if self.layers.routes.is_empty()
+            || routes.len() < self.layers.routes.len().min(outbox_core::MAX_ROUTES + 1)
+            || self.layers.values.keys().any(unread)
+        {
+            return None;
+        }
+        let filters = routes.iter().map(|route| (&route.config.name, route.config.filter.clone()));
+        let errors = match Routes::new(filters) {
+            Ok(routes) => return Some(routes),
+            Err(errors) => errors,
+        };
+        for error in errors {
+            let index = error.route().and_then(|at| routes.get(at)).map(|route| route.index);
+            let path = |key: &str| index.map_or_else(|| Path::new(None, "route"), |index| Path::of_route(index, key));
+            let (path, remedy) = match &error {
+                InvalidRoutes::Name { .. } => continue, // already reported
+                InvalidRoutes::Unreachable { .. } => (
+                    self.first_match_key(index).unwrap_or_else(|| path("match")),
+                    "narrow the earlier routes, or put it first".to_owned(),
+                ),
+                InvalidRoutes::Patterns { .. } => {
+                    (self.first_match_key(index).unwrap_or_else(|| path("match")), "use `*`".to_owned())
+                }
+                _ => (path("match"), "combine several event types in one route".to_owned()),
+            };
+            problems.push(self.problem(&path, error.to_string()).remedy(remedy));
+        }
+        None
+    }
+
+    /// The first `match` key that is set for the route.
+    fn first_match_key(&self, index: Option<usize>) -> Option<Path> {
+        let own = |path: &&Path| path.route == index && path.key.starts_with("route.match.");
+        self.values.keys().find(own).cloned()
+    }
+
+    /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
+    fn config(&self, index: Option<usize>, problems: &mut Vec<Problem>) -> RouteConfig {
+        let name = self.text(&Path::new(index, "route.name")).unwrap_or_default();
+        let mut config = RouteConfig::new(name);
+        config.filter = self.filter(index);
+        if self.route_text(index, "ordering").as_deref() == Some("none") {
+            config.ordering = Ordering::None;
+        }
+        if self.route_text(index, "on_dead").as_deref() == Some("block") {
+            config.on_dead = OnDead::Block;
+        }
+        let mut invalid = Vec::new();
+        for key in KEYS {
+            let (keys::Default::Of(field) | keys::Default::Depends(field, _)) = key.default else { continue };
+            let paths = route_paths(key, index);
+            let Some((path, (value, _))) = paths.iter().rev().find_map(|path| self.values.get_key_value(path)) else {
+                continue;
+            };
+            if let Err(problem) = set_field(&mut config, field, value) {
+                invalid.push(self.problem(path, problem));
+            }
+        }
+        for error in config.validate().err().into_iter().flatten() {
+            let is_own = |key: &&Key| key.name == error.field && key.place != Place::Table("database");
+            let paths = KEYS.iter().find(is_own).map(|key| route_paths(key, index)).unwrap_or_default();
+            let set = paths.iter().rev().find(|path| self.values.contains_key(*path)).or(paths.first());
+            let path = set.cloned().unwrap_or_else(|| relay(&error.field));
+            let path = if error.field == "name" { Path::new(index, "route.name") } else { path };
+            invalid.push(self.problem(&path, error.problem));
+        }
+        for problem in invalid {
+            // Report a `[relay]` problem once, not per route.
+            if !problems.contains(&problem) {
+                problems.push(problem);
+            }
+        }
+        config
+    }
+
+    fn filter(&self, index: Option<usize>) -> Filter {
+        let patterns = |name: &str| -> Vec<Pattern> {
+            match self.values.get(&Path::new(index, format!("route.match.{name}"))) {
+                Some((Value::Patterns(patterns), _)) => patterns.clone(),
+                _ => Vec::new(),
+            }
+        };
+        let mut filter = Filter::default();
+        filter.aggregate_type = patterns("aggregate_type");
+        filter.event_type = patterns("event_type");
+        filter
+    }
+
+    /// The text value of a key in the `[[route]]`, falling back to `[relay]`.
+    fn route_text(&self, index: Option<usize>, name: &str) -> Option<String> {
+        let set = |path: Path| self.values.contains_key(&path).then(|| self.text(&path)).flatten();
+        set(Path::new(index, format!("route.{name}"))).or_else(|| set(relay(name)))
+    }
+}
+
+fn relay(name: &str) -> Path {
+    Path::new(None, format!("relay.{name}"))
+}
+
+/// The key's paths for this route, in increasing precedence.
+fn route_paths(key: &Key, route: Option<usize>) -> Vec<Path> {
+    let path = |key: String| Path::new(route.filter(|_| key.starts_with("route.")), key);
+    key.paths().into_iter().map(path).collect()
+}
+
+fn set_field(config: &mut RouteConfig, field: Field, value: &Value) -> Result<(), String> {
+    match (field, value) {
+        (Field::Attempts(field), Value::Number(number)) => {
+            *field(config) =
+                u32::try_from(*number).map_err(|_| format!("must be at most {}, got {number}", u32::MAX))?;
+        }
+        (Field::Count(field), Value::Number(number)) => {
+            *field(config) = usize::try_from(*number).map_err(|_| format!("must be smaller, got {number}"))?;
+        }
+        (Field::Size(field), Value::Size(bytes)) => *field(config) = *bytes,
+        (Field::Duration(field), Value::Duration(duration)) => *field(config) = *duration,
+        // Unreachable while the key table pairs each field with the matching kind, which a test checks.
+        _ => return Err("has a value of the wrong kind".to_owned()),
+    }
+    Ok(())
+}

@@ -1,0 +1,77 @@
+//! Hints for variables that resemble a setting but lack the `OUTBOX__` prefix, such as `OUTBOX_ADMIN_TOKEN`.
+//!
+//! They are not errors: an application or Kubernetes may set `OUTBOX_` variables for other purposes.
+
+use std::ffi::OsString;
+
+use super::layers::{ENV_PREFIX, known_keys};
+use super::path::Path;
+use super::registry::{Registry, compiled_in};
+use super::table::Broker;
+use crate::failure::problem::{MAX_PROBLEMS, Problem};
+
+/// Returns a hint for each variable that resembles a setting, unless the correct variable is set too. Values are never
+/// read.
+pub(crate) fn variables(env: &[(OsString, OsString)], brokers: &'static [Broker]) -> Vec<Problem> {
+    let registry = Registry::new(brokers, &compiled_in(brokers));
+    let mut keys = known_keys(&registry);
+    keys.extend(registry.compiled_in.iter().map(|broker| format!("route.{broker}")));
+    let names: Vec<&str> = env.iter().filter_map(|(name, _)| name.to_str()).collect();
+    let hint = |name: &str| {
+        let intended = intended(name, &keys).filter(|intended| !names.contains(&intended.as_str()))?;
+        Some(Problem::new(name.escape_debug().to_string(), "is ignored").remedy(format!("did you mean `{intended}`?")))
+    };
+    names.iter().copied().filter_map(hint).take(MAX_PROBLEMS).collect()
+}
+
+/// The variable that differs from `name` only in case, underscores and at most one typo.
+fn intended(name: &str, keys: &[String]) -> Option<String> {
+    let letters = |name: &str| name.replace('_', "").to_ascii_uppercase();
+    let given = letters(name);
+    if name.starts_with(ENV_PREFIX) || !given.starts_with("OUTBOX") {
+        return None;
+    }
+    let index_after = |list: &str| {
+        let (_, rest) = given.split_once(list)?;
+        rest.split(|c: char| !c.is_ascii_digit()).next()?.parse::<usize>().ok()
+    };
+    let (route, destination) = (index_after("OUTBOXROUTE"), index_after("DESTINATION"));
+    let candidate = |key: &String| {
+        let variable = Path { route, destination, key: key.clone() }.variable();
+        let known = letters(&variable);
+        (known.len().abs_diff(given.len()) <= 1).then(|| (strsim::damerau_levenshtein(&given, &known), variable))
+    };
+    keys.iter().filter_map(candidate).min().filter(|(distance, _)| *distance <= 1).map(|(_, variable)| variable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hints(names: &[&str]) -> Vec<String> {
+        let env: Vec<_> = names.iter().map(|name| (OsString::from(*name), OsString::from("s3cret"))).collect();
+        variables(&env, crate::cli::brokers::ALL).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn misspelled_environment_variable_gets_a_hint_with_the_correct_name() {
+        for (name, intended) in [
+            ("OUTBOX_ADMIN_TOKEN", "OUTBOX__ADMIN__TOKEN"),
+            ("OUTBOX_ADMIN__TOKEN_FILE", "OUTBOX__ADMIN__TOKEN_FILE"),
+            ("outbox__admin__token", "OUTBOX__ADMIN__TOKEN"),
+            ("OUTBOX_DATABASE_URI", "OUTBOX__DATABASE__URL"),
+            ("OUTBOX_ROUTE_12_NAME", "OUTBOX__ROUTE__12__NAME"),
+            ("OUTBOX_ROUTE_1_DESTINATION_2_NAME", "OUTBOX__ROUTE__1__DESTINATION__2__NAME"),
+            ("OUTBOX_ROUTE_STDOUT", "OUTBOX__ROUTE__0__STDOUT"),
+        ] {
+            assert_eq!(hints(&[name]), [format!("{name}: is ignored; did you mean `{intended}`?")]);
+        }
+    }
+
+    #[test]
+    fn no_hint_is_given_for_unrelated_variables_or_if_the_correct_one_is_also_set() {
+        let unrelated = ["PATH", "OUTBOX", "OUTBOX_TEST_PG_URL", "OUTBOX_RELAY_PORT", "OUTBOX_RELAY_SERVICE_HOST"];
+        assert_eq!(hints(&unrelated), [""; 0]);
+        assert_eq!(hints(&["OUTBOX_ADMIN_TOKEN", "OUTBOX__ADMIN__TOKEN"]), [""; 0]);
+    }
+}

@@ -1,0 +1,132 @@
+//! Generates the configuration reference from the key table. A test compares the result with the committed page.
+
+use std::fmt::Write as _;
+
+use super::keys::{Default, Key, Kind, Place};
+use super::path::Path;
+use super::registry;
+use crate::cli::brokers;
+
+const HEAD: &str = include_str!("reference_head.md");
+
+const TABLES: &[(&str, &str)] = &[
+    ("database", "PostgreSQL connection settings."),
+    (
+        "outboxes",
+        "Serves [many outboxes](../guides/outboxes.md) from one process. Set at least one of the first three keys.",
+    ),
+    ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
+    (
+        "history",
+        "Retention of published events in the `history` table. See [history](../operations/redrive.md#history).",
+    ),
+    ("dead_letters", "Retention of permanently failed events. See [redrive](../operations/redrive.md#dead-letters)."),
+    ("wal", "The replication connection for change data capture."),
+    ("capture", "Change data capture: copies table inserts and logical messages from the WAL into the outbox."),
+    ("capture.table", include_str!("reference_capture_table.md").trim_ascii_end()),
+    ("admin", "HTTP listener for health probes, metrics and the [API](api.md)."),
+    ("log", "Logs are written to stderr. Payloads and credentials are never logged."),
+    (
+        "traces",
+        "Span export to an [OpenTelemetry collector](../operations/monitoring.md#traces) (feature `traces`) over OTLP/HTTP. Disabled unless `endpoint` is set.",
+    ),
+    (
+        "route",
+        "Define 1 to 32 routes, each with exactly one of the broker tables below, or with `[[route.destination]]` tables. An event is published only to the first route that matches it.",
+    ),
+    (
+        "route.match",
+        "Event filter with 1 to 100 patterns per list and up to 255 literal bytes per pattern, for example `match = { aggregate_type = [\"order\"], event_type = [\"order.*\"] }`. A route without a filter matches all remaining events. Unmatched events stay in the outbox and are reported by `/readyz` and in the log.",
+    ),
+    (
+        "route.destination",
+        "[Fan-out](../concepts/routing.md#fan-out): 1 to 16 destinations that each receive all of the route's events. They replace the route's own broker table. Each has a `name` (required, unique in the route, 1 to 63 bytes without control characters) and exactly one of the broker tables below, written as `[route.destination.kafka]`. It may override the route's `format` and `cloudevents_source`.",
+    ),
+];
+
+/// All tables with their descriptions, broker tables last.
+fn tables() -> Vec<(String, &'static str)> {
+    let own = TABLES.iter().map(|(table, about)| ((*table).to_owned(), *about));
+    own.chain(brokers::ALL.iter().map(|broker| (format!("route.{}", broker.name), broker.about))).collect()
+}
+
+/// Renders the page as Markdown.
+fn page() -> String {
+    let mut page = HEAD.to_owned();
+    for (table, about) in tables() {
+        let title = if matches!(&*table, "route" | "route.destination" | "capture.table") {
+            format!("[[{table}]]")
+        } else {
+            format!("[{table}]")
+        };
+        let _ = write!(page, "\n## `{title}`\n\n{about}\n"); // writing to a String can't fail
+        let own = |key: &Key| match key.place {
+            Place::Table(place) => place == table,
+            Place::RelayOrRoute => table == "relay",
+        };
+        // A secret's row already lists its `_file` form, even if an adapter declares that as a separate key.
+        let is_secret =
+            |name: &str| registry::keys(brokers::ALL).any(|key| own(key) && key.is_secret() && key.name == name);
+        let is_file_form = |key: &Key| key.name.strip_suffix("_file").is_some_and(is_secret);
+        let mut keys = registry::keys(brokers::ALL).filter(|key| own(key) && !is_file_form(key)).peekable();
+        if keys.peek().is_some() {
+            page.push_str("\n| Key | Type | Default | Description |\n|---|---|---|---|\n");
+        }
+        for key in keys {
+            let star = if key.place == Place::RelayOrRoute { " *" } else { "" };
+            let file = if key.is_secret() { format!(", `{}_file`", key.name) } else { String::new() };
+            let _ = writeln!(page, "| `{}`{file}{star} | {} | {} | {} |", key.name, kind(key), default(key), key.doc);
+        }
+    }
+    page
+}
+
+fn kind(key: &Key) -> String {
+    match key.kind {
+        Kind::Text | Kind::Any => "text".to_owned(),
+        Kind::SecretUrl => "URL, secret".to_owned(),
+        Kind::Secret => "text, secret".to_owned(),
+        Kind::Switch => "`true` or `false`".to_owned(),
+        Kind::Path => "path".to_owned(),
+        Kind::Number => "number".to_owned(),
+        Kind::Choice(words) => words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", "),
+        Kind::Address => "address or `off`".to_owned(),
+        Kind::Duration => "duration".to_owned(),
+        Kind::OptionalDuration => "duration or `off`".to_owned(),
+        Kind::Size => "size".to_owned(),
+        Kind::SecretTable => "table of strings, hidden".to_owned(),
+        Kind::Tables => "list of tables".to_owned(),
+        Kind::List => "list of strings".to_owned(),
+        Kind::CommaSeparated => "comma-separated text, or list of strings".to_owned(),
+        Kind::Command => "list of strings, hidden".to_owned(),
+        Kind::Patterns => "list of patterns".to_owned(),
+    }
+}
+
+fn default(key: &Key) -> String {
+    match key.default {
+        Default::Required(_) => "required".to_owned(),
+        Default::Absent(meaning) | Default::Depends(_, meaning) => meaning.to_owned(),
+        Default::Is(_) | Default::Of(_) => key.default_text().map(|text| format!("`{text}`")).unwrap_or_default(),
+    }
+}
+
+#[test]
+fn configuration_reference_is_up_to_date() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
+    let page = page();
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(path, &page).unwrap();
+    }
+    let written = std::fs::read_to_string(path).unwrap_or_default();
+    assert!(written == page, "docs/reference/configuration.md is out of date: run this test once with UPDATE_DOCS=1");
+}
+
+#[test]
+fn every_key_has_a_section_in_the_reference() {
+    for path in registry::keys(brokers::ALL).flat_map(Key::paths) {
+        let table = path.rsplit_once('.').unwrap().0;
+        assert!(tables().iter().any(|(known, _)| *known == table), "{path}");
+        assert!(Path::parse(&path).variable().starts_with("OUTBOX__"));
+    }
+}
