@@ -81,8 +81,6 @@
 mod aws;
 mod config;
 mod engine;
-mod fan_out;
-mod handler;
 pub mod metrics;
 mod observer;
 mod options;
@@ -92,11 +90,10 @@ pub mod outboxes;
 mod pg_relay;
 #[cfg(feature = "postgres")]
 pub mod problems;
-mod stdout;
+mod publishers;
 mod telemetry;
 #[cfg(feature = "traces")]
 pub mod traces;
-mod transform;
 pub mod url;
 mod wakeup;
 
@@ -118,15 +115,12 @@ mod token;
 
 pub use config::{OnDead, Ordering, RouteConfig};
 pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};
-pub use fan_out::FanOut;
-pub use handler::{HandlerError, HandlerPublisher};
 pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
 #[cfg(feature = "postgres")]
 pub use pg_relay::{PgRelay, builder::PgRelayBuilder, health::PgRelayHealth};
-pub use stdout::StdoutPublisher;
+pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
-pub use transform::Transform;
 pub use wakeup::PollWakeup;
 
 #[cfg(feature = "kafka")]

@@ -9,8 +9,8 @@ use crate::admin::response::{Count, Owner, Status};
 use crate::cli::settings::{Settings, for_admin};
 use crate::escape::one_line;
 use crate::failure::Failure;
-use crate::fan_out::DESCRIPTION_PREFIX;
 use crate::problems::Code;
+use crate::publishers::fan_out::DESCRIPTION_PREFIX;
 
 #[derive(Serialize)]
 struct Report {

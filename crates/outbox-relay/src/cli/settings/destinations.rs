@@ -13,7 +13,7 @@ use super::table::{State, Table};
 use super::{DestinationSettings, RouteSettings};
 use crate::failure::Failure;
 use crate::failure::problem::{Origin, Problem, joined, list};
-use crate::fan_out::check_name;
+use crate::publishers::fan_out::check_name;
 use crate::{FanOut, RouteConfig};
 
 /// Sets the default `topic` of destinations with the Debezium format to that of Debezium's outbox event router, where

@@ -10,7 +10,7 @@ use outbox_core::{
     Capabilities, DestinationStats, Envelope, Headers, Outcome, Payload, PublishError, PublishReport, Publisher,
 };
 
-use crate::handler::{HandlerError, classify};
+use super::handler::{HandlerError, classify};
 
 type Change = dyn Fn(&Envelope, &mut Payload, &mut Headers) -> Result<(), HandlerError> + Send + Sync;
 
