@@ -103,15 +103,7 @@ mod admin;
 #[cfg(feature = "cli")]
 pub mod cli;
 #[cfg(feature = "admin")]
-mod escape;
-#[cfg(feature = "admin")]
-#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line uses some of it"))]
-mod failure;
-#[cfg(feature = "admin")]
 pub mod http;
-#[cfg(feature = "admin")]
-#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line uses some of it"))]
-mod token;
 
 pub use config::{OnDead, Ordering, RouteConfig};
 pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};

@@ -11,7 +11,7 @@ use sqlx::PgConnection;
 
 use super::database::{Database, connect, query};
 use super::error::{AdminError, Result};
-use crate::failure::with_causes;
+use crate::admin::failure::with_causes;
 
 /// What a relay's configuration requires of the database.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use outbox_pg::{Role, SchemaName};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::failure::{Failure, with_causes};
+use crate::admin::failure::{Failure, with_causes};
 
 pub(super) type Result<T> = std::result::Result<T, AdminError>;
 

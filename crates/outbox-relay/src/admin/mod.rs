@@ -7,13 +7,16 @@ pub(crate) mod check;
 mod database;
 mod diagnosis;
 mod error;
+pub(crate) mod escape;
 pub(crate) mod events;
+pub(crate) mod failure;
 mod job;
 mod local;
 mod request;
 pub(crate) mod response;
 pub(crate) mod routes;
 mod service;
+pub(crate) mod token;
 
 #[cfg(feature = "cli")]
 pub(crate) use self::capture::CaptureService;

@@ -8,8 +8,8 @@ use outbox_pg::events::{Cursor, State};
 use outbox_pg::operator::{RouteScope, Selector};
 
 use super::error::{AdminError, Result};
-use crate::escape::excerpt;
-use crate::failure::problem::nearest;
+use crate::admin::escape::excerpt;
+use crate::admin::failure::problem::nearest;
 
 /// The error kinds that can be recorded for an event.
 pub(crate) const ERROR_KINDS: [&str; 5] = ["failed", "rejected", "unconfirmed", "undecodable", "crash"];

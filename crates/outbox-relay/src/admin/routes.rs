@@ -12,7 +12,7 @@ use super::diagnosis::{Cause, Diagnosis};
 use super::error::{AdminError, ErrorCode, Result};
 use super::local::{LocalConfig, reports};
 use super::response::Count;
-use crate::escape::excerpt;
+use crate::admin::escape::excerpt;
 use crate::problems::Problem;
 
 const MAX_UNROUTED_TYPES: usize = 20;

@@ -28,7 +28,7 @@ use super::response::{
     WholeDeadLetter,
 };
 use super::routes::{RouteChanged, RouteList, ensure_known, outdated_relays, unaware_relays};
-use crate::failure::with_causes;
+use crate::admin::failure::with_causes;
 use crate::problems::rules::{self, Local, Stored};
 use crate::problems::{Code, Problem};
 

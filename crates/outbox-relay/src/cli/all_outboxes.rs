@@ -10,10 +10,10 @@ use super::events::{self, EventsCommand};
 use super::outboxes::{Item, Results, for_all};
 use super::output::{Output, print, render_failure};
 use super::routes::{self, RoutesCommand};
+use crate::admin::escape::one_line;
+use crate::admin::failure::Failure;
 use crate::admin::{Action, AdminService, Change, EventQuery, RouteChange};
 use crate::cli::settings::Settings;
-use crate::escape::one_line;
-use crate::failure::Failure;
 
 const SUPPORTED: &str = "--all-outboxes applies to `routes pause`, `routes resume`, `dead-letters redrive`, \
                          `events list` and `migrate roles`";

@@ -4,9 +4,9 @@ use clap::Subcommand;
 
 use super::output::{Output, print};
 use crate::admin::AdminService;
+use crate::admin::escape::one_line;
+use crate::admin::failure::Failure;
 use crate::admin::response::AuditEntry;
-use crate::escape::one_line;
-use crate::failure::Failure;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {

@@ -12,10 +12,10 @@ use serde::de::DeserializeOwned;
 use super::args::Args;
 use super::dispatch::dispatch;
 use super::output::{Output, render_failure};
+use crate::admin::failure::Failure;
 use crate::cli::brokers::{self, Transforms, custom};
 use crate::cli::settings::Problem;
 use crate::cli::settings::table::Broker;
-use crate::failure::Failure;
 use crate::{HandlerError, Transform};
 
 /// Builds a relay binary that has every command of `outbox-relay`, and your own publishers and transforms.

@@ -7,9 +7,9 @@ use outbox_core::rfc3339_micros;
 
 use super::filter::FailedFilterArgs;
 use super::output::{Output, print};
+use crate::admin::escape::one_line;
+use crate::admin::failure::Failure;
 use crate::admin::{Action, AdminService, Change, Filter, Job};
-use crate::escape::one_line;
-use crate::failure::Failure;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 

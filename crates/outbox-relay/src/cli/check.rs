@@ -6,9 +6,9 @@ use serde::Serialize;
 use super::output::{Output, print};
 use crate::admin::AdminService;
 use crate::admin::check::Finding;
+use crate::admin::failure::Failure;
 use crate::cli::settings::table::State;
 use crate::cli::settings::{DestinationSettings, Settings, Shown, for_admin, joined};
-use crate::failure::Failure;
 
 /// The maximum number of routes that one warning names.
 const MAX_NAMES: usize = 5;

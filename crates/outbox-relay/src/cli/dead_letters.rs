@@ -8,10 +8,10 @@ use super::change::{ChangeArgs, RepublishArgs, apply};
 use super::filter::{FailedFilterArgs, ListArgs};
 use super::list::print_page;
 use super::output::{Output, print};
+use crate::admin::escape::{multiline, one_line};
+use crate::admin::failure::Failure;
 use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter};
 use crate::admin::{Action, AdminService};
-use crate::escape::{multiline, one_line};
-use crate::failure::Failure;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

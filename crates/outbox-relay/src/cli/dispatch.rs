@@ -11,11 +11,11 @@ use super::{
     adopt, all_outboxes, audit, blocked, check, dead_letters, enqueue, events, generate, history, inbox, init, logging,
     migrate, outboxes, retries, routes, scheduled, status, wal,
 };
+use crate::admin::failure::Failure;
 use crate::admin::{AdminService, Limits};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::table::Broker;
 use crate::cli::settings::{self, Inputs, Needs, for_admin};
-use crate::failure::Failure;
 
 const NEEDS_OUTBOX: &str = "--outbox NAME is required with `[outboxes]`; `status` lists the names";
 

@@ -15,11 +15,11 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::output::{Output, print};
+use crate::admin::escape::excerpt;
+use crate::admin::failure::Failure;
 use crate::admin::response::Items;
 use crate::admin::{AdminService, Due};
 use crate::cli::settings::{parse_duration, text_file};
-use crate::escape::excerpt;
-use crate::failure::Failure;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -7,11 +7,11 @@ use uuid::Uuid;
 use super::change::{ChangeArgs, apply};
 use super::filter::{FailedFilterArgs, FilterArgs};
 use super::output::{Output, print};
+use crate::admin::escape::{multiline, one_line};
 use crate::admin::events::{EventDetail, EventList};
+use crate::admin::failure::Failure;
 use crate::admin::response::EventSummary;
 use crate::admin::{Action, AdminService, EventQuery};
-use crate::escape::{multiline, one_line};
-use crate::failure::Failure;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -7,9 +7,9 @@ use clap::Subcommand;
 use clap_complete::Shell;
 
 use super::output;
+use crate::admin::failure::Failure;
 use crate::cli::brokers;
 use crate::cli::settings::compiled_in;
-use crate::failure::Failure;
 
 /// The git commit, set by `cargo xtask dist`. A build script that ran git would rebuild this crate after every commit.
 const COMMIT: Option<&str> = option_env!("OUTBOX_COMMIT");

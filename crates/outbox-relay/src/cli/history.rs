@@ -4,9 +4,9 @@ use clap::Args;
 
 use super::change::{RepublishArgs, apply};
 use super::output::Output;
+use crate::admin::failure::Failure;
 use crate::admin::{Action, AdminService, Change, Filter};
 use crate::cli::settings::{Settings, format_duration};
-use crate::failure::Failure;
 
 pub(crate) const REPLAY_EXAMPLES: &str = "\
 Examples:

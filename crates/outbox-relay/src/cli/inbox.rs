@@ -9,8 +9,8 @@ use outbox_pg::inbox::{Inbox, InboxError};
 use serde_json::json;
 
 use super::output::{Output, print};
+use crate::admin::failure::{Failure, with_causes};
 use crate::cli::settings::Settings;
-use crate::failure::{Failure, with_causes};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

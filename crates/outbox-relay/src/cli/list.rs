@@ -4,9 +4,9 @@ use serde::Serialize;
 
 use super::output::{Output, print};
 use crate::admin::Page;
+use crate::admin::escape::one_line;
+use crate::admin::failure::Failure;
 use crate::admin::response::{EventSummary, Items};
-use crate::escape::one_line;
-use crate::failure::Failure;
 
 /// Prints a page of events. `describe` returns an item's common fields and the text for the rest of its line.
 pub(super) fn print_page<T: Serialize>(

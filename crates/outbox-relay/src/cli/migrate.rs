@@ -7,9 +7,9 @@ use serde_json::json;
 
 use super::output::{Output, print};
 use crate::admin::AdminService;
+use crate::admin::failure::Failure;
 use crate::admin::response::Items;
 use crate::cli::settings::Settings;
-use crate::failure::Failure;
 
 #[derive(Debug, Args)]
 pub(crate) struct SqlArgs {

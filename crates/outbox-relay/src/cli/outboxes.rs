@@ -14,12 +14,12 @@ use serde_json::json;
 
 use super::output::{Output, print};
 use crate::admin::check::Finding;
+use crate::admin::escape::{excerpt, one_line};
+use crate::admin::failure::Failure;
+use crate::admin::failure::problem::nearest;
 use crate::admin::response::{Count, Status};
 use crate::admin::{AdminService, Limits};
 use crate::cli::settings::{Settings, for_admin};
-use crate::escape::{excerpt, one_line};
-use crate::failure::Failure;
-use crate::failure::problem::nearest;
 use crate::outboxes::{Discovery, Listing};
 use crate::problems::{Code, Problem};
 

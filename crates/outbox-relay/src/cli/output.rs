@@ -5,8 +5,8 @@ use std::io::Write as _;
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::escape;
-use crate::failure::Failure;
+use crate::admin::escape;
+use crate::admin::failure::Failure;
 
 /// How results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -6,9 +6,9 @@ use super::change::{ChangeArgs, apply};
 use super::filter::ListArgs;
 use super::list::print_page;
 use super::output::Output;
+use crate::admin::failure::Failure;
 use crate::admin::response::{EventSummary, WaitingEvent};
 use crate::admin::{Action, AdminService};
-use crate::failure::Failure;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

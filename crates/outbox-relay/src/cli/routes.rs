@@ -4,10 +4,10 @@ use clap::Subcommand;
 
 use super::change::os_user;
 use super::output::{Output, print};
+use crate::admin::escape::one_line;
+use crate::admin::failure::Failure;
 use crate::admin::routes::{Pause, RouteList, UnroutedType};
 use crate::admin::{AdminService, RouteChange};
-use crate::escape::one_line;
-use crate::failure::Failure;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

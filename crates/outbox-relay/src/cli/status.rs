@@ -5,10 +5,10 @@ use serde::Serialize;
 
 use super::output::{Output, print};
 use crate::admin::AdminService;
+use crate::admin::escape::one_line;
+use crate::admin::failure::Failure;
 use crate::admin::response::{Count, Owner, Status};
 use crate::cli::settings::{Settings, for_admin};
-use crate::escape::one_line;
-use crate::failure::Failure;
 use crate::problems::Code;
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
 

@@ -9,9 +9,9 @@ use serde_json::json;
 
 use super::change::os_user;
 use super::output::{Output, print};
+use crate::admin::failure::Failure;
 use crate::admin::{CaptureService, length_warnings};
 use crate::cli::settings::parse_duration;
-use crate::failure::Failure;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -2,7 +2,7 @@
 
 use outbox_core::ConfigError;
 
-use crate::token::Token;
+use crate::admin::token::Token;
 
 /// The authentication of an [`AdminRouter`](super::AdminRouter). There is no unauthenticated mode.
 #[derive(Debug, Clone)]

@@ -5,9 +5,9 @@ use std::path::Path;
 use outbox_pg::wal::TableMapping;
 use serde_json::Value;
 
+use crate::admin::escape::one_line;
+use crate::admin::failure::Failure;
 use crate::cli::settings::text_file;
-use crate::escape::one_line;
-use crate::failure::Failure;
 
 pub(super) fn read(path: &Path) -> Result<Vec<TableMapping>, Failure> {
     let text = std::fs::File::open(path).and_then(text_file::read);

@@ -11,9 +11,9 @@ use outbox_pg::adopt::{AdoptError, ForwardAt, OldRelay, Proposal, SourceTable};
 use serde_json::json;
 
 use super::output::{Output, print};
+use crate::admin::escape::one_line;
+use crate::admin::failure::{Failure, with_causes};
 use crate::cli::settings::Settings;
-use crate::escape::one_line;
-use crate::failure::{Failure, with_causes};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

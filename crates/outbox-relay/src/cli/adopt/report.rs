@@ -8,7 +8,7 @@ use outbox_pg::adopt::{ForwardAt, OldRelay, Proposal, Samples};
 use outbox_pg::wal::PreviewEvent;
 use serde_json::{Value, json};
 
-use crate::escape::one_line;
+use crate::admin::escape::one_line;
 
 /// The number of characters after which a sample's value is cut off.
 const MAX_VALUE_CHARS: usize = 200;

@@ -21,9 +21,9 @@ use outbox_core::Publisher;
 
 pub(crate) use self::transforms::Transforms;
 use crate::FanOut;
+use crate::admin::failure::Failure;
 use crate::cli::settings::table::{Broker, State};
 use crate::cli::settings::{DestinationSettings, RouteSettings, Settings};
-use crate::failure::Failure;
 
 /// Every broker, in the order of the reference page.
 pub(crate) const ALL: &[Broker] = &[

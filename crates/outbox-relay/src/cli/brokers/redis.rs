@@ -128,9 +128,9 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_redis::{ConfigError, RedisConfig, RedisPublisher};
 
+    use crate::admin::failure::Failure;
     use crate::cli::settings::table::Diagnostics;
     use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
-    use crate::failure::Failure;
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.

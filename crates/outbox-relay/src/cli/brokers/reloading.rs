@@ -14,8 +14,8 @@ use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, Publ
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::admin::failure::Failure;
 use crate::cli::settings::{DestinationSettings, Table};
-use crate::failure::Failure;
 
 /// How often the credential files are read, and new credentials that the broker refused are checked again. Equal to the
 /// default `probe_max`, so a route whose credentials were revoked recovers as quickly as from any other outage.

@@ -88,8 +88,8 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_sns::{ConfigError, SnsConfig};
 
+    use crate::admin::failure::Failure;
     use crate::cli::settings::{DestinationSettings, Problem, Table};
-    use crate::failure::Failure;
 
     pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
         let mut config: SnsConfig = table.config()?;

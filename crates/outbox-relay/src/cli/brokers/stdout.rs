@@ -7,8 +7,8 @@ use outbox_core::Publisher;
 
 use super::{Broker, State};
 use crate::StdoutPublisher;
+use crate::admin::failure::Failure;
 use crate::cli::settings::{DestinationSettings, Table};
-use crate::failure::Failure;
 
 pub(super) const BROKER: Broker = Broker {
     name: "stdout",

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use outbox_core::Publisher;
 
 use crate::Transform;
+use crate::admin::failure::Failure;
 use crate::cli::settings::{Problem, Settings};
-use crate::failure::Failure;
 
 type Wrap = Box<dyn FnOnce(Arc<dyn Publisher>) -> Transform + Send>;
 

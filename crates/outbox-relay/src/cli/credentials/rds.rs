@@ -11,8 +11,8 @@ use aws_sigv4::sign::v4;
 use outbox_core::wire::percent_encode;
 use outbox_pg::{Login, PasswordSource};
 
+use crate::admin::failure::with_causes;
 use crate::aws::AwsCredentials;
-use crate::failure::with_causes;
 
 /// The longest token lifetime that RDS accepts.
 const LIFETIME: Duration = Duration::from_secs(900);

@@ -4,8 +4,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::server::Server;
 use super::{outboxes, signals};
+use crate::admin::failure::{Failure, with_causes};
 use crate::cli::settings::{Problem, Settings};
-use crate::failure::{Failure, with_causes};
 use crate::http::AdminRouter;
 
 /// Runs until a signal. The database may be unavailable at startup.

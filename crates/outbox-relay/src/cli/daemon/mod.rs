@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::server::Server;
 use self::traces::Tracer;
+use crate::admin::failure::{Failure, with_causes};
 use crate::cli::brokers::{self, Transforms};
 use crate::cli::settings::{Problem, Settings, Wakeup};
-use crate::failure::{Failure, with_causes};
 use crate::http::AdminRouter;
 use crate::outboxes::PgOutboxes;
 use crate::{ConfigError, Errors, PgRelay, RunError};

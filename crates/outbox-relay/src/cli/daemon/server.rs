@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use tokio::net::TcpListener;
 
 use super::listener::BoundedListener;
+use crate::admin::failure::Failure;
 use crate::cli::settings::{Settings, for_admin};
-use crate::failure::Failure;
 use crate::http::{AdminRouter, Auth, Deadline};
 
 /// The admin server's listener. It is bound early, so that startup fails if the port is already in use.

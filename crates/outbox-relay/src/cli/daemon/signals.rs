@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::failure::{EXIT_FAILED, Failure, with_causes};
+use crate::admin::failure::{EXIT_FAILED, Failure, with_causes};
 
 /// Further signals within this time of the first are ignored, because the `timeout` command signals both the process
 /// and its process group.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use outbox_core::Publisher;
 
+use crate::admin::failure::Failure;
 use crate::cli::settings::{DestinationSettings, traces};
-use crate::failure::Failure;
 
 pub(super) struct Tracer {
     #[cfg(feature = "traces")]

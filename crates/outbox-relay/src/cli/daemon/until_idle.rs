@@ -8,13 +8,13 @@ use tokio::time::{Instant, sleep};
 
 use super::traces::Tracer;
 use super::{build_relay, publishers, signals};
+use crate::admin::escape::one_line;
+use crate::admin::failure::Failure;
 use crate::admin::response::Status;
 use crate::admin::routes::RouteList;
 use crate::admin::{AdminService, Limits};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::{Settings, for_admin, format_duration};
-use crate::escape::one_line;
-use crate::failure::Failure;
 use crate::problems::{Code, Problem, Severity};
 use crate::{PgRelayHealth, Rest};
 

@@ -5,10 +5,10 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use super::output::{Output, print};
+use crate::admin::failure::Failure;
 use crate::cli::brokers::custom;
 use crate::cli::settings::compiled_in;
 use crate::cli::settings::table::{Broker, State};
-use crate::failure::Failure;
 
 pub(super) fn init(
     brokers: &[Broker],

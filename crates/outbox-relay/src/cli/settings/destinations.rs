@@ -11,8 +11,8 @@ use super::path::{Path, Scope};
 use super::resolve::Values;
 use super::table::{State, Table};
 use super::{DestinationSettings, RouteSettings};
-use crate::failure::Failure;
-use crate::failure::problem::{Origin, Problem, joined, list};
+use crate::admin::failure::Failure;
+use crate::admin::failure::problem::{Origin, Problem, joined, list};
 use crate::publishers::fan_out::check_name;
 use crate::{FanOut, RouteConfig};
 

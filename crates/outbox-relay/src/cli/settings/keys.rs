@@ -155,7 +155,7 @@ impl Key {
             }
             Kind::Choice(words) => match words.contains(&text) {
                 true => Ok(Value::Text(text.to_owned())),
-                false => Err(format!("`{text}` is not one of {}", crate::failure::problem::list(words))),
+                false => Err(format!("`{text}` is not one of {}", crate::admin::failure::problem::list(words))),
             },
             Kind::Duration => parse_duration(text).map(Value::Duration),
             Kind::OptionalDuration if text == "off" => Ok(Value::OptionalDuration(None)),

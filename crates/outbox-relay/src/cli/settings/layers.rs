@@ -10,7 +10,7 @@ use super::keys::{Key, Kind, Place, reserved_key};
 use super::path::{DESTINATION_KEYS, Path, Scope, parse_index};
 use super::registry::Registry;
 use super::secret_file;
-use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
+use crate::admin::failure::problem::{MAX_PROBLEMS, Origin, Problem};
 
 /// The prefix of the relay's environment variables.
 pub(crate) const ENV_PREFIX: &str = "OUTBOX__";

@@ -7,7 +7,7 @@ use super::keys::Value;
 use super::layers::Layers;
 use super::path::Path;
 use super::resolve::Values;
-use crate::failure::problem::{Origin, Problem};
+use crate::admin::failure::problem::{Origin, Problem};
 
 pub(super) struct Lookup<'a> {
     pub(super) values: &'a Values,

@@ -39,8 +39,8 @@ pub(crate) use self::outboxes::Outboxes;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;
-pub(crate) use crate::failure::problem::{Problem, joined};
-use crate::token::Token;
+pub(crate) use crate::admin::failure::problem::{Problem, joined};
+use crate::admin::token::Token;
 
 use self::layers::Layers;
 use self::lookup::Lookup;
@@ -49,7 +49,7 @@ use self::registry::Registry;
 use self::resolve::resolve;
 use self::table::Broker;
 use crate::RouteConfig;
-use crate::failure::problem;
+use crate::admin::failure::problem;
 
 /// The file that is read, if it exists, when `--config` is not given.
 pub(crate) const DEFAULT_FILE: &str = "outbox.toml";

@@ -14,10 +14,10 @@ use super::lookup::Lookup;
 use super::path::Path;
 use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
 use super::{destinations, outboxes, traces};
+use crate::admin::failure::problem::Problem;
+use crate::admin::token::Token;
 use crate::cli::credentials;
-use crate::failure::problem::Problem;
 use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
-use crate::token::Token;
 use crate::{OnDead, Ordering, RouteConfig};
 
 /// Builds the settings from the values that it dereferences to.

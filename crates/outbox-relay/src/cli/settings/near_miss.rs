@@ -8,7 +8,7 @@ use super::layers::{ENV_PREFIX, known_keys};
 use super::path::Path;
 use super::registry::{Registry, compiled_in};
 use super::table::Broker;
-use crate::failure::problem::{MAX_PROBLEMS, Problem};
+use crate::admin::failure::problem::{MAX_PROBLEMS, Problem};
 
 /// Returns a hint for each variable that resembles a setting, unless the correct variable is set too. Values are never
 /// read.

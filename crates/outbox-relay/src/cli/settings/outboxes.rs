@@ -9,7 +9,7 @@ use outbox_pg::{PgConfig, SchemaName};
 use super::keys::{Value, parse_table};
 use super::lookup::Lookup;
 use super::path::Path;
-use crate::failure::problem::Problem;
+use crate::admin::failure::problem::Problem;
 use crate::outboxes::{DISCOVERY_INTERVAL, Discovery, MAX_CONNECTIONS, POLL_INTERVAL, SLEEP_AFTER};
 
 #[derive(Debug)]

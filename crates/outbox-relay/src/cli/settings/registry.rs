@@ -6,7 +6,7 @@ use super::key_table::KEYS;
 use super::keys::Key;
 use super::path::Path;
 use super::table::{Broker, State};
-use crate::failure::problem::{Problem, list, nearest};
+use crate::admin::failure::problem::{Problem, list, nearest};
 
 #[derive(Debug, Default)]
 pub(crate) struct Registry {

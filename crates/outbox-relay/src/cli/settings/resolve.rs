@@ -7,7 +7,7 @@ use super::layers::{Layers, Raw, known_keys, unknown_variable};
 use super::path::{DESTINATION_KEYS, Path, Scope};
 use super::registry::Registry;
 use super::secret_file;
-use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem, list, nearest};
+use crate::admin::failure::problem::{MAX_PROBLEMS, Origin, Problem, list, nearest};
 
 /// The values of all keys that were set, by path.
 pub(crate) type Values = BTreeMap<Path, (Value, Origin)>;

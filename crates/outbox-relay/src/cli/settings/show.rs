@@ -10,7 +10,7 @@ use super::layers::Layers;
 use super::path::{DESTINATION_KEYS, Path, Scope};
 use super::resolve::Values;
 use super::secret::SecretUrl;
-use crate::failure::problem::Origin;
+use crate::admin::failure::problem::Origin;
 
 /// One line of `check --show`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::keys::{Key, Kind, parse_table};
 use super::path::Path;
 use super::{DestinationSettings, Problem, Value, secret_file};
-use crate::failure::{Failure, with_causes};
+use crate::admin::failure::{Failure, with_causes};
 
 /// An entry of the publisher registry: everything that the binary needs to know about one broker.
 #[derive(Debug, Clone)]

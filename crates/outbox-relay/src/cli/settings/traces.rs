@@ -5,7 +5,7 @@ pub(super) mod otel;
 
 use outbox_core::SecretSource;
 
-use crate::failure::problem::Problem;
+use crate::admin::failure::problem::Problem;
 
 #[cfg(feature = "traces")]
 pub(crate) type Config = crate::traces::TracesConfig;

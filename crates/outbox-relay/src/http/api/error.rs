@@ -7,8 +7,8 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::admin::failure::problem::Problem;
 use crate::admin::{AdminError, ErrorCode};
-use crate::failure::problem::Problem;
 
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Error)]

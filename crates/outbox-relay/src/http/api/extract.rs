@@ -11,8 +11,8 @@ use utoipa::PartialSchema;
 
 use super::body;
 use super::error::ApiError;
-use crate::escape::excerpt;
-use crate::failure::problem::Problem;
+use crate::admin::escape::excerpt;
+use crate::admin::failure::problem::Problem;
 
 pub(super) struct Query<T>(pub(super) T);
 pub(super) struct Body<T>(pub(super) T);

@@ -18,13 +18,13 @@ use super::request::{
     NoFields, Purge, Redrive, Replay, ShowEvent,
 };
 use crate::admin::Action;
+use crate::admin::escape::excerpt;
 use crate::admin::events::{EventDetail, EventList};
+use crate::admin::failure::problem::Problem;
 use crate::admin::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Reasons, ScheduledEvent, Status, WaitingEvent, WholeDeadLetter,
 };
 use crate::admin::routes::{RouteChanged, RouteList};
-use crate::escape::excerpt;
-use crate::failure::problem::Problem;
 use crate::http::outboxes::OutboxList;
 
 /// Builds the router and the OpenAPI document from one list, so that every endpoint is documented.

@@ -80,7 +80,7 @@ async fn escaped(response: Response) -> Response {
         return Response::from_parts(head, bytes.into());
     }
     head.headers.remove(CONTENT_LENGTH);
-    Response::from_parts(head, crate::escape::json(&String::from_utf8_lossy(&bytes)).into())
+    Response::from_parts(head, crate::admin::escape::json(&String::from_utf8_lossy(&bytes)).into())
 }
 
 fn check_size(headers: &HeaderMap) -> Result<(), ApiError> {

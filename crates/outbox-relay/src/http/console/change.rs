@@ -11,9 +11,9 @@ use super::layout::{Page, Reply};
 use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
 use super::widgets::{Icon, Tone, notice, outcome, reason_field, text};
+use crate::admin::failure::problem::Problem;
 use crate::admin::response::Count;
 use crate::admin::{Action, Change};
-use crate::failure::problem::Problem;
 use crate::http::api::Call;
 
 struct Operation {

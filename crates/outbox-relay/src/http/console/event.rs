@@ -12,9 +12,9 @@ use super::params::Params;
 use super::session::User;
 use super::widgets::{Icon, Tone, card, heading, notice, outcome, text, time};
 use super::{change, format};
+use crate::admin::escape::multiline;
 use crate::admin::events::{Event, EventDetail};
 use crate::admin::{Cause, ErrorCode};
-use crate::escape::multiline;
 use crate::http::api::{ApiError, Call};
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {

@@ -7,9 +7,9 @@ use std::str::FromStr;
 use axum::extract::{FromRequest, Request};
 
 use super::layout::Page;
+use crate::admin::escape::excerpt;
+use crate::admin::failure::problem::Problem;
 use crate::admin::{EventQuery, Filter};
-use crate::escape::excerpt;
-use crate::failure::problem::Problem;
 use crate::http::api::read_body;
 
 pub(super) const PAGE_SIZE: u32 = 50;

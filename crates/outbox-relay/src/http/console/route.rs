@@ -10,10 +10,10 @@ use super::params::Params;
 use super::session::User;
 use super::widgets::{Icon, Tone, card, empty, heading, notice, table, text};
 use super::{events, format, routes};
+use crate::admin::escape::excerpt;
 use crate::admin::events::Event;
 use crate::admin::routes::Route;
 use crate::admin::{AdminError, AdminService, ErrorCode, EventQuery, Filter};
-use crate::escape::excerpt;
 use crate::http::api::{ApiError, Call};
 
 const MAX_FAILURES: u32 = 10;

@@ -10,10 +10,10 @@ use super::params::Params;
 use super::session::User;
 use super::widgets::{Icon, Tone, badge, card, empty, heading, notice, reason_field, table, text, time};
 use super::{change, format};
+use crate::admin::failure::problem::Problem;
 use crate::admin::response::Count;
 use crate::admin::routes::{Route, RouteList};
 use crate::admin::{Cause, RouteChange};
-use crate::failure::problem::Problem;
 use crate::http::api::Call;
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>) -> Reply {

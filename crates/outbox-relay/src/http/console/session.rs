@@ -11,8 +11,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use ring::hmac;
 
+use crate::admin::token::Token;
 use crate::http::api::{Access, ApiError, Role};
-use crate::token::Token;
 
 const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 const COOKIE_PREFIX: &str = "outbox_session=";

@@ -7,7 +7,7 @@ use outbox_core::parse_rfc3339;
 
 use super::format;
 use crate::admin::RECOMMENDED_REASON_CHARS;
-use crate::escape::one_line;
+use crate::admin::escape::one_line;
 
 /// A status color, in order of severity. Renders as its CSS class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

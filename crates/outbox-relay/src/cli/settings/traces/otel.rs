@@ -7,10 +7,10 @@ use std::ffi::OsString;
 
 use outbox_core::wire::percent_decode;
 
+use crate::admin::failure::problem::Origin;
 use crate::cli::settings::keys::Value;
 use crate::cli::settings::path::Path;
 use crate::cli::settings::resolve::Values;
-use crate::failure::problem::Origin;
 use crate::traces::TracesConfig;
 
 /// The variable with the complete URL for spans. Unlike with `OTEL_EXPORTER_OTLP_ENDPOINT`, no path is appended.
