@@ -77,13 +77,10 @@
 //! The manual is in the repository's `docs` directory. Start with `guides/embedding.md`, and see
 //! `concepts/guarantees.md` for the exact delivery guarantees.
 
-#[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
-mod aws;
 mod config;
 mod engine;
 pub mod metrics;
 mod observer;
-mod options;
 #[cfg(feature = "postgres")]
 pub mod outboxes;
 #[cfg(feature = "postgres")]

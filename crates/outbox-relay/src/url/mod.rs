@@ -25,6 +25,9 @@
 //! # }
 //! ```
 
+#[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
+pub(crate) mod aws;
+pub(crate) mod options;
 #[allow(dead_code, reason = "which parts are used depends on the enabled brokers")]
 mod parse;
 mod publisher;

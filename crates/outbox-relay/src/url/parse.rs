@@ -6,7 +6,7 @@ use outbox_core::wire::{Format, percent_decode};
 use outbox_core::{ConfigError, Errors, Redactor, is_percent_encoded};
 use serde::de::DeserializeOwned;
 
-use crate::options;
+use crate::url::options;
 
 const MAX_BYTES: usize = 64 * 1024;
 

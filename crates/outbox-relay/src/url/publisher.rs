@@ -40,7 +40,7 @@ fn build(mut url: Url) -> parse::Result<Arc<dyn Publisher>> {
         "kafka" => {
             let mut config: outbox_kafka::KafkaConfig = url.config()?;
             config.format = format;
-            let credentials = crate::aws::msk(&config);
+            let credentials = crate::url::aws::msk(&config);
             Arc::new(outbox_kafka::KafkaPublisher::connect_with(config, credentials)?)
         }
         #[cfg(feature = "redis")]
@@ -53,13 +53,13 @@ fn build(mut url: Url) -> parse::Result<Arc<dyn Publisher>> {
         "sqs" => {
             let mut config: outbox_sqs::SqsConfig = url.config()?;
             config.format = format;
-            Arc::new(crate::aws::sqs_publisher(config)?)
+            Arc::new(crate::url::aws::sqs_publisher(config)?)
         }
         #[cfg(feature = "sns")]
         "sns" => {
             let mut config: outbox_sns::SnsConfig = url.config()?;
             config.format = format;
-            Arc::new(crate::aws::sns_publisher(config)?)
+            Arc::new(crate::url::aws::sns_publisher(config)?)
         }
         #[cfg(feature = "webhook")]
         "webhook" => {

@@ -45,7 +45,7 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
             config.session_timeout = url.take("session_timeout")?.map_or(config.session_timeout, |Time(time)| time);
             config.start_from_now = url.take("start_from_now")?.unwrap_or_default();
             (config.format, config.connection) = (format, url.config()?);
-            let credentials = crate::aws::msk(&config.connection);
+            let credentials = crate::url::aws::msk(&config.connection);
             Ok(Box::new(outbox_kafka::KafkaSubscriber::connect_with(config, credentials).map_err(|error| vec![error])?))
         }
         #[cfg(feature = "redis")]
@@ -63,7 +63,7 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
                 url.take("visibility_timeout")?.map_or(config.visibility_timeout, |Time(time)| time);
             config.queue = url.config()?;
             config.queue.format = format;
-            let chain = crate::aws::AwsCredentials::new().with_region(config.queue.signing_region());
+            let chain = crate::url::aws::AwsCredentials::new().with_region(config.queue.signing_region());
             Ok(Box::new(match config.queue.access_key_id {
                 Some(_) => outbox_sqs::SqsSubscriber::connect(config)?,
                 None => outbox_sqs::SqsSubscriber::connect_with(config, chain)?,

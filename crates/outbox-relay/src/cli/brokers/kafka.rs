@@ -259,7 +259,7 @@ mod publisher {
         let mut config: KafkaConfig = table.config()?;
         config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let credentials = crate::aws::msk(&config);
+        let credentials = crate::url::aws::msk(&config);
         let publisher = KafkaPublisher::connect_with(config, credentials);
         publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
     }

@@ -95,7 +95,7 @@ mod publisher {
         let mut config: SqsConfig = table.config()?;
         config.format = destination.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let publisher = crate::aws::sqs_publisher(config);
+        let publisher = crate::url::aws::sqs_publisher(config);
         let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
         Ok(Arc::new(publisher))
     }

@@ -12,7 +12,7 @@ use outbox_core::wire::percent_encode;
 use outbox_pg::{Login, PasswordSource};
 
 use crate::admin::failure::with_causes;
-use crate::aws::AwsCredentials;
+use crate::url::aws::AwsCredentials;
 
 /// The longest token lifetime that RDS accepts.
 const LIFETIME: Duration = Duration::from_secs(900);

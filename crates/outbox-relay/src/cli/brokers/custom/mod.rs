@@ -10,11 +10,12 @@ use outbox_core::Publisher;
 use serde::de::DeserializeOwned;
 
 pub use self::secret::Secret;
+use crate::HandlerError;
 use crate::admin::failure::{Failure, with_causes};
 use crate::cli::settings::keys::{Default, Kind, Place, key};
 use crate::cli::settings::table::{Broker, BuildResult, Factory, State};
 use crate::cli::settings::{self, Problem, Table};
-use crate::{HandlerError, options};
+use crate::url::options;
 
 type Constructor<C> = Box<dyn Fn(C) -> Result<Arc<dyn Publisher>, HandlerError> + Sync>;
 
