@@ -28,7 +28,8 @@ pub(super) fn check<'a>(paths: impl Iterator<Item = &'a str>, findings: &mut Vec
     let named = |path: &&'a str| path.strip_prefix("crates/")?.split_once('/').map(|(name, _)| name);
     let crates: BTreeSet<&str> = paths.iter().filter_map(named).filter(|name| !NON_PUBLISHERS.contains(name)).collect();
     for path in crates.iter().flat_map(|name| FILES.map(|file| format!("crates/{name}/src/{file}"))) {
-        if !paths.contains(path.as_str()) {
+        let as_folder = path.replace(".rs", "/mod.rs");
+        if !paths.contains(path.as_str()) && !paths.contains(as_folder.as_str()) {
             let remedy = "add it: every publisher has lib.rs, config.rs, publisher.rs, encode.rs, error.rs and docs.md";
             findings.push(Finding::new(path, "no such file", remedy));
         }
@@ -51,5 +52,7 @@ mod tests {
         assert_eq!(missing(&paths), [""; 0]);
         let gone = paths.remove(3);
         assert_eq!(missing(&paths), [gone]);
+        paths.push("crates/outbox-new/src/encode/mod.rs".to_owned());
+        assert_eq!(missing(&paths), [""; 0]);
     }
 }

@@ -1,7 +1,7 @@
 //! Injects deliberate defects. The history checker must detect each one, and must pass the same scenario without it.
 //!
 //! The scenarios use dedicated servers, because unrelated activity can mask a missed event. Some defects cannot be
-//! injected from outside and are covered by model tests instead. `outbox-pg/src/reader/cursor/tests.rs` covers deriving
+//! injected from outside and are covered by model tests instead. `outbox-pg/src/reader/cursor/tests` covers deriving
 //! the low watermark from a snapshot and forgetting settled IDs too early. `outbox-pg/src/doorbell/state/tests.rs`
 //! covers notifying other relays before the doorbell lock is released.
 

@@ -40,13 +40,13 @@ impl WriteBackSql {
         Self {
             deadline: DEADLINE,
             begin: Begin::new(schema),
-            locked: schema.sql(include_str!("sql/locked.sql")),
-            fence: schema.sql(include_str!("sql/fence.sql")),
-            retry: schema.sql(include_str!("sql/retry.sql")),
-            reset_crashes: schema.sql(include_str!("sql/acquit.sql")),
-            retry_gone: schema.sql(include_str!("sql/retry_gone.sql")),
-            dead_letter: schema.sql(include_str!("sql/bury.sql")),
-            retry_states: schema.sql(include_str!("sql/retry_states.sql")),
+            locked: schema.sql(include_str!("../sql/locked.sql")),
+            fence: schema.sql(include_str!("../sql/fence.sql")),
+            retry: schema.sql(include_str!("../sql/retry.sql")),
+            reset_crashes: schema.sql(include_str!("../sql/acquit.sql")),
+            retry_gone: schema.sql(include_str!("../sql/retry_gone.sql")),
+            dead_letter: schema.sql(include_str!("../sql/bury.sql")),
+            retry_states: schema.sql(include_str!("../sql/retry_states.sql")),
         }
     }
 }

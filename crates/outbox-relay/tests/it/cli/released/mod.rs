@@ -20,7 +20,7 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
     let api: Value =
         Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
     // Look up metric names in the documentation. Another test checks that it matches the metrics that the relay serves.
-    let metrics = include_str!("../../../../../docs/reference/metrics.md");
+    let metrics = include_str!("../../../../../../docs/reference/metrics.md");
     let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {
             let (command, flags) = rest.split_at(rest.iter().position(|word| *word == ":").unwrap());
@@ -34,7 +34,8 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
         ["metric", name] => metrics.contains(&format!("| `{name}` |")),
         _ => entry.starts_with('#'),
     };
-    let missing: Vec<_> = include_str!("../../released/interface.txt").lines().filter(|entry| !exists(entry)).collect();
+    let missing: Vec<_> =
+        include_str!("../../../released/interface.txt").lines().filter(|entry| !exists(entry)).collect();
     assert_eq!(missing, [""; 0]);
     assert!(!["command run : --gone", "key relay.gone", "route get /gone", "metric gone"].into_iter().any(exists));
 }
@@ -48,7 +49,7 @@ fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() 
         let finished = relay(directory.path(), &command.split(' ').collect::<Vec<_>>(), &env, "");
         assert_eq!(finished.code, Some(0), "{command}: {finished:?}");
     };
-    db.psql(include_str!("../../released/database.sql")).unwrap();
+    db.psql(include_str!("../../../released/database.sql")).unwrap();
     let rows = || db.psql("SELECT * FROM outbox.all_events ORDER BY state").unwrap();
     let before = rows();
     run("migrate up");

@@ -48,12 +48,12 @@ impl SettleSql {
             deadline: DEADLINE,
             begin: Begin::new(schema),
             last_failed: AtomicBool::new(false),
-            settle: schema.sql(include_str!("sql/settle.sql")),
-            settle_range: schema.sql(include_str!("sql/settle_range.sql")),
-            settle_retried: schema.sql(include_str!("sql/settle_retried.sql")),
-            settle_history: schema.sql(include_str!("sql/settle_history.sql")),
-            settle_history_range: schema.sql(include_str!("sql/settle_history_range.sql")),
-            locked: schema.sql(include_str!("sql/locked.sql")),
+            settle: schema.sql(include_str!("../sql/settle.sql")),
+            settle_range: schema.sql(include_str!("../sql/settle_range.sql")),
+            settle_retried: schema.sql(include_str!("../sql/settle_retried.sql")),
+            settle_history: schema.sql(include_str!("../sql/settle_history.sql")),
+            settle_history_range: schema.sql(include_str!("../sql/settle_history_range.sql")),
+            locked: schema.sql(include_str!("../sql/locked.sql")),
         }
     }
 

@@ -121,7 +121,7 @@ const MAX_IDLE: Duration = Duration::from_secs(15);
 
 impl Begin {
     pub(crate) fn new(schema: &SchemaName) -> Self {
-        Self(schema.sql(include_str!("sql/begin_write.sql")))
+        Self(schema.sql(include_str!("../sql/begin_write.sql")))
     }
 
     pub(crate) fn sql(&self, limit: Duration) -> String {
@@ -299,7 +299,7 @@ pub(crate) async fn begin_query(conn: &mut PgConnection) -> Result<Transaction<'
     if conn.is_in_transaction() {
         conn.begin().await
     } else {
-        conn.begin_with(include_str!("sql/begin_query.sql")).await
+        conn.begin_with(include_str!("../sql/begin_query.sql")).await
     }
 }
 
