@@ -6,6 +6,7 @@ use std::time::Duration;
 use outbox_core::{Change, Claimed, Envelope, Retrying, WriteBack};
 use tokio::time::Instant;
 
+use super::suspicion::Suspicion;
 use crate::RouteConfig;
 use crate::telemetry::BatchTimer;
 
@@ -35,27 +36,25 @@ pub(super) struct Event {
     pub(super) not_before: Option<Instant>,
     /// When to retry after a failure that used no attempt. Unlike `not_before`, this is not stored in the database.
     pub(super) backoff_until: Option<Instant>,
-    /// The sequence number of the event's latest publish call.
-    pub(super) call: u64,
-    /// Whether an ambiguous failure of the event's latest publish call uses an attempt.
-    pub(super) may_blame: bool,
-    /// The topic in whose concurrency limit the event's current request is counted.
-    pub(super) slot: Option<Arc<str>>,
-    /// Consecutive lost acknowledgements.
-    lost_acks: u8,
-    /// The event was already suspected of breaking the connection, and then lost its acknowledgement while probing a
-    /// paused topic. It is now published alone even though its topic is paused.
-    pub(super) failed_probe: bool,
-    /// The event needs its own batch, because the publisher panicked on a batch that contained it.
-    pub(super) panicked: bool,
-    /// The event has failed in a way that can pause its topic, so other events are preferred for probing that topic.
-    pub(super) paused_topic: bool,
+    pub(super) call: Call,
+    pub(super) suspicion: Suspicion,
     /// Why the row cannot be published.
     pub(super) defect: Option<String>,
     pub(super) bytes: usize,
     /// Measures the batch duration metric for the read that returned this event. A failed attempt clears it, so that
     /// retry delays are not included.
     pub(super) timer: Option<Arc<BatchTimer>>,
+}
+
+/// The latest publish call that contained an event.
+#[derive(Debug, Default)]
+pub(super) struct Call {
+    /// Its sequence number.
+    pub(super) number: u64,
+    /// Whether an ambiguous failure of this call uses one of the event's attempts.
+    pub(super) may_blame: bool,
+    /// The topic in whose concurrency limit the call is counted.
+    pub(super) slot: Option<Arc<str>>,
 }
 
 /// Adds a stored delay to `now`, capping values that would overflow the clock.
@@ -90,13 +89,8 @@ impl Event {
             retried: retrying.is_some(),
             not_before: retrying.and_then(|retrying| not_before(&retrying, now)),
             backoff_until: None,
-            call: 0,
-            may_blame: false,
-            slot: None,
-            lost_acks: 0,
-            failed_probe: false,
-            panicked: false,
-            paused_topic: false,
+            call: Call::default(),
+            suspicion: Suspicion::default(),
             defect: claimed.defect,
             timer: None,
         })
@@ -106,23 +100,22 @@ impl Event {
         self.envelope.id
     }
 
-    /// A *suspect* lost two acknowledgements in a row, so it may be what breaks the connection.
-    pub(super) fn is_suspect(&self) -> bool {
-        self.lost_acks >= 2
+    /// Counts a crash in advance, once its marker has been stored.
+    pub(super) fn mark_crash(&mut self) {
+        self.crashes += 1;
+        self.marked = true;
+        self.retried = true;
     }
 
-    pub(super) fn lose_ack(&mut self, was_topic_probe: bool) {
-        self.failed_probe |= was_topic_probe && self.is_suspect();
-        self.lost_acks = self.lost_acks.saturating_add(1);
-    }
-
-    pub(super) fn clear_suspicion(&mut self) {
-        (self.lost_acks, self.failed_probe) = (0, false);
+    /// Resets the crash count, because the relay has survived the event.
+    pub(super) fn reset_crashes(&mut self) {
+        self.crashes = 0;
+        self.marked = false;
     }
 
     /// Whether the event may follow its predecessor in the same batch.
     pub(super) fn may_follow(&self) -> bool {
-        self.not_before.is_none() && self.defect.is_none() && !self.panicked && !self.is_suspect() && self.crashes == 0
+        self.not_before.is_none() && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0
     }
 
     pub(super) fn write_back(&self, kind: &'static str, error: String, change: Change) -> WriteBack {

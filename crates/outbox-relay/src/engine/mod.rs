@@ -22,6 +22,7 @@ mod relay;
 mod report;
 mod route;
 mod shared;
+mod suspicion;
 mod task;
 mod window;
 

@@ -79,7 +79,7 @@ impl Completion {
                 crash_marker(cx, event)
             }
             Record::ClearCrashMarker => {
-                (event.crashes, event.marked) = (0, false);
+                event.reset_crashes();
                 event.write_back(KIND_CRASH, String::new(), Change::Acquit)
             }
             // The change is a placeholder: the store finds that the event is gone and removes its leftover retry row.
@@ -268,8 +268,9 @@ impl Completion {
 
 fn count_attempt(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) -> WriteBack {
     Counters::add(&cx.reporter.counters.failed, 1);
+    event.attempts = event.attempts.saturating_add(1);
     // The relay survived the publish, so this write also resets the event's crash count.
-    (event.attempts, event.crashes, event.marked) = (event.attempts.saturating_add(1), 0, false);
+    event.reset_crashes();
     let (kind, report) = (error.kind().as_str(), error.report());
     let Some(delay) = retry::delay(cx.config, event.attempts, cx.rng.f64()) else {
         return give_up(cx, event, kind, report);
@@ -277,7 +278,7 @@ fn count_attempt(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) 
     event.timer = None;
     // After another lost acknowledgement, the event is still suspected of breaking the connection and is retried alone.
     if error.kind() != ErrorKind::Unconfirmed {
-        event.clear_suspicion();
+        event.suspicion.connection_survived();
     }
     cx.log_event(event, kind, &report, "an attempt failed; it will be retried");
     event.write_back(kind, report, Change::Retry { delay })

@@ -246,7 +246,7 @@ impl<'a> Dispatch<'a> {
                 continue;
             };
             let needs_crash_test = cx.queue.needs_crash_test(&head);
-            if needs_crash_test || head.panicked || head.is_suspect() || head.bytes > free_bytes {
+            if needs_crash_test || !head.suspicion.allows_batching() || head.bytes > free_bytes {
                 let purpose = Purpose::TopicProbe(pause, vec![topic]);
                 self.topics.calling(pause, cx.now);
                 if needs_crash_test {
@@ -281,9 +281,11 @@ impl<'a> Dispatch<'a> {
     fn send(&mut self, cx: &Context<'_>, grant: Grant, mut batch: Vec<InFlight>, purpose: Purpose) {
         let call = self.evidence.begin_call();
         for InFlight { event, .. } in &mut batch {
-            (event.call, event.may_blame) = (call, self.evidence.may_blame(event.id(), cx.now));
+            event.call.number = call;
+            event.call.may_blame = self.evidence.may_blame(event.id(), cx.now);
             if let Some(slots) = &mut self.slots {
-                event.slot = topic_of(self.publisher, &event.envelope).ok().map(|topic| slots.take(&topic, cx.now));
+                event.call.slot =
+                    topic_of(self.publisher, &event.envelope).ok().map(|topic| slots.take(&topic, cx.now));
             }
         }
         self.publishing += 1;
@@ -296,7 +298,7 @@ impl<'a> Dispatch<'a> {
         let mut chosen = self.isolation.locked();
         if chosen.is_none() && self.may_publish(grant) && cx.window.free_events() > 0 {
             chosen = cx.queue.take_crash_test(cx.now, |head| self.paused_topic(head)).map(|event| {
-                let purpose = if event.is_suspect() { Purpose::Suspect } else { Purpose::Ordinary };
+                let purpose = if event.suspicion.is_suspect() { Purpose::Suspect } else { Purpose::Ordinary };
                 (cx.window.admit(event), purpose)
             });
         }
@@ -324,7 +326,7 @@ impl<'a> Dispatch<'a> {
         let event = &mut flight.event;
         match status {
             WriteBackStatus::Done => {
-                (event.crashes, event.retried, event.marked) = (event.crashes + 1, true, true);
+                event.mark_crash();
                 if self.may_publish(grant) && grant.buckets.contains(event.bucket) {
                     return self.send(cx, grant, vec![flight], purpose);
                 }
@@ -348,7 +350,7 @@ impl<'a> Dispatch<'a> {
         result: Published,
     ) {
         self.publishing -= 1;
-        let slot = batch.first_mut().and_then(|flight| flight.event.slot.take());
+        let slot = batch.first_mut().and_then(|flight| flight.event.call.slot.take());
         let is_unconfirmed =
             |outcome: &Outcome| outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unconfirmed);
         let has_responded = matches!(&result, Published::Outcomes(outcomes) if !outcomes.iter().any(is_unconfirmed));
@@ -423,10 +425,10 @@ impl<'a> Dispatch<'a> {
         self.destination.confirmed(cx.now);
         cx.window.acknowledged();
         let topic = self.topic_if(&flight.event, !self.topics.is_empty() || self.evidence.watches_topics());
-        self.evidence.accepted(flight.event.id(), flight.event.call, topic.as_deref(), cx.now);
+        self.evidence.accepted(flight.event.id(), flight.event.call.number, topic.as_deref(), cx.now);
         if topic.is_some() {
             let topics = catch_unwind(AssertUnwindSafe(|| self.publisher.destination_topics(&flight.event.envelope)));
-            self.evidence.accepted_at(flight.event.call, &topics.unwrap_or_default());
+            self.evidence.accepted_at(flight.event.call.number, &topics.unwrap_or_default());
         }
         let paused = topic.and_then(|topic| self.topics.paused(&topic));
         if let Some(topic) = paused.filter(|topic| !failed_topics.contains(&**topic)) {
@@ -458,7 +460,7 @@ impl<'a> Dispatch<'a> {
                 if let Some(topic) = error.topic().and_then(|topic| self.topics.paused(topic)) {
                     self.resume(cx, &topic);
                 }
-                (flight.event.crashes, flight.event.marked) = (0, false);
+                flight.event.reset_crashes();
                 self.records.push((flight, Record::GiveUp(error.kind().as_str(), error.report())));
             }
             Remedy::Compare => {
@@ -482,8 +484,8 @@ impl<'a> Dispatch<'a> {
                     self.requeue(cx, flight);
                 }
             }
-            Remedy::Isolate if flight.event.may_blame => {
-                flight.event.lose_ack(false);
+            Remedy::Isolate if flight.event.call.may_blame => {
+                flight.event.suspicion.lose_ack(false);
                 self.evidence.lost(flight.event.id(), cx.now);
                 self.destination.breaker.trip(cx.now, cx.rng.f64());
                 if let Some(earlier) = self.suspect.replace(flight) {
@@ -492,8 +494,8 @@ impl<'a> Dispatch<'a> {
             }
             Remedy::Isolate | Remedy::OpenBreaker => {
                 if error.kind() == ErrorKind::Unconfirmed {
-                    flight.event.lose_ack(matches!(purpose, Purpose::TopicProbe(..)));
-                    if flight.event.is_suspect() {
+                    flight.event.suspicion.lose_ack(matches!(purpose, Purpose::TopicProbe(..)));
+                    if flight.event.suspicion.is_suspect() {
                         self.evidence.lost(flight.event.id(), cx.now);
                     }
                 }
@@ -505,15 +507,15 @@ impl<'a> Dispatch<'a> {
     }
 
     fn on_ambiguous(&mut self, cx: &mut Context<'_>, Ambiguous { mut flight, topic, error }: Ambiguous) {
-        let (event, is_lost) = (&mut flight.event, error.kind() == ErrorKind::Unconfirmed);
-        let verdict = self.evidence.failed(event.id(), event.call, &topic, cx.now);
+        let event = &mut flight.event;
+        let is_lost = error.kind() == ErrorKind::Unconfirmed;
+        let verdict = self.evidence.failed(event.id(), event.call.number, &topic, cx.now);
         if let Some(topic) = error.destination_topic() {
             self.evidence.failed_at(event.id(), topic);
         }
         // The failure affected no other event, so there is no need to isolate this one.
-        event.clear_suspicion();
-        event.paused_topic = true;
-        if event.may_blame {
+        event.suspicion.failed_on_topic();
+        if event.call.may_blame {
             let error = if is_lost { error } else { PublishError::new(ErrorKind::Failed, error.report()) };
             return self.records.push((flight, Record::FailedAttempt(error)));
         }
@@ -547,7 +549,7 @@ impl<'a> Dispatch<'a> {
         match topic_of(self.publisher, &flight.event.envelope).map(Arc::from) {
             Ok(topic) => Some((flight, topic)),
             Err(panic) => {
-                flight.event.panicked = true;
+                flight.event.suspicion.panicked();
                 self.records.push((flight, panicked(&panic)));
                 None
             }
@@ -569,8 +571,7 @@ impl<'a> Dispatch<'a> {
                 tracing::warn!(route = cx.config.name, topic, error, "topic paused until the error is resolved");
             }
             // The broker responded, so this event did not break the connection.
-            flight.event.clear_suspicion();
-            flight.event.paused_topic = true;
+            flight.event.suspicion.failed_on_topic();
         } else {
             self.destination.failed(error, cx.now, cx.rng.f64());
         }
@@ -584,7 +585,7 @@ impl<'a> Dispatch<'a> {
             tracing::error!(route = cx.config.name, events, panic, "the publisher panicked");
         }
         for mut flight in batch {
-            flight.event.panicked = true;
+            flight.event.suspicion.panicked();
             if events == 1 {
                 cx.reporter.counters.recorded.failed(&flight.event.envelope.event_type, ErrorKind::Failed);
                 self.records.push((flight, panicked(panic)));
@@ -631,7 +632,8 @@ impl<'a> Dispatch<'a> {
     /// Returns the event's topic if its pause applies to the event.
     fn paused_topic(&self, event: &Event) -> Option<Arc<str>> {
         let topic = self.topics.paused(&self.topic_if(event, !self.topics.is_empty())?)?;
-        (self.topics.holds_all(&topic) || event.paused_topic || self.evidence.has_failed(event.id())).then_some(topic)
+        (self.topics.holds_all(&topic) || event.suspicion.has_failed_on_topic() || self.evidence.has_failed(event.id()))
+            .then_some(topic)
     }
 
     /// Whether later events of the same aggregate may be published in the same batch as `head`.

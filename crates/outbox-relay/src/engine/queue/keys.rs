@@ -163,7 +163,7 @@ impl Keys {
             State::Delayed(due) => self.timers.push(Reverse((*due, key))),
             State::Parked(topic) => {
                 // Probe the topic with events that have not failed first, because it may refuse only some aggregates.
-                let was_tried = head_is(|head| head.paused_topic);
+                let was_tried = head_is(|head| head.suspicion.has_failed_on_topic());
                 let parked = self.parked.entry(Arc::clone(topic)).or_default();
                 if was_tried { parked.push_back(key) } else { parked.push_front(key) }
             }

@@ -273,7 +273,7 @@ impl Queue {
         {
             let Some(queue) = self.keys.get(key) else { continue };
             let Some((head, rest)) = queue.events.split_first() else { continue };
-            let alone = head.panicked;
+            let alone = head.suspicion.has_panicked();
             bytes += head.bytes;
             let fits = bytes <= room.bytes || batch.is_empty() && room.first_may_exceed;
             if !fits || alone && !batch.is_empty() {
@@ -314,8 +314,9 @@ impl Queue {
         now: Instant,
         paused: impl Fn(&Event) -> Option<Arc<str>>,
     ) -> Option<Pending> {
-        let key = self
-            .pop_sendable(&State::Suspect, now, |head| paused(head).filter(|_| !head.failed_probe).map(Hold::Park))?;
+        let key = self.pop_sendable(&State::Suspect, now, |head| {
+            paused(head).filter(|_| !head.suspicion.has_failed_probe()).map(Hold::Park)
+        })?;
         self.keys.take_head(key)
     }
 
@@ -431,7 +432,7 @@ impl Queue {
                 _ if matches!(queue.state, State::Parked(_) | State::Saturated(_)) => queue.state.clone(),
                 // Crash isolation also publishes the event alone, so it takes precedence over isolation for lost
                 // acknowledgements.
-                _ if head.is_suspect() && !self.needs_crash_test(head) => State::Suspect,
+                _ if head.suspicion.is_suspect() && !self.needs_crash_test(head) => State::Suspect,
                 _ => self.due_state(head, now),
             },
         };

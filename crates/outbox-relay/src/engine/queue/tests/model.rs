@@ -270,7 +270,7 @@ impl Model {
                     self.rows.get_mut(&id).unwrap().due = Some(due);
                 }
                 Answer::Park => drop(self.paused.insert(topic(store_key))),
-                Answer::Cut => pending.lose_ack(false),
+                Answer::Cut => pending.suspicion.lose_ack(false),
             }
             self.queue.put_back(pending);
         }
