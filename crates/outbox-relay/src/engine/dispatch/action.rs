@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
+use outbox_core::{Claimed, ErrorKind, Outcome, PublishError, Receipt};
 
-use crate::engine::command::{Pause, Purpose};
+use crate::engine::command::{KIND_CRASH, Pause, Purpose, Record};
+use crate::engine::event::{Event, MAX_CRASHES};
 
 #[derive(Debug)]
 pub(super) enum Action {
@@ -60,4 +61,15 @@ fn remedy(error: &PublishError, purpose: &Purpose) -> Remedy {
         (ErrorKind::Unconfirmed, None) if *purpose == Purpose::Suspect => Remedy::Isolate,
         _ => Remedy::OpenBreaker,
     }
+}
+
+/// Returns a permanent failure if the event must not be published: its row is invalid, or it keeps crashing relays.
+pub(super) fn unpublishable(Event { defect, crashes, .. }: &Event) -> Option<Record> {
+    if let Some(defect) = defect {
+        let kind = if defect.starts_with(Claimed::TOO_LARGE) { ErrorKind::Rejected.as_str() } else { "undecodable" };
+        return Some(Record::GiveUp(kind, defect.clone()));
+    }
+    let reason =
+        || format!("{crashes} relays in a row crashed while publishing only this event; it was not sent again");
+    (*crashes >= MAX_CRASHES).then(|| Record::GiveUp(KIND_CRASH, reason()))
 }

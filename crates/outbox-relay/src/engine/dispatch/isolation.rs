@@ -6,16 +6,33 @@
 //! | Two lost acknowledgements | The event is the only one in flight on its route. If it fails again, a probe decides |
 //! | A crash loop | The route also takes a process-wide lock, and commits a *crash marker* before publishing |
 //!
-//! A crash marker increments the event's stored crash count in advance, and is undone if the relay survives.
 //! The last two policies stop all other events, so isolated and ordinary events take turns in time slices.
+//!
+//! # Crash test
+//!
+//! A crashed relay cannot record what it was publishing. So the crash marker increments the event's stored crash count
+//! in advance, and the write that records the publish's outcome resets it. If the relay crashes, the count stays and the
+//! next owner tests the event again. After [`MAX_CRASHES`](crate::engine::event::MAX_CRASHES) crashes the event fails
+//! permanently. [`recovery`](crate::engine::recovery) decides which buckets are tested.
+//!
+//! ```text
+//!            suspect_sent              drain               drained            locked, begin_test
+//! Suspect ◀─────────────── Shared ─────────────▶ Draining ─────────▶ Locking ───────────────────▶ Marked
+//!    │                      ▲  ▲                                        │                           │
+//!    └──────────────────────┘  └────────────────────────────────────────┴───────────────────────────┘
+//!        suspect_returned                   no event can be tested            marked, if it cancels the test;
+//!                                                                             otherwise survived
+//! ```
 
 use std::time::Duration;
 
-use outbox_core::WriteBack;
+use outbox_core::{Buckets, Change, WriteBack, WriteBackStatus};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use crate::engine::command::Purpose;
+use super::action::unpublishable;
+use crate::engine::command::{Grant, KIND_CRASH, Purpose, Record};
+use crate::engine::context::Context;
 use crate::engine::window::InFlight;
 
 const SLICE: Duration = Duration::from_secs(1);
@@ -23,9 +40,26 @@ const SLICE: Duration = Duration::from_secs(1);
 /// After an isolated event was slow to fail, other events are published for equally long, up to this limit.
 const MAX_SLICE: Duration = Duration::from_secs(30);
 
-/// An event that was chosen to probe a paused topic but must be published under crash isolation. With `None`, the event
-/// to isolate is taken from the queue once the process-wide lock is held.
-type Probe = Option<(InFlight, Purpose)>;
+/// How long an event is postponed if its crash marker could not be stored.
+const MARKER_RETRY: Duration = Duration::from_secs(1);
+
+/// An event that is tested for crashing the relay, and why it would be published otherwise.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    pub(super) flight: InFlight,
+    pub(super) purpose: Purpose,
+}
+
+/// What dispatch must do next in a crash test.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// Write the crash marker, and pass the result to [`Isolation::marked`].
+    Mark(Candidate),
+    /// Publish the event, and call [`Isolation::survived`] when that returns.
+    Publish(Candidate),
+    /// The test ends without a publish. Unless there is a `record` to write, the event was requeued or is gone.
+    Cancel { purpose: Purpose, record: Option<(InFlight, Record)> },
+}
 
 #[derive(Debug, Default)]
 enum Phase {
@@ -34,10 +68,11 @@ enum Phase {
     /// An event suspected of breaking the connection has been in flight alone since this instant.
     Suspect(Instant),
     /// Waiting for the other in-flight events to finish before testing whether an event crashes the relay.
-    Draining(Probe),
+    /// The candidate is already known if it is to probe a paused topic. Otherwise it is chosen once the lock is held.
+    Draining(Option<Candidate>),
     /// Waiting for the process-wide lock. A crash stops all routes, so it can be attributed to an event only if one
     /// route tests at a time.
-    Locking(Probe),
+    Locking(Option<Candidate>),
     /// The event's crash count is being incremented in advance, or the event is in flight. `undo` resets the count.
     Marked { _lock: OwnedMutexGuard<()>, undo: WriteBack },
 }
@@ -50,6 +85,8 @@ pub(super) struct Isolation {
     waiting: Option<(Instant, usize)>,
     slice_ends: Option<Instant>,
     last_suspect_took: Duration,
+    /// An event that lost its acknowledgement even when sent alone. It uses an attempt if the next health check passes.
+    awaiting_verdict: Option<InFlight>,
 }
 
 impl Isolation {
@@ -112,33 +149,99 @@ impl Isolation {
         }
     }
 
-    pub(super) fn drain(&mut self, probe: Probe) {
-        self.phase = Phase::Draining(probe);
+    /// Keeps a suspect until the next health check. Returns an earlier one that it replaces.
+    pub(super) fn await_verdict(&mut self, flight: InFlight) -> Option<InFlight> {
+        self.awaiting_verdict.replace(flight)
+    }
+
+    pub(super) fn take_awaiting_verdict(&mut self) -> Option<InFlight> {
+        self.awaiting_verdict.take()
+    }
+
+    /// Stops other events from being published, so that a crash test can follow.
+    pub(super) fn drain(&mut self, candidate: Option<Candidate>) {
+        self.phase = Phase::Draining(candidate);
     }
 
     /// Records that nothing else is in flight. Returns whether to request the process-wide crash isolation lock now.
     pub(super) fn drained(&mut self) -> bool {
-        let Phase::Draining(probe) = &mut self.phase else { return false };
-        self.phase = Phase::Locking(probe.take());
+        let Phase::Draining(candidate) = &mut self.phase else { return false };
+        self.phase = Phase::Locking(candidate.take());
         true
     }
 
-    pub(super) fn locked(&mut self) -> Probe {
-        if let Phase::Locking(probe) = std::mem::take(&mut self.phase) { probe } else { None }
+    /// Records that the lock was granted, and returns the candidate if it is already known.
+    pub(super) fn locked(&mut self) -> Option<Candidate> {
+        if let Phase::Locking(candidate) = std::mem::take(&mut self.phase) { candidate } else { None }
     }
 
-    pub(super) fn mark(&mut self, lock: OwnedMutexGuard<()>, undo: WriteBack) {
+    /// Keeps the lock and asks for the crash marker, unless the event must not be published.
+    pub(super) fn begin_test(
+        &mut self,
+        cx: &mut Context<'_>,
+        grant: Grant,
+        lock: OwnedMutexGuard<()>,
+        Candidate { flight, purpose }: Candidate,
+    ) -> Step {
+        if !allows(grant, &flight) {
+            cx.requeue(flight);
+            return Step::Cancel { purpose, record: None };
+        }
+        if let Some(record) = unpublishable(&flight.event) {
+            return Step::Cancel { purpose, record: Some((flight, record)) };
+        }
+        let undo = flight.event.write_back(KIND_CRASH, String::new(), Change::Acquit);
         self.phase = Phase::Marked { _lock: lock, undo };
+        Step::Mark(Candidate { flight, purpose })
+    }
+
+    /// Handles the result of writing the crash marker. The event is published only if the marker has committed.
+    pub(super) fn marked(
+        &mut self,
+        cx: &mut Context<'_>,
+        grant: Grant,
+        Candidate { mut flight, purpose }: Candidate,
+        status: WriteBackStatus,
+    ) -> Step {
+        let record = match status {
+            WriteBackStatus::Done => {
+                flight.event.mark_crash();
+                if allows(grant, &flight) {
+                    return Step::Publish(Candidate { flight, purpose });
+                }
+                Some((flight, Record::ClearCrashMarker))
+            }
+            WriteBackStatus::Gone => {
+                cx.remove(flight);
+                None
+            }
+            WriteBackStatus::Fenced | WriteBackStatus::Locked => {
+                flight.event.not_before = Some(cx.now + MARKER_RETRY);
+                cx.requeue(flight);
+                None
+            }
+        };
+        self.phase = Phase::Shared;
+        Step::Cancel { purpose, record }
+    }
+
+    /// Ends the test because its publish call has returned. The test counts only if the event `was_sent`.
+    pub(super) fn survived(&mut self, cx: &mut Context<'_>, was_sent: bool) {
+        self.phase = Phase::Shared;
+        if was_sent && cx.recovery.survived() {
+            tracing::info!(route = cx.config.name, "crash isolation finished; resuming normal publishing");
+            cx.queue.isolate(Buckets::NONE, cx.now);
+        }
     }
 
     /// The write-back that resets the crash count stored in advance for the event under test, if there is one.
     pub(super) fn undo(&self) -> Option<&WriteBack> {
         if let Phase::Marked { undo, .. } = &self.phase { Some(undo) } else { None }
     }
+}
 
-    pub(super) fn unlock(&mut self) {
-        self.phase = Phase::Shared;
-    }
+fn allows(grant: Grant, flight: &InFlight) -> bool {
+    grant.may_publish && grant.buckets.contains(flight.event.bucket)
 }
 
 #[cfg(test)]

@@ -1,4 +1,13 @@
 //! The dispatch stage: forms batches, probes the destination and acts on publish outcomes.
+//!
+//! | Module | Decides |
+//! |---|---|
+//! | [`action`] | What each outcome means for its event |
+//! | [`evidence`] | Whether an ambiguous failure is the fault of the event, its topic or the destination |
+//! | [`destination`], [`breaker`] | Whether the destination is available, and when to check it |
+//! | [`topics`] | Which topics are paused, and when to probe them |
+//! | [`slots`] | How many requests each topic may have in flight |
+//! | [`isolation`] | When an event is published alone, because it may break the connection or crash the relay |
 
 mod action;
 mod breaker;
@@ -7,6 +16,7 @@ mod evidence;
 mod isolation;
 mod slots;
 mod topics;
+mod trace;
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -15,21 +25,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    Buckets, Capabilities, Change, Claimed, Condition, Envelope, ErrorKind, Outcome, PublishError, Publisher, Receipt,
-    WriteBack, WriteBackStatus,
+    Capabilities, Condition, Envelope, ErrorKind, Outcome, PublishError, Publisher, Receipt, WriteBack, WriteBackStatus,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use self::action::{Action, Remedy, classify};
+use self::action::{Action, Remedy, classify, unpublishable};
 pub(super) use self::destination::Destination;
 use self::evidence::{Evidence, Verdict};
-use self::isolation::Isolation;
+use self::isolation::{Candidate, Isolation, Step};
 use self::slots::Slots;
 use self::topics::Topics;
-use super::command::{Command, Grant, KIND_CRASH, Pause, Published, Purpose, Record};
+use self::trace::trace;
+use super::command::{Command, Grant, Pause, Published, Purpose, Record};
 use super::context::Context;
-use super::event::{Event, MAX_CRASHES, Pending};
+use super::event::{Event, Pending};
 use super::queue::{Hold, Room};
 use super::task::panic_text;
 use super::window::InFlight;
@@ -48,9 +58,6 @@ const PROBE_WINDOW_DIVISOR: usize = 8;
 
 /// The maximum number of unresponsive topics that one publish call probes. A publisher may need a request for each.
 const MAX_PROBED_TOPICS: usize = 32;
-
-/// How long an event is postponed if its crash count could not be stored before an isolated publish.
-const MARKER_RETRY: Duration = Duration::from_secs(1);
 
 /// The maximum retry delay after a failure that uses no attempt. It is short because such a failure is not stored, so
 /// the status shows no problem until the event fails again.
@@ -74,8 +81,6 @@ pub(super) struct Dispatch<'a> {
     /// Present if the publisher limits the requests per topic.
     slots: Option<Slots>,
     isolation: Isolation,
-    /// An event that lost its acknowledgement even when sent alone. It uses an attempt if the next health check passes.
-    suspect: Option<InFlight>,
     publishing: usize,
     /// The last batch was full and held several events per aggregate, so splitting the next one still gives large
     /// batches.
@@ -96,7 +101,6 @@ impl<'a> Dispatch<'a> {
             evidence: Evidence::new(cx.config, cx.share.acks(), cx.now),
             slots: capabilities.max_requests.and(capabilities.max_requests_per_topic).map(Slots::new),
             isolation: Isolation::new(cx.config.window),
-            suspect: None,
             publishing: 0,
             has_full_runs: false,
             commands: Vec::new(),
@@ -251,7 +255,7 @@ impl<'a> Dispatch<'a> {
                 self.topics.calling(pause, cx.now);
                 if needs_crash_test {
                     self.topics.isolation_waits(cx.now);
-                    self.isolation.drain(Some((cx.window.admit(head), purpose)));
+                    self.isolation.drain(Some(Candidate { flight: cx.window.admit(head), purpose }));
                 } else {
                     self.publish(cx, grant, vec![head], purpose);
                 }
@@ -292,54 +296,48 @@ impl<'a> Dispatch<'a> {
         self.commands.push(Command::Publish(batch, purpose, grant.expires));
     }
 
-    /// Once the process-wide lock is held, chooses the event to test for crashing the relay and requests the write that
-    /// increments its crash count in advance.
+    /// Starts a crash test, now that the process-wide lock is held.
     pub(super) fn on_locked(&mut self, cx: &mut Context<'_>, grant: Grant, lock: OwnedMutexGuard<()>) {
-        let mut chosen = self.isolation.locked();
-        if chosen.is_none() && self.may_publish(grant) && cx.window.free_events() > 0 {
-            chosen = cx.queue.take_crash_test(cx.now, |head| self.paused_topic(head)).map(|event| {
-                let purpose = if event.suspicion.is_suspect() { Purpose::Suspect } else { Purpose::Ordinary };
-                (cx.window.admit(event), purpose)
-            });
+        let grant = Grant { may_publish: self.may_publish(grant), ..grant };
+        if let Some(candidate) = self.isolation.locked().or_else(|| self.next_candidate(cx, grant)) {
+            let step = self.isolation.begin_test(cx, grant, lock, candidate);
+            self.continue_crash_test(cx, grant, step);
         }
-        let Some((flight, purpose)) = chosen else { return };
-        if !self.may_publish(grant) || !grant.buckets.contains(flight.event.bucket) {
-            cx.requeue(flight);
-        } else if let Some(record) = unpublishable(&flight.event) {
-            self.records.push((flight, record));
-        } else {
-            self.isolation.mark(lock, flight.event.write_back(KIND_CRASH, String::new(), Change::Acquit));
-            return self.records.push((flight, Record::CrashMarker(purpose)));
-        }
-        self.batch_ended(cx, &purpose);
     }
 
-    /// Handles the result of incrementing an event's crash count in advance, and publishes the event if it committed.
+    /// Takes the next event that may have crashed a relay from the queue.
+    fn next_candidate(&self, cx: &mut Context<'_>, grant: Grant) -> Option<Candidate> {
+        if !grant.may_publish || cx.window.free_events() == 0 {
+            return None;
+        }
+        let event = cx.queue.take_crash_test(cx.now, |head| self.paused_topic(head))?;
+        let purpose = if event.suspicion.is_suspect() { Purpose::Suspect } else { Purpose::Ordinary };
+        Some(Candidate { flight: cx.window.admit(event), purpose })
+    }
+
+    /// Continues a crash test with the result of writing its crash marker.
     pub(super) fn on_marked(
         &mut self,
         cx: &mut Context<'_>,
         grant: Grant,
-        mut flight: InFlight,
+        flight: InFlight,
         purpose: Purpose,
         status: WriteBackStatus,
     ) {
-        let event = &mut flight.event;
-        match status {
-            WriteBackStatus::Done => {
-                event.mark_crash();
-                if self.may_publish(grant) && grant.buckets.contains(event.bucket) {
-                    return self.send(cx, grant, vec![flight], purpose);
-                }
-                self.requeue(cx, flight);
-            }
-            WriteBackStatus::Gone => cx.remove(flight),
-            WriteBackStatus::Fenced | WriteBackStatus::Locked => {
-                event.not_before = Some(cx.now + MARKER_RETRY);
-                cx.requeue(flight);
+        let grant = Grant { may_publish: self.may_publish(grant), ..grant };
+        let step = self.isolation.marked(cx, grant, Candidate { flight, purpose }, status);
+        self.continue_crash_test(cx, grant, step);
+    }
+
+    fn continue_crash_test(&mut self, cx: &mut Context<'_>, grant: Grant, step: Step) {
+        match step {
+            Step::Mark(Candidate { flight, purpose }) => self.records.push((flight, Record::CrashMarker(purpose))),
+            Step::Publish(Candidate { flight, purpose }) => self.send(cx, grant, vec![flight], purpose),
+            Step::Cancel { purpose, record } => {
+                self.records.extend(record);
+                self.batch_ended(cx, &purpose);
             }
         }
-        self.isolation.unlock();
-        self.batch_ended(cx, &purpose);
     }
 
     pub(super) fn on_published(
@@ -355,11 +353,7 @@ impl<'a> Dispatch<'a> {
             |outcome: &Outcome| outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unconfirmed);
         let has_responded = matches!(&result, Published::Outcomes(outcomes) if !outcomes.iter().any(is_unconfirmed));
         if batch.iter().any(|flight| flight.event.marked) {
-            self.isolation.unlock();
-            if !matches!(result, Published::LeaseExpired) && cx.recovery.survived() {
-                tracing::info!(route = cx.config.name, "crash isolation finished; resuming normal publishing");
-                cx.queue.isolate(Buckets::NONE, cx.now);
-            }
+            self.isolation.survived(cx, !matches!(result, Published::LeaseExpired));
         }
         match result {
             Published::Outcomes(outcomes) => self.on_outcomes(cx, batch, purpose, outcomes),
@@ -382,8 +376,11 @@ impl<'a> Dispatch<'a> {
         let by_aggregate = self.capabilities.keeps_order_in_batch;
         let keys = batch.iter().map(|InFlight { event, .. }| if by_aggregate { event.store_key } else { event.key });
         let actions = classify(keys.zip(outcomes), purpose);
-        let (mut acks, mut ambiguous) = (Vec::with_capacity(batch.len()), Vec::new());
-        let (mut failed_topics, mut is_available, mut throttled) = (HashSet::new(), false, false);
+        let mut acks = Vec::with_capacity(batch.len());
+        let mut ambiguous = Vec::new();
+        let mut failed_topics = HashSet::new();
+        let mut is_available = false;
+        let mut throttled = false;
         for (flight, action) in batch.into_iter().zip(actions).rev() {
             match action {
                 Action::Ack(receipt) => acks.push((flight, receipt)),
@@ -488,7 +485,7 @@ impl<'a> Dispatch<'a> {
                 flight.event.suspicion.lose_ack(false);
                 self.evidence.lost(flight.event.id(), cx.now);
                 self.destination.breaker.trip(cx.now, cx.rng.f64());
-                if let Some(earlier) = self.suspect.replace(flight) {
+                if let Some(earlier) = self.isolation.await_verdict(flight) {
                     self.requeue(cx, earlier);
                 }
             }
@@ -598,7 +595,7 @@ impl<'a> Dispatch<'a> {
     pub(super) fn on_probed(&mut self, cx: &mut Context<'_>, result: Result<(), PublishError>) {
         let is_healthy = result.is_ok();
         self.destination.probed(result, cx.now, cx.rng.f64());
-        let Some(flight) = self.suspect.take() else { return };
+        let Some(flight) = self.isolation.take_awaiting_verdict() else { return };
         if !is_healthy {
             return self.requeue(cx, flight);
         }
@@ -688,33 +685,4 @@ fn topic_of<'a>(publisher: &'a dyn Publisher, event: &'a Envelope) -> Result<Cow
 
 fn panicked(panic: &str) -> Record {
     Record::FailedAttempt(PublishError::new(ErrorKind::Failed, format!("the publisher panicked: {panic}")))
-}
-
-/// Returns a permanent failure if the event must not be published: its row is invalid, or it keeps crashing relays.
-fn unpublishable(Event { defect, crashes, .. }: &Event) -> Option<Record> {
-    if let Some(defect) = defect {
-        let kind = if defect.starts_with(Claimed::TOO_LARGE) { ErrorKind::Rejected.as_str() } else { "undecodable" };
-        return Some(Record::GiveUp(kind, defect.clone()));
-    }
-    let reason =
-        || format!("{crashes} relays in a row crashed while publishing only this event; it was not sent again");
-    (*crashes >= MAX_CRASHES).then(|| Record::GiveUp(KIND_CRASH, reason()))
-}
-
-/// Logs a batch and its events, without payloads or headers.
-fn trace(route: &str, batch: &[InFlight], outcomes: &[Outcome]) {
-    tracing::debug!(route, events = batch.len(), confirmed = outcomes.iter().flatten().count(), "published");
-    if !tracing::enabled!(tracing::Level::TRACE) {
-        return;
-    }
-    for (flight, outcome) in batch.iter().zip(outcomes) {
-        let outcome = match outcome {
-            Ok(Receipt { duplicate: true, .. }) => "duplicate",
-            Ok(Receipt { dropped: true, .. }) => "dropped",
-            Ok(_) => "confirmed",
-            Err(error) => error.kind().as_str(),
-        };
-        let Envelope { event_id, aggregate_type, aggregate_id, event_type, .. } = &flight.event.envelope;
-        tracing::trace!(route, %event_id, aggregate_type, aggregate_id, event_type, outcome, "answered");
-    }
 }
