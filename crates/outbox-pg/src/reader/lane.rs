@@ -358,7 +358,7 @@ impl PgLane {
         if self.is_filtered() { self.matching.bind(rows, self.buckets) } else { rows }
     }
 
-    /// Reloads the dropped events of these ordering keys. Moves neither the cursor nor the watermark.
+    /// Reloads the spilled events of these ordering keys. Moves neither the cursor nor the watermark.
     async fn keys(
         &mut self,
         keys: &[u64],

@@ -12,7 +12,7 @@ use crate::reader::watermark::{LockHolder, Snapshot, Watermark};
 /// A read lists the IDs that the lane has already returned, to exclude them. Above this many, reads fetch only late
 /// commits below the cursor. Each ID adds 8 bytes to the query.
 ///
-/// Normally a few thousand IDs are excluded: the events in the relay's window and queues. Events dropped from memory
+/// Normally a few thousand IDs are excluded: the events in the relay's window and queues. Spilled events
 /// count too while they are above the watermark, so without a limit the list could grow indefinitely while an open
 /// transaction holds back the watermark.
 const MAX_EXCLUDED: usize = 100_000;
@@ -33,9 +33,9 @@ pub(crate) struct Cursor {
     /// IDs that reads have returned, and whose events the relay still holds or has deleted without yet telling the
     /// lane.
     known: BTreeSet<i64>,
-    /// IDs that the relay dropped from memory and that are still within the range of forward reads. Those reads must
+    /// IDs that the relay has spilled and that are still within the range of forward reads. Those reads must
     /// exclude them, because the relay reloads them by key.
-    dropped: BTreeSet<i64>,
+    spilled: BTreeSet<i64>,
     /// The last read scanned to the end of the table.
     is_caught_up: bool,
 }
@@ -78,26 +78,26 @@ pub(crate) enum ReadEnd {
 }
 
 impl Cursor {
-    /// Stops tracking the IDs in `forget`, and records that the relay has dropped those in `dropped` from memory. The
+    /// Stops tracking the IDs in `forget`, and records that the relay has spilled those in `spilled`. The
     /// lane calls this before any step of a read that can fail.
-    pub(crate) fn update_known(&mut self, forget: &[i64], dropped: &[i64]) {
+    pub(crate) fn update_known(&mut self, forget: &[i64], spilled: &[i64]) {
         for id in forget {
             self.known.remove(id);
         }
-        for id in dropped {
+        for id in spilled {
             if self.known.remove(id) {
-                self.dropped.insert(*id);
+                self.spilled.insert(*id);
             }
         }
     }
 
     /// Resets the cursor to zero after the lane has gained buckets, so that all unknown events are read again.
     ///
-    /// The watermark does not depend on buckets and stays valid. Dropped events are returned again, because the lane
+    /// The watermark does not depend on buckets and stays valid. Spilled events are returned again, because the lane
     /// does not record which of them belong to a gained bucket.
     pub(crate) fn rewind(&mut self) {
         self.position = 0;
-        self.dropped.clear();
+        self.spilled.clear();
         self.is_caught_up = false;
     }
 
@@ -155,7 +155,7 @@ impl Cursor {
             .filter(|range_end| *range_end < self.watermark.sampled_sequence());
         let range_end = range_end.unwrap_or(i64::MAX);
         let from = after.saturating_add(1);
-        let excluded: Vec<i64> = self.known.range(from..).chain(self.dropped.range(from..)).copied().collect();
+        let excluded: Vec<i64> = self.known.range(from..).chain(self.spilled.range(from..)).copied().collect();
         // If too many IDs must be excluded, read only late commits until the watermark advances. Excluded IDs above the
         // cursor do not count. They were returned before the cursor moved back, and it must be able to pass them again.
         let look_back_only = excluded.iter().filter(|id| **id <= self.position).count() > MAX_EXCLUDED;
@@ -194,13 +194,13 @@ impl Cursor {
             // routes' events and the dead rows that those leave behind.
             self.position = self.position.max(self.watermark.low());
         }
-        // Dropped IDs at or below the start of the next read no longer need to be excluded.
+        // Spilled IDs at or below the start of the next read no longer need to be excluded.
         let next_start = self.watermark.low().min(self.position);
-        self.dropped = self.dropped.split_off(&next_start.saturating_add(1));
+        self.spilled = self.spilled.split_off(&next_start.saturating_add(1));
         late
     }
 
-    /// Returns the bounds of a read by key. It reloads dropped events, so it excludes only known IDs.
+    /// Returns the bounds of a read by key. It reloads spilled events, so it excludes only known IDs.
     pub(crate) fn keys_bounds(&self, after: i64) -> Bounds {
         let excluded = self.known.range(after.saturating_add(1)..).copied().collect();
         Bounds { after, excluded, through: i64::MAX, look_back_only: false }
@@ -209,7 +209,7 @@ impl Cursor {
     /// Records that these IDs were returned to the relay.
     pub(crate) fn mark_returned(&mut self, ids: &[i64]) {
         for id in ids {
-            self.dropped.remove(id);
+            self.spilled.remove(id);
             self.known.insert(*id);
         }
     }
@@ -221,9 +221,9 @@ impl Cursor {
     }
 
     /// Whether the lane has no record of this ID. If a sweep finds such an ID, either reads missed it or the relay
-    /// dropped it and reads have since moved past it.
+    /// spilled it and reads have since moved past it.
     pub(crate) fn is_unknown(&self, id: i64) -> bool {
-        !self.known.contains(&id) && !self.dropped.contains(&id)
+        !self.known.contains(&id) && !self.spilled.contains(&id)
     }
 
     pub(crate) fn position(&self) -> i64 {

@@ -39,7 +39,7 @@ pub(super) enum Verdict {
     TopicDown,
 }
 
-/// An event whose last publish failed. Kept here because the queue may evict the event itself.
+/// An event whose last publish failed. Kept here because the queue may spill the event itself.
 #[derive(Debug)]
 struct Failing {
     since: Instant,

@@ -46,7 +46,7 @@ pub(super) struct Fetch {
     read_started: Instant,
     size: FetchSize,
     /// When to spill excess events to make room for a read. Set only while the queue is too full to read.
-    shed_at: Option<Instant>,
+    spill_at: Option<Instant>,
     /// The last forward read queued few events, so the next one probably needs little room.
     is_skimming: bool,
     refilled_last: bool,
@@ -69,7 +69,7 @@ impl Fetch {
             next_read: Some(cx.now),
             read_started: cx.now,
             size: FetchSize::new(cx.config.batch_size, cx.config.queue_events),
-            shed_at: None,
+            spill_at: None,
             is_skimming: false,
             refilled_last: false,
             swept_last: false,
@@ -82,7 +82,7 @@ impl Fetch {
     }
 
     pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
-        [self.next_read, self.shed_at, Some(self.next_sweep)]
+        [self.next_read, self.spill_at, Some(self.next_sweep)]
     }
 
     /// Whether the next forward read waits for a wakeup.
@@ -137,8 +137,8 @@ impl Fetch {
             let (route, aggregates) = (&cx.config.name, cx.queue.spilled_keys());
             tracing::warn!(route, aggregates, "too many waiting aggregates; pausing reads until some are published");
         }
-        if self.shed_at.take_if(|at| *at <= cx.now).is_some() {
-            cx.queue.shed_prefetch();
+        if self.spill_at.take_if(|at| *at <= cx.now).is_some() {
+            cx.queue.spill_prefetch();
             self.is_skimming = true;
         }
         let active = cx.queue.active();
@@ -149,7 +149,7 @@ impl Fetch {
             && has_bytes
             && cx.queue.spilled_keys() > 0
             && active.events < cx.share.events(cx.config.queue_events);
-        self.shed_at = (is_flowing && !has_room).then(|| self.shed_at.unwrap_or(cx.now + MAX_PREFETCH_STALL));
+        self.spill_at = (is_flowing && !has_room).then(|| self.spill_at.unwrap_or(cx.now + MAX_PREFETCH_STALL));
         let is_useful = is_flowing || !cx.queue.has_ready() || cx.now - self.read_started >= OUTAGE_READ_INTERVAL;
         let forward = self.next_read.is_some_and(|at| at <= cx.now) && (has_room || may_skim) && is_useful && !is_full;
         // Refills alternate with reads of new events, and pages of the full sweep alternate with both, so that none
@@ -177,10 +177,11 @@ impl Fetch {
                 (ReadScope::Forward, cx.share.events(self.size.events()), cx.share.bytes(cx.config.max_batch_bytes))
             }
         };
-        let (forget, dropped) = (cx.queue.take_forgotten(), cx.queue.take_dropped());
-        cx.recovery.spilled(&dropped);
-        Counters::add(&cx.reporter.counters.spilled, dropped.len());
-        ReadRequest { scope, max_events, max_bytes, forget, dropped, unwanted: cx.queue.unwanted() }
+        let forget = cx.queue.take_forgotten();
+        let spilled = cx.queue.take_spilled();
+        cx.recovery.spilled(&spilled);
+        Counters::add(&cx.reporter.counters.spilled, spilled.len());
+        ReadRequest { scope, max_events, max_bytes, forget, dropped: spilled, unwanted: cx.queue.unwanted() }
     }
 
     pub(super) fn on_read(

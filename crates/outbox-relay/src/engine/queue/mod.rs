@@ -1,8 +1,10 @@
 //! Decides which events may be published next, within a memory limit.
 //!
 //! Events of one key wait for each other; different keys are independent. A key is *stuck* while its first event waits
-//! for a retry, a paused topic or isolation. Events that do not fit are *spilled*: dropped from memory and read again
-//! by a *refill*.
+//! for a retry, a paused topic or isolation. Events leave memory in one of two ways:
+//!
+//! - An event that does not fit is *spilled*. The queue remembers its ID, and a *refill* reads it again.
+//! - An event that was deleted, or whose bucket is released, is *forgotten*.
 
 mod keys;
 mod spill;
@@ -26,11 +28,11 @@ use crate::{Ordering, RouteConfig};
 const CRASH_RETEST_DELAY: Duration = Duration::from_secs(5);
 
 /// A key whose events were all spilled is read again after at most this long, to pick up changes made by operators.
-const MAX_EVICTION: Duration = Duration::from_secs(60);
+const MAX_REFILL_DELAY: Duration = Duration::from_secs(60);
 
-/// Like [`MAX_EVICTION`], but for a blocked key. It is only a fallback, because blocked events are also checked against
+/// Like [`MAX_REFILL_DELAY`], but for a blocked key. It is only a fallback, because blocked events are also checked against
 /// the store periodically.
-const MAX_BLOCKED_EVICTION: Duration = Duration::from_secs(600);
+const MAX_BLOCKED_REFILL_DELAY: Duration = Duration::from_secs(600);
 
 /// A stored due time that differs from the one in memory by less than this counts as unchanged. Database latency causes
 /// such differences.
@@ -44,7 +46,7 @@ const REFRESHED_PER_TOPIC: usize = 100;
 const PREFETCH_KEYS: usize = 32;
 
 /// Replaces [`PREFETCH_KEYS`] as the divisor while batches hold several events per key. Keys then advance unevenly, and
-/// one that is spilled for lagging falls further behind. If slow keys fill the queue, their excess is shed.
+/// one that is spilled for lagging falls further behind. If slow keys fill the queue, their excess is spilled.
 const RUN_PREFETCH_KEYS: usize = 8;
 
 /// A key may always add this many events to an order-preserving batch, however many other keys are ready.
@@ -78,6 +80,14 @@ pub(super) struct Waiting {
     queued: Option<(u64, State)>,
 }
 
+/// What is kept of a spilled event that is blocked, so that an operator's action on it is noticed.
+#[derive(Debug)]
+struct SpilledBlocked {
+    event_id: EventId,
+    store_key: u64,
+    bucket: u16,
+}
+
 #[derive(Debug)]
 pub(super) struct Queue {
     is_ordered: bool,
@@ -94,15 +104,15 @@ pub(super) struct Queue {
     refill_bytes: usize,
     /// For each paused topic, the ordering keys that were spilled while waiting for it. A refill reloads their events
     /// when the topic resumes.
-    evicted_parked: HashMap<Arc<str>, BTreeSet<u64>>,
-    /// The event ID, ordering key and bucket of each blocked event that was spilled, by row ID.
-    evicted_blocked: BTreeMap<i64, (EventId, u64, u16)>,
+    spilled_parked: HashMap<Arc<str>, BTreeSet<u64>>,
+    /// The blocked events that were spilled, by row ID.
+    spilled_blocked: BTreeMap<i64, SpilledBlocked>,
     isolated: Buckets,
     retest_from: Instant,
     draining: Buckets,
     /// The IDs of spilled events, which the next read reports to the lane. `forgotten` does the same for finished
     /// events.
-    dropped: Vec<i64>,
+    spilled: Vec<i64>,
     forgotten: Vec<i64>,
     timer: Option<Arc<BatchTimer>>,
 }
@@ -117,12 +127,12 @@ impl Queue {
             has_runs: false,
             budget: Load { events: config.queue_events, bytes: config.queue_bytes },
             refill_bytes: (config.max_batch_bytes / 4).max(1),
-            evicted_parked: HashMap::new(),
-            evicted_blocked: BTreeMap::new(),
+            spilled_parked: HashMap::new(),
+            spilled_blocked: BTreeMap::new(),
             isolated: Buckets::NONE,
             retest_from: now + CRASH_RETEST_DELAY,
             draining: Buckets::NONE,
-            dropped: Vec::new(),
+            spilled: Vec::new(),
             forgotten: Vec::new(),
             timer: None,
         }
@@ -134,7 +144,7 @@ impl Queue {
         if self.is_over_budget() {
             for key in self.keys.iter().map(|(key, _)| key).collect::<Vec<_>>() {
                 if self.is_over_budget() {
-                    self.evict(key, now);
+                    self.spill_stuck(key, now);
                 }
             }
         }
@@ -198,7 +208,7 @@ impl Queue {
     }
 
     pub(super) fn blocked(&self) -> usize {
-        self.heads().filter(|head| head.blocked).count() + self.evicted_blocked.len()
+        self.heads().filter(|head| head.blocked).count() + self.spilled_blocked.len()
     }
 
     fn heads(&self) -> impl Iterator<Item = &Pending> {
@@ -226,7 +236,7 @@ impl Queue {
             let follows_spilled = self.is_ordered && self.spill.is_ahead_of(key, id);
             let prefetch = if self.spill.len() < PREFETCH_KEYS { share } else { 0 };
             if follows_spilled || !self.insert(claimed, prefetch.max(EVENTS_PER_KEY), now) {
-                self.drop_event(key, id);
+                self.spill_event(key, id);
                 self.refill_if_low(key);
             }
         }
@@ -246,7 +256,7 @@ impl Queue {
                 return false;
             }
         }
-        self.evicted_blocked.remove(&claimed.envelope.id);
+        self.spilled_blocked.remove(&claimed.envelope.id);
         let mut event = Event::new(claimed, key, now);
         event.timer.clone_from(&self.timer);
         self.keys.insert(event);
@@ -363,7 +373,7 @@ impl Queue {
     }
 
     pub(super) fn unpark(&mut self, topic: &Arc<str>, now: Instant) {
-        for store_key in self.evicted_parked.remove(topic).unwrap_or_default() {
+        for store_key in self.spilled_parked.remove(topic).unwrap_or_default() {
             self.spill.open(store_key, now);
         }
         self.release(&State::Parked(Arc::clone(topic)), usize::MAX, now);
@@ -456,25 +466,26 @@ impl Queue {
             self.keys.set_state(key, state);
         }
         if self.is_over_budget() {
-            self.evict(key, now);
+            self.spill_stuck(key, now);
         }
         self.refill_if_low(key);
     }
 
     /// Spills all events of a key that waits for a retry, an operator or a paused topic, and schedules their refill.
-    fn evict(&mut self, key: u64, now: Instant) {
+    fn spill_stuck(&mut self, key: u64, now: Instant) {
         let (Some(queue), Some(head)) = (self.keys.get(key), self.keys.head(key)) else { return };
         let store_key = queue.store_key;
         let until = match &queue.state {
             State::Delayed(_) if head.blocked => {
-                self.evicted_blocked.insert(head.id(), (head.envelope.event_id, store_key, head.bucket));
-                now + MAX_BLOCKED_EVICTION
+                let blocked = SpilledBlocked { event_id: head.envelope.event_id, store_key, bucket: head.bucket };
+                self.spilled_blocked.insert(head.id(), blocked);
+                now + MAX_BLOCKED_REFILL_DELAY
             }
-            State::Delayed(due) => (*due).min(now + MAX_EVICTION),
+            State::Delayed(due) => (*due).min(now + MAX_REFILL_DELAY),
             // The last key of a paused topic stays in memory, because an event is needed to probe the topic.
             State::Parked(topic) if self.keys.waiting(&queue.state) > 1 => {
-                self.evicted_parked.entry(Arc::clone(topic)).or_default().insert(store_key);
-                now + MAX_EVICTION
+                self.spilled_parked.entry(Arc::clone(topic)).or_default().insert(store_key);
+                now + MAX_REFILL_DELAY
             }
             // Events that await isolation stay in memory. The window size already limits their number.
             _ => return,
@@ -492,7 +503,7 @@ impl Queue {
 
     /// Spills each key's events beyond the limit that applies to spilled keys, so that a few slow keys cannot fill the
     /// queue and block reads.
-    pub(super) fn shed_prefetch(&mut self) {
+    pub(super) fn spill_prefetch(&mut self) {
         self.spill.forget_runs();
         let keys = self.keys.iter().filter(|(key, queue)| queue.events.len() > self.spill.share(*key));
         for key in keys.map(|(key, _)| key).collect::<BTreeSet<_>>() {
@@ -501,12 +512,12 @@ impl Queue {
     }
 
     fn spill_after(&mut self, key: u64, keep: usize) {
-        self.keys.truncate(key, keep).iter().for_each(|event| self.drop_event(event.store_key, event.id()));
+        self.keys.truncate(key, keep).iter().for_each(|event| self.spill_event(event.store_key, event.id()));
     }
 
-    fn drop_event(&mut self, store_key: u64, id: i64) {
-        self.dropped.push(id);
-        self.spill.drop_event(store_key, id);
+    fn spill_event(&mut self, store_key: u64, id: i64) {
+        self.spilled.push(id);
+        self.spill.add(store_key, id);
     }
 
     /// Tells the lane, at the next read, to stop tracking an event that was deleted or whose bucket is being released.
@@ -518,8 +529,8 @@ impl Queue {
         std::mem::take(&mut self.forgotten)
     }
 
-    pub(super) fn take_dropped(&mut self) -> Vec<i64> {
-        std::mem::take(&mut self.dropped)
+    pub(super) fn take_spilled(&mut self) -> Vec<i64> {
+        std::mem::take(&mut self.spilled)
     }
 
     /// The keys whose events the next read of new events may skip, because they would only be spilled.
@@ -546,9 +557,9 @@ impl Queue {
             let (key, id) = (claimed.key, claimed.envelope.id);
             // If an earlier event of the key was spilled while this read ran, spill this one too, to preserve their
             // order.
-            let follows_spilled = self.is_ordered && self.spill.dropped_meanwhile(key);
+            let follows_spilled = self.is_ordered && self.spill.spilled_meanwhile(key);
             if follows_spilled || !self.insert(claimed, self.spill.share(key), now) {
-                self.drop_event(key, id);
+                self.spill_event(key, id);
             }
         }
         self.timer = None;
@@ -584,16 +595,16 @@ impl Queue {
     pub(super) fn found_by_sweep(&mut self, id: i64, store_key: u64) -> bool {
         let was_missed = !self.spill.covers(store_key, id);
         if was_missed {
-            self.spill.drop_event(store_key, id);
+            self.spill.add(store_key, id);
             self.spill.request(store_key);
         }
         was_missed
     }
 
-    /// Sets the buckets being released. Their queued events are dropped now, and in-flight events when they return.
+    /// Sets the buckets being released. Their queued events are forgotten now, and in-flight events when they return.
     pub(super) fn set_draining(&mut self, buckets: Buckets) {
         let new = buckets.difference(std::mem::replace(&mut self.draining, buckets));
-        self.evicted_blocked.retain(|_, (_, _, bucket)| !new.contains(*bucket));
+        self.spilled_blocked.retain(|_, blocked| !new.contains(blocked.bucket));
         let keys = self.keys.iter().filter(|(_, queue)| new.contains(queue.bucket));
         for (key, store_key) in keys.map(|(key, queue)| (key, queue.store_key)).collect::<Vec<_>>() {
             self.forgotten.extend(self.keys.truncate(key, 0).iter().map(|event| event.id()));
@@ -607,14 +618,14 @@ impl Queue {
     /// events would overtake them.
     pub(super) fn rewind(&mut self) {
         self.spill.clear();
-        self.evicted_parked.clear();
-        self.evicted_blocked.clear();
-        self.forgotten.append(&mut self.dropped);
+        self.spilled_parked.clear();
+        self.spilled_blocked.clear();
+        self.forgotten.append(&mut self.spilled);
     }
 
     /// The number of delayed and blocked events, which [`Queue::waiting`] returns in pages.
     pub(super) fn timers(&self) -> usize {
-        self.keys.timers().len() + self.evicted_blocked.len()
+        self.keys.timers().len() + self.spilled_blocked.len()
     }
 
     /// Returns events to check against the store: a page of delayed and blocked events, then the first events that wait
@@ -627,10 +638,10 @@ impl Queue {
             let head = self.keys.head(key).filter(|_| self.keys.is_in(key, &state))?;
             Some(Waiting { id: head.id(), event_id: head.envelope.event_id, queued: Some((key, state)) })
         };
-        let evicted = self.evicted_blocked.iter().skip(offset.saturating_sub(self.keys.timers().len()));
-        let evicted = evicted.map(|(&id, &(event_id, ..))| Waiting { id, event_id, queued: None });
+        let spilled = self.spilled_blocked.iter().skip(offset.saturating_sub(self.keys.timers().len()));
+        let spilled = spilled.map(|(&id, blocked)| Waiting { id, event_id: blocked.event_id, queued: None });
         let parked = self.keys.parked(REFRESHED_PER_TOPIC).filter_map(queued);
-        self.keys.timers().skip(offset).filter_map(queued).chain(evicted).chain(parked).take(max).collect()
+        self.keys.timers().skip(offset).filter_map(queued).chain(spilled).chain(parked).take(max).collect()
     }
 
     /// Applies the stored state of a waiting event. If its row was deleted, the event is returned and counts as in
@@ -639,7 +650,7 @@ impl Queue {
         let retrying = if let RetryState::Waiting(retrying) = stored { Some(retrying) } else { None };
         let blocked = retrying.is_some_and(|retrying| retrying.blocked);
         let Some((key, ref state)) = waiting.queued else {
-            if !blocked && let Some((_, store_key, _)) = self.evicted_blocked.remove(&waiting.id) {
+            if !blocked && let Some(SpilledBlocked { store_key, .. }) = self.spilled_blocked.remove(&waiting.id) {
                 self.spill.open(store_key, now);
             }
             return None;

@@ -29,13 +29,13 @@ const LOW_RUNS: usize = 2;
 const MAX_HEAVY: usize = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Dropped {
+struct SpilledKey {
     range: Range,
     /// The IDs that were spilled after the refill in flight began. That refill may miss them.
     fresh: Option<Range>,
     state: State,
     /// How many events the key has spilled since its refill was last postponed. Decides whether reads skip the key.
-    drops: usize,
+    count: usize,
     /// The number of refills for the key since it last had to wait. Each one doubles the number of events that the key
     /// may queue.
     reads: u32,
@@ -91,7 +91,7 @@ pub(super) struct Spill {
     /// The total number of events that may be queued by spilled keys that publish several events per batch.
     run_budget: usize,
     heavy: Vec<u64>,
-    keys: HashMap<u64, Dropped>,
+    keys: HashMap<u64, SpilledKey>,
     requested: VecDeque<u64>,
     gates: BinaryHeap<Reverse<(Instant, u64)>>,
 }
@@ -125,48 +125,48 @@ impl Spill {
     pub(super) fn is_ahead_of(&self, key: u64, id: i64) -> bool {
         self.keys
             .get(&key)
-            .is_some_and(|dropped| dropped.range.first < id || dropped.fresh.is_some_and(|fresh| fresh.first < id))
+            .is_some_and(|spilled| spilled.range.first < id || spilled.fresh.is_some_and(|fresh| fresh.first < id))
     }
 
     /// Whether the key spilled an event after the refill in flight began.
-    pub(super) fn dropped_meanwhile(&self, key: u64) -> bool {
-        self.keys.get(&key).is_some_and(|dropped| dropped.fresh.is_some())
+    pub(super) fn spilled_meanwhile(&self, key: u64) -> bool {
+        self.keys.get(&key).is_some_and(|spilled| spilled.fresh.is_some())
     }
 
     /// Whether `id` is in one of the key's spilled ranges.
     pub(super) fn covers(&self, key: u64, id: i64) -> bool {
         let within = |range: Range| range.first <= id && id <= range.last;
-        self.keys.get(&key).is_some_and(|dropped| {
-            within(dropped.range) || dropped.fresh.is_some_and(within) || dropped.next.is_some_and(within)
+        self.keys.get(&key).is_some_and(|spilled| {
+            within(spilled.range) || spilled.fresh.is_some_and(within) || spilled.next.is_some_and(within)
         })
     }
 
     /// Records a spilled event. It is not read again until [`Spill::request`] is called for its key.
-    pub(super) fn drop_event(&mut self, key: u64, id: i64) {
+    pub(super) fn add(&mut self, key: u64, id: i64) {
         let event = Range { first: id, last: id };
         let is_known = self.keys.contains_key(&key);
-        let dropped = self.keys.entry(key).or_insert(Dropped {
+        let spilled = self.keys.entry(key).or_insert(SpilledKey {
             range: event,
             fresh: None,
             state: State::Behind,
-            drops: 0,
+            count: 0,
             reads: 0,
             run: 0,
             is_heavy: false,
             next: None,
             next_from: None,
         });
-        dropped.drops += 1;
-        if dropped.drops >= self.batch && !dropped.is_heavy && self.heavy.len() < MAX_HEAVY {
-            dropped.is_heavy = true;
+        spilled.count += 1;
+        if spilled.count >= self.batch && !spilled.is_heavy && self.heavy.len() < MAX_HEAVY {
+            spilled.is_heavy = true;
             self.heavy.push(key);
         }
-        match dropped.state {
-            State::Reading(_) => dropped.fresh = joined(dropped.fresh, Some(event)),
+        match spilled.state {
+            State::Reading(_) => spilled.fresh = joined(spilled.fresh, Some(event)),
             State::Behind | State::Requested if is_known && self.ordering == Ordering::None => {
-                dropped.next = joined(dropped.next, Some(event));
+                spilled.next = joined(spilled.next, Some(event));
             }
-            _ => dropped.range = dropped.range.with(event),
+            _ => spilled.range = spilled.range.with(event),
         }
     }
 
@@ -182,7 +182,7 @@ impl Spill {
     /// A key that publishes several events per batch may queue enough for several batches instead. It drains them in a
     /// few round trips, so it delays reads of other keys only briefly.
     pub(super) fn share(&self, key: u64) -> usize {
-        let (reads, run) = self.keys.get(&key).map_or((0, 0), |dropped| (dropped.reads, dropped.run));
+        let (reads, run) = self.keys.get(&key).map_or((0, 0), |spilled| (spilled.reads, spilled.run));
         let keys = self.keys.len().max(1);
         let fair = (self.batch / keys).max(EVENTS_PER_KEY).max((QUEUED_RUNS * run).min(self.run_budget / keys));
         EVENTS_PER_KEY.saturating_mul(1 << reads).min(fair)
@@ -191,40 +191,40 @@ impl Spill {
     /// How many queued events a key has left when its refill starts, to keep the publisher busy meanwhile. Zero unless
     /// the key publishes several events per batch.
     pub(super) fn reserve(&self, key: u64) -> usize {
-        self.keys.get(&key).map_or(0, |dropped| (LOW_RUNS * dropped.run).min(self.share(key) / 2))
+        self.keys.get(&key).map_or(0, |spilled| (LOW_RUNS * spilled.run).min(self.share(key) / 2))
     }
 
     /// Records that a batch took this many of the key's events.
     pub(super) fn took(&mut self, key: u64, events: usize) {
-        if let Some(dropped) = self.keys.get_mut(&key) {
-            dropped.run = if events > 1 { events } else { 0 };
+        if let Some(spilled) = self.keys.get_mut(&key) {
+            spilled.run = if events > 1 { events } else { 0 };
         }
     }
 
     /// Lowers the queue limit of keys that publish several events per batch to that of other spilled keys.
     pub(super) fn forget_runs(&mut self) {
-        self.keys.values_mut().for_each(|dropped| dropped.run = 0);
+        self.keys.values_mut().for_each(|spilled| spilled.run = 0);
     }
 
     /// The keys whose events the next read of new events may skip. Must not be called while a refill is in flight.
     pub(super) fn unwanted(&self) -> Unwanted {
-        let firsts = self.heavy.iter().filter_map(|key| self.keys.get(key)).map(|dropped| dropped.range.first);
+        let firsts = self.heavy.iter().filter_map(|key| self.keys.get(key)).map(|spilled| spilled.range.first);
         Unwanted { above: firsts.max().unwrap_or(i64::MAX), keys: self.heavy.clone() }
     }
 
     /// Records that a forward read skipped the key's events up to and including `id`.
     pub(super) fn passed_over(&mut self, key: u64, id: i64) {
-        if let Some(dropped) = self.keys.get_mut(&key) {
-            dropped.range.last = dropped.range.last.max(id);
+        if let Some(spilled) = self.keys.get_mut(&key) {
+            spilled.range.last = spilled.range.last.max(id);
         }
     }
 
     /// Requests a refill for the key. Does nothing if the key has no spilled events, or if its refill is postponed.
     pub(super) fn request(&mut self, key: u64) {
-        if let Some(dropped) = self.keys.get_mut(&key)
-            && dropped.state == State::Behind
+        if let Some(spilled) = self.keys.get_mut(&key)
+            && spilled.state == State::Behind
         {
-            dropped.state = State::Requested;
+            spilled.state = State::Requested;
             self.requested.push_back(key);
         }
     }
@@ -232,16 +232,16 @@ impl Spill {
     /// Postpones the key's refill until its first event is due, keeping the earlier of two deadlines. A refill that was
     /// already requested is postponed too; otherwise it would spill the first event again, in a loop.
     pub(super) fn gate(&mut self, key: u64, until: Instant) {
-        let Some(dropped) = self.keys.get_mut(&key) else { return };
-        (dropped.reads, dropped.drops) = (0, 0);
-        match &mut dropped.state {
+        let Some(spilled) = self.keys.get_mut(&key) else { return };
+        (spilled.reads, spilled.count) = (0, 0);
+        match &mut spilled.state {
             State::Reading(gate) => *gate = earlier(*gate, Some(until)),
-            State::Behind | State::Requested if dropped.next.is_some() => {
-                dropped.next_from = earlier(dropped.next_from, Some(until));
+            State::Behind | State::Requested if spilled.next.is_some() => {
+                spilled.next_from = earlier(spilled.next_from, Some(until));
             }
             State::Gated(earlier) if *earlier <= until => {}
             State::Behind | State::Requested | State::Gated(_) => {
-                dropped.state = State::Gated(until);
+                spilled.state = State::Gated(until);
                 self.gates.push(Reverse((until, key)));
             }
         }
@@ -249,10 +249,10 @@ impl Spill {
 
     /// Lets the key's postponed refill start now.
     pub(super) fn open(&mut self, key: u64, now: Instant) {
-        let Some(dropped) = self.keys.get_mut(&key) else { return };
-        match &mut dropped.state {
+        let Some(spilled) = self.keys.get_mut(&key) else { return };
+        match &mut spilled.state {
             State::Gated(_) => {
-                dropped.state = State::Requested;
+                spilled.state = State::Requested;
                 self.requested.push_back(key);
                 return;
             }
@@ -260,14 +260,14 @@ impl Spill {
             State::Behind | State::Requested => {}
         }
         if self.ordering == Ordering::None {
-            dropped.next_from = Some(now);
+            spilled.next_from = Some(now);
         }
     }
 
     /// Resets the number of events that a key may queue when it has to wait, so that its next refill is small.
     pub(super) fn stalled(&mut self, key: u64) {
-        if let Some(dropped) = self.keys.get_mut(&key) {
-            dropped.reads = 0;
+        if let Some(spilled) = self.keys.get_mut(&key) {
+            spilled.reads = 0;
         }
     }
 
@@ -283,10 +283,10 @@ impl Spill {
                 break;
             }
             self.gates.pop();
-            if let Some(dropped) = self.keys.get_mut(&key)
-                && dropped.state == State::Gated(until)
+            if let Some(spilled) = self.keys.get_mut(&key)
+                && spilled.state == State::Gated(until)
             {
-                dropped.state = State::Requested;
+                spilled.state = State::Requested;
                 self.requested.push_back(key);
             }
         }
@@ -294,12 +294,12 @@ impl Spill {
 
     /// Whether the key has spilled events that a refill will reload as soon as there is room for them.
     pub(super) fn is_coming(&self, key: u64) -> bool {
-        self.keys.get(&key).is_some_and(|dropped| !matches!(dropped.state, State::Gated(_) | State::Reading(Some(_))))
+        self.keys.get(&key).is_some_and(|spilled| !matches!(spilled.state, State::Gated(_) | State::Reading(Some(_))))
     }
 
     /// Stops tracking the key.
     pub(super) fn forget(&mut self, key: u64) {
-        if self.keys.remove(&key).is_some_and(|dropped| dropped.is_heavy) {
+        if self.keys.remove(&key).is_some_and(|spilled| spilled.is_heavy) {
             self.heavy.retain(|heavy| *heavy != key);
         }
     }
@@ -316,14 +316,14 @@ impl Spill {
             && let Some(key) = self.requested.pop_front()
         {
             let share = self.share(key) - self.reserve(key);
-            if let Some(dropped) = self.keys.get_mut(&key)
-                && dropped.state == State::Requested
+            if let Some(spilled) = self.keys.get_mut(&key)
+                && spilled.state == State::Requested
             {
-                dropped.state = State::Reading(None);
+                spilled.state = State::Reading(None);
                 room = room.saturating_add(share);
-                has_runs |= dropped.run > 0;
-                first = first.min(dropped.range.first);
-                last = last.max(dropped.range.last);
+                has_runs |= spilled.run > 0;
+                first = first.min(spilled.range.first);
+                last = last.max(spilled.range.last);
                 keys.push(key);
             }
         }
@@ -337,24 +337,24 @@ impl Spill {
     pub(super) fn end(&mut self, refill: &Refill, covered: i64) -> Vec<u64> {
         let mut left = Vec::new();
         for &key in &refill.keys {
-            let Some(dropped) = self.keys.get_mut(&key) else { continue };
-            let Range { first, last } = dropped.range;
-            dropped.reads += u32::from(covered >= first && dropped.reads < 16);
+            let Some(spilled) = self.keys.get_mut(&key) else { continue };
+            let Range { first, last } = spilled.range;
+            spilled.reads += u32::from(covered >= first && spilled.reads < 16);
             let uncovered = (last > covered).then(|| Range { first: first.max(covered.saturating_add(1)), last });
-            let gate = if let State::Reading(gate) = dropped.state { gate } else { None };
-            (dropped.next, dropped.next_from) =
-                (joined(dropped.next, dropped.fresh.take()), earlier(dropped.next_from, gate));
+            let gate = if let State::Reading(gate) = spilled.state { gate } else { None };
+            (spilled.next, spilled.next_from) =
+                (joined(spilled.next, spilled.fresh.take()), earlier(spilled.next_from, gate));
             let rest = uncovered.filter(|_| self.ordering == Ordering::None);
-            let Some(range) = rest.or_else(|| joined(uncovered, dropped.next.take())) else {
+            let Some(range) = rest.or_else(|| joined(uncovered, spilled.next.take())) else {
                 self.forget(key);
                 continue;
             };
-            (dropped.range, dropped.state) = (range, State::Behind);
+            (spilled.range, spilled.state) = (range, State::Behind);
             if rest.is_none()
-                && let Some(from) = dropped.next_from.take()
+                && let Some(from) = spilled.next_from.take()
             {
                 self.gates.push(Reverse((from, key)));
-                dropped.state = State::Gated(from);
+                spilled.state = State::Gated(from);
             }
             left.push(key);
         }

@@ -7,8 +7,8 @@ fn reading(spill: &mut Spill) -> Refill {
 #[test]
 fn aggregate_is_no_longer_spilled_once_all_its_events_are_reloaded() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
-    spill.drop_event(1, 10);
-    spill.drop_event(1, 30);
+    spill.add(1, 10);
+    spill.add(1, 30);
     assert!(spill.begin().is_none(), "no refill starts until the key is requested");
     spill.request(1);
     let refill = reading(&mut spill);
@@ -17,8 +17,8 @@ fn aggregate_is_no_longer_spilled_once_all_its_events_are_reloaded() {
     assert!(!spill.covers(1, 20) && spill.covers(1, 21));
     spill.request(1);
     let refill = reading(&mut spill);
-    spill.drop_event(1, 25);
-    spill.drop_event(1, 28);
+    spill.add(1, 25);
+    spill.add(1, 28);
     assert_eq!(spill.end(&refill, 30), [1]);
     assert!(!spill.covers(1, 24) && spill.covers(1, 25) && !spill.covers(1, 29));
     spill.request(1);
@@ -30,7 +30,7 @@ fn aggregate_is_no_longer_spilled_once_all_its_events_are_reloaded() {
 #[test]
 fn events_stay_spilled_if_their_reload_is_abandoned() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
-    spill.drop_event(1, 10);
+    spill.add(1, 10);
     spill.request(1);
     let refill = reading(&mut spill);
     assert_eq!(spill.end(&refill, refill.after), [1]);
@@ -42,14 +42,14 @@ fn delayed_event_spilled_during_a_refill_stays_spilled_until_it_is_due() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
-    spill.drop_event(1, 100);
+    spill.add(1, 100);
     spill.request(1);
     let refill = reading(&mut spill);
-    spill.drop_event(1, 50);
+    spill.add(1, 50);
     spill.gate(1, later);
-    assert!(spill.dropped_meanwhile(1) && spill.is_ahead_of(1, 51));
+    assert!(spill.spilled_meanwhile(1) && spill.is_ahead_of(1, 51));
     assert_eq!(spill.end(&refill, 100), [1]);
-    assert!(spill.covers(1, 50) && !spill.covers(1, 100) && !spill.dropped_meanwhile(1));
+    assert!(spill.covers(1, 50) && !spill.covers(1, 100) && !spill.spilled_meanwhile(1));
     spill.request(1);
     spill.open_gates(now);
     assert!(spill.begin().is_none(), "gated");
@@ -63,7 +63,7 @@ fn postponed_refill_starts_at_the_earliest_of_its_deadlines_or_sooner_on_request
     let later = |seconds| now + std::time::Duration::from_secs(seconds);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     for key in [1, 2] {
-        spill.drop_event(key, 10);
+        spill.add(key, 10);
         spill.gate(key, later(2));
     }
     spill.gate(1, later(1));
@@ -79,14 +79,14 @@ fn spilled_aggregate_is_not_reloaded_while_its_first_event_is_delayed() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
-    spill.drop_event(1, 10);
-    spill.drop_event(1, 20);
+    spill.add(1, 10);
+    spill.add(1, 20);
     spill.request(1);
     let refill = reading(&mut spill);
     // The read stops between the key's two events. The second is requested, and then the first is spilled again.
     assert_eq!(spill.end(&refill, 10), [1]);
     spill.request(1);
-    spill.drop_event(1, 10);
+    spill.add(1, 10);
     spill.gate(1, later);
     assert!(spill.begin().is_none());
     spill.open_gates(later);
@@ -98,7 +98,7 @@ fn spilled_aggregate_is_not_reloaded_while_its_first_event_is_delayed() {
 fn several_spilled_aggregates_are_reloaded_in_one_read() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     for key in 0..5 {
-        spill.drop_event(key, 100 + i64::try_from(key).unwrap());
+        spill.add(key, 100 + i64::try_from(key).unwrap());
         spill.request(key);
         spill.request(key);
     }
@@ -110,7 +110,7 @@ fn several_spilled_aggregates_are_reloaded_in_one_read() {
 #[test]
 fn refills_of_an_aggregate_with_a_large_backlog_double_in_size_up_to_the_batch_size() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
-    (1..=1_000).for_each(|id| spill.drop_event(1, id));
+    (1..=1_000).for_each(|id| spill.add(1, id));
     assert_eq!(spill.unwanted(), Unwanted { keys: vec![1], above: 1 });
     let mut rooms = Vec::new();
     for covered in [64, 192, 448, 900] {
@@ -123,7 +123,7 @@ fn refills_of_an_aggregate_with_a_large_backlog_double_in_size_up_to_the_batch_s
     assert_eq!((spill.share(1), spill.share(2)), (1_000, 64));
     spill.passed_over(1, 5_000);
     assert!(spill.covers(1, 5_000) && spill.unwanted().above == 901);
-    spill.drop_event(2, 6_000);
+    spill.add(2, 6_000);
     assert_eq!(spill.share(1), 500, "two keys share one batch");
     spill.request(1);
     let refill = reading(&mut spill);
@@ -137,7 +137,7 @@ fn delayed_aggregate_is_not_reloaded_before_its_deadline() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
-    spill.drop_event(1, 10);
+    spill.add(1, 10);
     spill.gate(1, later);
     spill.request(1);
     spill.open_gates(now);
@@ -150,8 +150,8 @@ fn delayed_aggregate_is_not_reloaded_before_its_deadline() {
 #[test]
 fn aggregate_published_in_ordered_batches_may_queue_five_batches_up_to_a_limit() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000).with_run_budget(4_000);
-    spill.drop_event(1, 1);
-    spill.drop_event(1, 1_000_000);
+    spill.add(1, 1);
+    spill.add(1, 1_000_000);
     let refill_after = |spill: &mut Spill, run| {
         spill.took(1, run);
         spill.request(1);

@@ -144,7 +144,7 @@ impl Model {
         if refill && request.is_none() {
             return;
         }
-        for id in self.queue.take_dropped() {
+        for id in self.queue.take_spilled() {
             assert!(self.known.remove(&id), "{id} was dropped without having been read");
             self.dropped.insert(id);
         }
