@@ -113,6 +113,11 @@ impl Event {
         self.marked = false;
     }
 
+    /// Whether the event's latest delay is for a failure that used no attempt, so that the store still shows it as due.
+    pub(super) fn is_backing_off(&self) -> bool {
+        self.backoff_until > self.not_before
+    }
+
     /// Whether the event may follow its predecessor in the same batch.
     pub(super) fn may_follow(&self) -> bool {
         self.not_before.is_none() && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0

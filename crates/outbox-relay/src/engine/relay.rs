@@ -263,7 +263,8 @@ impl Relay {
     /// - dead letters, blocked aggregates and unrouted events;
     /// - events behind a waiting event of the same aggregate.
     ///
-    /// Like [`Relay::run`], this waits through destination outages, database outages and paused topics. It also
+    /// Like [`Relay::run`], this waits through destination outages, database outages, paused topics and
+    /// ambiguous failures that use no attempt. It also
     /// continues while new events arrive. Use `shutdown` to bound the run, which then returns [`Rest::Stopped`].
     ///
     /// If other relays share the routes, this publishes its share and returns [`Rest::Shared`]. It first waits 1.5

@@ -199,7 +199,7 @@ impl Queue {
     /// crashing the relay counts as remaining work, even while it is delayed.
     pub(super) fn is_idle(&self) -> bool {
         let is_stuck = self.active().events == 0 && !self.wants_refill() && !self.has_suspect();
-        is_stuck && self.heads().all(|head| head.crashes == 0 || head.blocked)
+        is_stuck && self.heads().all(|head| (head.crashes == 0 || head.blocked) && !head.is_backing_off())
     }
 
     /// Whether the key has events to publish that do not wait for a retry delay or an operator.

@@ -1,8 +1,9 @@
 //! `run_until_idle`: which events it publishes, which it leaves, and when it returns.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use outbox_core::{ErrorKind, Publisher, StoreErrorKind};
+use outbox_core::{ErrorKind, PublishError, Publisher, StoreErrorKind};
 use outbox_relay::{Filter, HandlerPublisher, Relay, Rest, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
@@ -90,6 +91,24 @@ async fn run_until_idle_does_not_wait_for_retries_or_future_scheduled_events() {
         assert_eq!((view.ids(), view.scheduled(), view.dead_letters().len()), (vec![1, 2], 1, 1));
         assert_eq!(view.retry(1).map(|row| row.attempts), Some(1));
     });
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_until_idle_waits_for_an_event_whose_failure_used_no_attempt() {
+    for (failures, expected, left) in [(1, Rest::Idle, 0), (u32::MAX, Rest::Stopped, 2)] {
+        let store = MemoryStore::new();
+        let calls = AtomicU32::new(0);
+        let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| {
+            if calls.fetch_add(1, Relaxed) < failures {
+                Scripted::Fail(PublishError::new(ErrorKind::Failed, "500").ambiguous())
+            } else {
+                Scripted::Confirm
+            }
+        }));
+        insert(&store, ["a", "a"]);
+        assert_eq!(relay(&store, &publisher).run_until_idle(elapse(60 * SECOND)).await.unwrap(), expected);
+        assert_eq!(store.view(|view| view.ids().len()), left);
+    }
 }
 
 #[tokio::test(start_paused = true)]
