@@ -1,8 +1,10 @@
 //! `run --until-idle`: publishes what is due and exits.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use outbox_core::Buckets;
 use outbox_pg::wal::{CaptureAdmin, CaptureErrorKind};
 use tokio::time::{Instant, sleep};
 
@@ -16,10 +18,20 @@ use crate::admin::{AdminService, Limits};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::{Settings, for_admin, format_duration};
 use crate::problems::{Code, Problem, Severity};
+use crate::telemetry::UNREACHED;
 use crate::{PgRelayHealth, Rest};
 
 /// The delay before asking capture for its position again after an outage.
 const CAPTURE_RETRY: Duration = Duration::from_secs(1);
+
+const SHARED: &str = "another relay owns a share of the routes, or crashed and its lease has not expired";
+
+/// The state of a run when a signal or the timeout ended it.
+struct Interruption {
+    cause: String,
+    obstacles: Vec<String>,
+    activity: &'static str,
+}
 
 /// Runs the relay without the admin server, whose port another run or a permanent relay may hold.
 pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout: Duration) -> Result<(), Failure> {
@@ -46,22 +58,44 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
             () = sleep(timeout) => format!("not idle after {}", format_duration(timeout)),
         };
         // The routes forget their problems when they stop.
-        interruption = Some(format!("{cause}: {}", obstacles(&health)));
+        interruption = Some(Interruption { cause, obstacles: obstacles(&health), activity: activity(&health) });
     };
-    let mut capture_error = None;
-    let captured = async { capture_error = catch_up(&settings).await.err() };
+    let mut capture = Err("capture had not caught up".to_owned());
+    let captured = async { capture = catch_up(&settings).await };
     let rest = Box::pin(relay.run_until_idle(captured, shutdown)).await;
     traces.finish().await;
     let rest = rest.map_err(|error| Failure::failed(&error))?;
-    if rest == Rest::Stopped {
-        return Err(not_idle(&interruption.unwrap_or_default()));
+    let interruption = interruption.filter(|_| rest == Rest::Stopped);
+    let not_idle = |reason: &str| match &interruption {
+        Some(Interruption { cause, .. }) => Failure::NotIdle(one_line(&format!("{cause}: {reason}"))),
+        None => Failure::NotIdle(one_line(reason)),
+    };
+    if let Some(Interruption { obstacles, .. }) = &interruption
+        && !obstacles.is_empty()
+    {
+        return Err(not_idle(&obstacles.join("; ")));
     }
 
-    let mut admin =
-        AdminService::new(settings.database.pg.clone(), Limits::CLI, Arc::new(for_admin::local_config(&settings)));
-    let (status, routes) = admin.overview().await?;
-    let mut reasons = left_due(&status, &routes, rest, started.elapsed());
-    reasons.extend(capture_error);
+    // The database decides the result. A run that was cut short, or that waited for another relay, may have left nothing.
+    let local = Arc::new(for_admin::local_config(&settings));
+    let mut admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, local);
+    let (status, routes) = match admin.overview().await {
+        Ok(overview) => overview,
+        Err(error) if interruption.is_some() => return Err(not_idle(&error.message)),
+        Err(error) => return Err(error.into()),
+    };
+    let mut reasons = held_events(&status, &routes);
+    let has_earlier_events = status.oldest_pending_age_seconds.is_some_and(|age| age > started.elapsed().as_secs_f64());
+    if reasons.is_empty() && has_earlier_events {
+        match &interruption {
+            Some(Interruption { activity, .. }) => {
+                reasons.push(format!("earlier events are still pending; {activity}"))
+            }
+            None if rest == Rest::Shared => reasons.push(format!("earlier events are still pending; {SHARED}")),
+            None => {}
+        }
+    }
+    reasons.extend(capture.err());
     if !reasons.is_empty() {
         return Err(not_idle(&reasons.join("; ")));
     }
@@ -72,10 +106,6 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
         "nothing is due; the relay has stopped"
     );
     Ok(())
-}
-
-fn not_idle(reason: &str) -> Failure {
-    Failure::NotIdle(one_line(reason))
 }
 
 /// Waits until capture has copied everything that is committed. Fails if it needs an operator.
@@ -90,8 +120,8 @@ async fn catch_up(settings: &Settings) -> Result<(), String> {
     }
 }
 
-/// Describes what keeps a running relay from becoming idle.
-fn obstacles(health: &PgRelayHealth) -> String {
+/// Lists the problems that keep a running relay from becoming idle.
+fn obstacles(health: &PgRelayHealth) -> Vec<String> {
     let problems = health.problems();
     let is_obstacle = |problem: &&Problem| {
         problem.code.severity() == Severity::Error || matches!(problem.code, Code::Standby | Code::RowsLocked)
@@ -99,27 +129,34 @@ fn obstacles(health: &PgRelayHealth) -> String {
     let mut reasons: Vec<String> = problems.iter().filter(is_obstacle).map(Problem::to_string).collect();
     if reasons.is_empty() {
         reasons.extend(health.capture_problem().map(|problem| format!("capture: {problem}")));
-        reasons.extend(health.relay().routes().iter().filter_map(|route| route.status().store_error));
+        let store_errors = health.relay().routes().iter().filter_map(|route| route.status().store_error);
+        reasons.extend(store_errors.filter(|error| error != UNREACHED));
         reasons.dedup();
     }
-    if reasons.is_empty() {
-        return "the relay was still publishing, or waiting for another relay's lease to expire".to_owned();
-    }
-    reasons.join("; ")
+    reasons
 }
 
-/// Describes the events that are due but that an idle relay has left, after a run that took `elapsed`.
-fn left_due(status: &Status, routes: &RouteList, rest: Rest, elapsed: Duration) -> Vec<String> {
+/// Describes what a running relay is waiting for.
+fn activity(health: &PgRelayHealth) -> &'static str {
+    let routes = health.relay().routes();
+    if routes.iter().any(|route| route.gauges().in_flight.load(Relaxed) > 0) {
+        "the relay was waiting for the destination's acknowledgements"
+    } else if routes.iter().any(|route| route.status().store_error.is_some()) {
+        "the relay had not started to publish"
+    } else if routes.iter().any(|route| route.status().buckets < Buckets::COUNT) {
+        SHARED
+    } else {
+        "the relay was still publishing"
+    }
+}
+
+/// Describes the due events that wait for an operator.
+fn held_events(status: &Status, routes: &RouteList) -> Vec<String> {
     let has_pending = |name: &String| routes.items.iter().any(|route| route.name == *name && route.pending.rows > 0);
     let holds_events = |problem: &&Problem| match problem.code {
         Code::RoutePaused => problem.scope.route.as_ref().is_some_and(has_pending),
         Code::Blocked | Code::NoRoute => true,
         _ => false,
     };
-    let mut reasons: Vec<String> = status.problems.iter().filter(holds_events).map(Problem::to_string).collect();
-    let has_earlier_events = status.oldest_pending_age_seconds.is_some_and(|age| age > elapsed.as_secs_f64());
-    if reasons.is_empty() && rest == Rest::Shared && has_earlier_events {
-        reasons.push("other relays own a share of the routes, and earlier events are still pending".to_owned());
-    }
-    reasons
+    status.problems.iter().filter(holds_events).map(Problem::to_string).collect()
 }

@@ -91,6 +91,29 @@ fn timeout_ends_a_run_that_cannot_reach_the_database() {
 }
 
 #[test]
+fn timeout_names_a_refused_connection() {
+    let (mut outbox, _db) = Outbox::shared("until_idle_refused");
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    outbox.url = format!("postgres://relay@{closed}/app");
+    let done = outbox.call("run --until-idle --timeout 1s", 3);
+    assert!(done.stderr.lines().last().unwrap().contains("refused"), "{done:?}");
+}
+
+#[test]
+fn timeout_while_another_relay_holds_the_lease_fails_only_if_events_are_left() {
+    let (outbox, db) = Outbox::shared("until_idle_shared");
+    outbox.publish(None);
+    let held = "INSERT INTO outbox.relays (id, route, name, lease_end, config_fingerprint, version)
+                SELECT gen_random_uuid(), 'orders', 'other', now() + '1 hour', fingerprint, '0.1.4' FROM outbox.config_in_force;
+                UPDATE outbox.buckets SET owner = (SELECT id FROM outbox.relays)";
+    db.psql(held).unwrap();
+    outbox.call("run --until-idle --timeout 5s", 0);
+    outbox.enqueue("order", "placed");
+    let done = outbox.call("run --until-idle --timeout 5s", 3);
+    assert!(done.stderr.lines().last().unwrap().contains("another relay owns a share"), "{done:?}");
+}
+
+#[test]
 fn captured_rows_are_published_in_the_same_run() {
     let server = require("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")));
     let capture = "[capture]\nslot = 'app'\nidle_checkpoint = '200ms'\n[[capture.table]]\nname = 'public.t'";
