@@ -256,6 +256,16 @@ impl<'t> Search<'t, '_> {
             );
             return Some(Guess::column(self.claim(uuid), evidence));
         }
+        let may_be_id = |other: &Column| other.has_uuids() && (other.is_unique || other.is_named("delivery_* *guid"));
+        if column.category == 'N'
+            && let Some(other) = self.free.iter().find(|other| may_be_id(other) && !other.is_named(AGGREGATE_ID))
+        {
+            self.notes.push(format!(
+                "Column {:?} holds UUIDs, but nothing shows that each row has its own. Map it as the event_id if \
+                 consumers deduplicate by it.",
+                other.name
+            ));
+        }
         let evidence = match (is_key(column), is_constrained(column)) {
             (true, _) => "the primary key".to_owned(),
             (false, true) => "by name; unique and never NULL".to_owned(),
@@ -356,6 +366,13 @@ impl<'t> Search<'t, '_> {
             let is_rival = |other: &&Column| mentions(types, &other.name).is_some() && other.sample != column.sample;
             let rival = self.other_ids().into_iter().find(is_rival).filter(|_| !column.is_named("aggregate*"));
             let doubt = rival.map(|rival| format!("CHECK: by name, but the event types mention {}", rival.name));
+            // Only rows can show whether such a column holds keys or the names of events.
+            let untested = self
+                .other_ids()
+                .first()
+                .filter(|_| column.is_named("event_key") && column.sample.is_empty())
+                .map(|other| format!("CHECK: by name; {} also fits", other.name));
+            let doubt = doubt.or(untested);
             return of_column(column, doubt.as_deref().unwrap_or("by name"));
         }
         if let Some(member) = self.member(AGGREGATE_ID, |member| names::rank(member.name(), "key *group_id").is_none())

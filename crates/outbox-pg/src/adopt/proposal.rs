@@ -110,10 +110,13 @@ fn complete(table: &Table, mapping: &mut TableMapping) -> Vec<(&'static str, Str
             .push(("id_scope", "the IDs are not UUIDs; give each database its own, and never change it".to_owned()));
     }
     if serial_id(table, mapping).is_some()
-        && let Some(column) = column_of(table, mapping, Field::CreatedAt)
+        && let Some(column) = column_of(table, mapping, Field::CreatedAt).filter(|column| column.is_always_filled())
     {
         mapping.id_salt = Some(column.name.clone());
-        evidence.push(("id_salt", "the IDs are numbers, which new rows reuse after a restore".to_owned()));
+        evidence.push((
+            "id_salt",
+            "new rows reuse numeric IDs after a restore; never update this column or change its type".to_owned(),
+        ));
     }
     // The server fills such a column in the session's zone.
     let is_local = |column: &&Column| column.default.as_ref().is_some_and(|sql| !sql.to_lowercase().contains("utc"));

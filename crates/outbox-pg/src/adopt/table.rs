@@ -74,6 +74,12 @@ impl Table {
 }
 
 impl Column {
+    /// Whether its definition or the sampled rows suggest that new rows have a value.
+    pub(crate) fn is_always_filled(&self) -> bool {
+        let has_nulls = self.sample.contains(&None);
+        self.not_null || !has_nulls && (self.default.is_some() || !self.sample.is_empty())
+    }
+
     /// Whether the name matches one of the patterns of [`names::rank`].
     pub(crate) fn is_named(&self, patterns: &str) -> bool {
         names::rank(&self.name, patterns).is_some()

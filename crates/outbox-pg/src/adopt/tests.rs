@@ -216,12 +216,15 @@ fn aggregate_is_not_a_column_that_only_looks_like_a_key() {
     }
     let doubtful = infer(&format!("{orders} event_key=user-1,user-2 type=order.placed,order.paid"));
     assert_eq!(doubtful.mapping.aggregate_id, "event_key");
+    let empty = infer("id:uuid order_id event_key payload");
+    assert!(empty.evidence.iter().any(|(_, why)| why == "CHECK: by name; order_id also fits"), "{empty:?}");
     assert!(doubtful.evidence.iter().any(|(_, why)| why.starts_with("CHECK") && why.contains("mention order_id")));
 }
 
 #[test]
 fn uuid_of_each_row_is_preferred_to_a_serial_key() {
     assert_eq!(infer("id:int8=1,2 delivery_uuid:uuid=a,b").mapping.event_id, "delivery_uuid");
+    assert!(has_note(&infer("id:int8=1,2 delivery_uuid:uuid?=a,b"), "\"delivery_uuid\" holds UUIDs"));
     let mut table = table("id:int8=1,2 order_uuid:uuid=a,b");
     assert_eq!(Proposal::infer(&table, &[]).mapping.event_id, "id", "the next event of an order would be dropped");
     table.columns[1].is_unique = true;
@@ -253,6 +256,7 @@ fn serial_ids_get_a_salt_or_a_warning() {
     let salted = infer("id:int8 type payload created_at:timestamptz");
     assert!(salted.mapping.id_salt.as_deref() == Some("created_at") && !has_note(&salted, "restore"), "{salted:?}");
     assert!(has_note(&infer("id:int8 type payload"), "After a restore"));
+    assert!(has_note(&infer("id:int8=1,2 type=a,b payload={},{} created_at:timestamptz?=-,-"), "After a restore"));
     assert_eq!(infer("id:uuid type payload created_at:timestamptz").mapping.id_salt, None);
 }
 

@@ -34,7 +34,7 @@ pub enum Field {
     Headers,
     /// The payload's content type.
     ContentType,
-    /// The time before which the event must not be published. The event is scheduled only if this is later than both
+    /// The time before which the event must not be published. The event is scheduled only if this is over 1 s after both
     /// its creation time and its commit time; otherwise it keeps its order.
     DueAt,
     /// Headers as Java properties text, which is how Quarkus stores the trace context.
