@@ -130,10 +130,12 @@ async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
         assert_eq!(payloads(&fixture).await, "[1]", "{change}");
         assert_eq!(fixture.db.psql("SELECT * FROM cutover_t.drain()"), "f|1", "{change}");
     }
-    let touch = trigger("NEW.updated_at := now(); RETURN NEW");
-    cut_over(&fixture, &format!("DELETE FROM t; ALTER TABLE t ADD updated_at timestamptz; {touch}"), TIME).unwrap();
-    fixture.apply(INSERT);
-    assert_eq!(payloads(&fixture).await, "[1]");
+    let if_changed = "IF row(NEW.*)::text IS DISTINCT FROM row(OLD.*)::text THEN RETURN NEW; END IF; RETURN OLD";
+    for touch in ["NEW.updated_at := now(); RETURN NEW", if_changed].map(trigger) {
+        cut_over(&fixture, &format!("DELETE FROM t; ALTER TABLE t ADD updated_at timestamptz; {touch}"), TIME).unwrap();
+        fixture.apply(INSERT);
+        assert_eq!(payloads(&fixture).await, "[1]", "{touch}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -141,11 +141,15 @@ BEGIN
     SELECT FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
      WHERE tgrelid = ANY (tables) AND tgtype & 16 <> 0 AND NOT tgisinternal
        AND (prosrc ~* '[[:<:]](assert|raise)[[:>:]](?![[:space:]]+(debug|log|info|notice|warning))'
-            OR tgtype & 3 = 3 AND prosrc ~* '[[:<:]]return[[:space:]]+(null|old)[[:>:]]')) THEN
+            OR tgtype & 3 = 3 AND prosrc ~* '[[:<:]]return[[:space:]]+null[[:>:]]'
+            -- A trigger that compares whole rows returns OLD only if nothing has changed.
+            OR tgtype & 3 = 3 AND prosrc ~* '[[:<:]]return[[:space:]]+old[[:>:]]'
+               AND prosrc !~* 'new([.][*])?[)]?(::text)?[[:space:]]+is[[:space:]]+(not[[:space:]]+)?distinct[[:space:]]+from')) THEN
     RAISE '% has a trigger that can refuse an UPDATE, and no row with which to test it', old_table()
       USING HINT = 'Run this again when it has one, or use capture, which does not change the table.';
   ELSIF NOT accepted THEN
-    RAISE WARNING '% has a trigger on UPDATE, which was not tested because the table has no row', old_table();
+    RAISE WARNING '% has a trigger on UPDATE, which was not tested because the table has no row', old_table()
+      USING HINT = 'If that trigger fails, so will every INSERT. Test one now, with SET CONSTRAINTS ALL IMMEDIATE and ROLLBACK.';
   END IF;
 END $$;
 
