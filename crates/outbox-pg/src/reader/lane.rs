@@ -1,4 +1,5 @@
-//! The PostgreSQL implementation of [`Lane`]. See the [watermark argument](crate::reader) for why reads skip no event.
+//! The PostgreSQL implementation of [`Lane`], which makes the reads that the [planner](super::planner) chooses.
+//! See the [watermark argument](crate::reader) for why reads skip no event.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,9 +19,10 @@ use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 use crate::reader::cursor::{Bounds, Cursor, QuickBounds, ReadEnd};
 use crate::reader::epoch::Epoch;
-use crate::reader::limits::{BASE_TIMEOUT, ReadLimit, ScanRange};
+use crate::reader::limits::BASE_TIMEOUT;
 use crate::reader::matching::Matching;
 use crate::reader::page::Page;
+use crate::reader::planner::{Forward, Planner, Sampled, Wanted};
 use crate::reader::plans::QuickLimits;
 use crate::reader::statements::{ReadSql, Reads};
 use crate::reader::watermark::{LockHolder, Snapshot};
@@ -31,33 +33,8 @@ const SWEEP_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum number of rows scanned by one read that reloads spilled events. Such a scan takes tens of milliseconds.
 const KEYS_SPAN: i64 = 100_000;
 
-/// Events up to this size are never compressed. PostgreSQL compresses values only in rows over about 2 kB
-/// (`TOAST_TUPLE_THRESHOLD`), and `Envelope::bytes` exceeds the size of the event's row.
-const NEVER_COMPRESSED_BYTES: usize = 2000;
-
-/// The event rate counts as low after a read that catches up and returns fewer events than this.
-const LOW_RATE_EVENTS: usize = 50;
-
-/// The row and byte limits of a quick read. They are low because the server buffers the whole result of `EXECUTE`.
-const QUICK_EVENTS: usize = 64;
-const QUICK_BYTES: usize = 4 * 1024 * 1024;
-
-/// While the watermark is at least this many IDs behind the sequence, a read is sampled at least this often. With the
-/// short interval alone, every event of a quiet outbox would pay for a sample.
-const SAMPLE_INTERVALS: [(i64, Duration); 2] = [(32, Duration::from_secs(5)), (1, Duration::from_secs(60))];
-
 /// The maximum number of rows in one page of a full sweep.
 const SWEEP_PAGE: i64 = 10_000;
-
-/// The limits and the filter of one forward read.
-#[derive(Clone, Copy)]
-struct ForwardParams<'a> {
-    max_events: usize,
-    max_bytes: usize,
-    /// `Some` if the read filters rows by route, bucket or key, with the events that the relay has asked it to skip.
-    /// `None` if the read returns every row.
-    filter: Option<&'a Unwanted>,
-}
 
 /// The result of a forward read that has not yet been applied to the cursor.
 struct Scan {
@@ -74,23 +51,8 @@ pub(crate) struct PgLane {
     /// The buckets whose events the lane returns.
     buckets: Buckets,
     cursor: Cursor,
-    forward_range: ScanRange,
-    /// Replaces `forward_range` while reads skip events at the relay's request.
-    skipping_range: ScanRange,
-    /// The last read scanned its whole range without skipping an event. Over a slow link `skipping_range` cannot grow,
-    /// so it would take very many reads to cross a large gap in the IDs.
-    is_in_gap: bool,
-    /// A read failed and the lane has not caught up since; dead rows may be slowing the scan.
-    is_recovering: bool,
-    sweep_range: ScanRange,
-    keys_range: ScanRange,
-    read_limit: ReadLimit,
+    planner: Planner,
     max_payload: i64,
-    /// The last page had large or possibly compressed rows, so the next read limits total bytes instead of row size.
-    large_rows: bool,
-    /// The last read caught up, so the next one probably returns few events.
-    is_low_rate: bool,
-    sampled_at: Instant,
     epoch: Epoch,
 }
 
@@ -112,16 +74,7 @@ impl PgLane {
             matching,
             buckets,
             cursor: Cursor::default(),
-            forward_range: ScanRange::default(),
-            skipping_range: ScanRange::short(),
-            is_in_gap: false,
-            is_recovering: false,
-            sweep_range: ScanRange::default(),
-            keys_range: ScanRange::default(),
-            read_limit: ReadLimit::default(),
-            large_rows: false,
-            is_low_rate: false,
-            sampled_at: Instant::now(),
+            planner: Planner::new(Instant::now()),
             max_payload: i64::MAX,
             epoch: Epoch::default(),
         }
@@ -145,41 +98,50 @@ impl PgLane {
         max_bytes: usize,
         unwanted: &Unwanted,
     ) -> Result<ReadBatch, StoreError> {
-        let sessions = Arc::clone(&self.sessions);
-        if let Some(bounds) = self.quick_bounds() {
-            // Until this read has succeeded, the next one is sampled.
-            self.is_low_rate = false;
-            let events = max_events.clamp(1, QUICK_EVENTS);
-            let limits = QuickLimits { events, row_bytes: max_bytes.min(QUICK_BYTES) / events };
-            let read = self.read_quickly(&sessions, &bounds, limits);
-            if let Some(events) = sessions.within("reading events", BASE_TIMEOUT, read).await? {
-                self.epoch.record_id(events.last().map_or(0, |last| last.envelope.id));
-                let late = self.cursor.advance_quickly(&ids(&events));
-                self.is_low_rate = events.len() < LOW_RATE_EVENTS;
-                let covered_through = self.cursor.position();
-                return Ok(ReadBatch { events, complete: true, late, covered_through, passed_over: Vec::new() });
+        loop {
+            let watermark_lag = self.epoch.sequence().saturating_sub(self.cursor.watermark().final_through());
+            let wanted = Wanted { max_events, max_bytes, unwanted, is_filtered: self.is_filtered(), watermark_lag };
+            match self.planner.forward(wanted, || self.cursor.quick_bounds(), Instant::now()) {
+                Forward::Quick(bounds, limits) => {
+                    if let Some(batch) = self.quick(&bounds, limits).await? {
+                        return Ok(batch);
+                    }
+                }
+                Forward::Sampled(read) => return self.sampled(read).await,
             }
         }
-        let (max_bytes, timeout, started) =
-            (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
-        // At a low event rate, reading the events that the relay asked to skip costs less than filtering them out.
-        let skips_unwanted = !unwanted.keys.is_empty() && !self.is_low_rate;
-        let filter = (self.is_filtered() || skips_unwanted).then_some(unwanted);
-        let params = ForwardParams { max_events, max_bytes, filter };
-
-        let scan = sessions.within("reading events", timeout, self.scan(&sessions, params)).await;
-        self.is_low_rate = false;
-        self.adapt_forward_range(&scan, params, started);
-        let scan = self.record_outcome(scan, started)?;
-        Ok(self.advance(scan))
     }
 
-    /// Returns the bounds of the next read if it can be a quick one.
-    fn quick_bounds(&self) -> Option<QuickBounds> {
-        let behind = self.epoch.sequence().saturating_sub(self.cursor.watermark().final_through());
-        let is_sample_due =
-            SAMPLE_INTERVALS.iter().any(|(ids, interval)| behind >= *ids && self.sampled_at.elapsed() >= *interval);
-        (self.is_low_rate && !self.read_limit.is_slow() && !is_sample_due).then(|| self.cursor.quick_bounds())?
+    /// Makes a quick read. If that was not enough, returns `None`, and the planner chooses a sampled read next.
+    async fn quick(&mut self, bounds: &QuickBounds, limits: QuickLimits) -> Result<Option<ReadBatch>, StoreError> {
+        let sessions = Arc::clone(&self.sessions);
+        self.planner.quick_started();
+        let read = self.read_quickly(&sessions, bounds, limits);
+        let Some(events) = sessions.within("reading events", BASE_TIMEOUT, read).await? else { return Ok(None) };
+        self.planner.quick_succeeded(events.len());
+        self.epoch.record_id(events.last().map_or(0, |last| last.envelope.id));
+        let late = self.cursor.advance_quickly(&ids(&events));
+        let covered_through = self.cursor.position();
+        Ok(Some(ReadBatch { events, complete: true, late, covered_through, passed_over: Vec::new() }))
+    }
+
+    /// Makes a sampled read, and advances the cursor and the watermark if it succeeds.
+    async fn sampled(&mut self, read: Sampled<'_>) -> Result<ReadBatch, StoreError> {
+        let sessions = Arc::clone(&self.sessions);
+        let started = Instant::now();
+        let timeout = self.planner.limit.timeout();
+        let scan = sessions.within("reading events", timeout, self.scan(&sessions, read)).await;
+        match &scan {
+            Ok(scan) => {
+                self.planner.sampled_succeeded(read, &scan.page, !scan.passed_over.is_empty(), started.elapsed())
+            }
+            Err(_) => self.planner.sampled_failed(),
+        }
+        let Scan { snapshot, page: Page { events, end, .. }, passed_over } = self.record_outcome(scan, started)?;
+        self.epoch.record_id(events.last().map_or(0, |last| last.envelope.id));
+        let late = self.cursor.advance(&snapshot, &ids(&events), end);
+        let complete = matches!(end, ReadEnd::NoMoreRows | ReadEnd::EndOfTable);
+        Ok(ReadBatch { events, complete, late, covered_through: self.cursor.position(), passed_over })
     }
 
     /// Reads without a sample, in one round trip. Returns `None` if a sampled read must follow instead.
@@ -205,16 +167,15 @@ impl PgLane {
     }
 
     /// Makes the database calls of a sampled read: the sample, then the snapshot, then the rows.
-    async fn scan(&mut self, sessions: &Sessions, params: ForwardParams<'_>) -> Result<Scan, CallError> {
+    async fn scan(&mut self, sessions: &Sessions, read: Sampled<'_>) -> Result<Scan, CallError> {
         let mut session = sessions.open().await?;
         // Taking the sample and opening the snapshot transfer little data, so they keep the base timeout even when slow
         // reads have extended the overall one.
         let snapshot = sessions.within("reading events", BASE_TIMEOUT, self.sample_and_begin(&mut session)).await?;
-        self.read_limit.responded();
-        let range = (params.filter.is_some() || self.is_recovering).then_some(self.range_of(params).ids());
-        let bounds = self.cursor.forward_bounds(&snapshot, range);
-        let page = self.fetch_page(session.connection(), &bounds, params).await?;
-        let passed_over = self.passed_over(session.connection(), &bounds, &page, params.filter).await?;
+        self.planner.limit.responded();
+        let bounds = self.cursor.forward_bounds(&snapshot, read.range);
+        let page = self.fetch_page(session.connection(), &bounds, read).await?;
+        let passed_over = self.passed_over(session.connection(), &bounds, &page, read.filter).await?;
         session.commit().await?;
         Ok(Scan { snapshot, page, passed_over })
     }
@@ -225,62 +186,26 @@ impl PgLane {
         &mut self,
         connection: &mut PgConnection,
         bounds: &Bounds,
-        params: ForwardParams<'_>,
+        read: Sampled<'_>,
     ) -> Result<Page, sqlx::Error> {
-        let ForwardParams { max_events, max_bytes, filter } = params;
+        let Sampled { max_events, max_bytes, filter, .. } = read;
         let sql = Arc::clone(&self.sql);
         let reads = if filter.is_some() { &sql.matching } else { &sql.all };
-        let max_row_bytes = max_bytes / max_events.max(1);
         let mut page = Page::default();
-        if !self.large_rows {
-            let rows = self.forward_query(&reads.forward, bounds, max_events, max_row_bytes, filter);
+        if !self.planner.has_large_rows() {
+            let rows = self.forward_query(&reads.forward, bounds, max_events, read.max_row_bytes(), filter);
             page = Page::fetch(rows, max_events, connection).await?;
-            self.large_rows = page.is_truncated();
+            self.planner.fetched_small_rows(&page);
         }
-        if self.large_rows {
+        if self.planner.has_large_rows() {
             let rows = self.forward_query(&reads.forward_sized, bounds, max_events, max_bytes, filter);
             page = Page::at_least_one(rows, max_events, connection, &sql.large, self.max_payload).await?;
-            let is_large = |event: &Claimed| event.envelope.bytes() > max_row_bytes.min(NEVER_COMPRESSED_BYTES);
-            self.large_rows = page.is_truncated() || page.events.is_empty() || page.events.iter().any(is_large);
+            self.planner.fetched_large_rows(read, &page);
         }
         if page.end == ReadEnd::NoMoreRows {
             page.end = self.cursor.classify_end(bounds);
         }
         Ok(page)
-    }
-
-    fn range_of(&mut self, params: ForwardParams<'_>) -> &mut ScanRange {
-        let is_skipping = params.filter.is_some_and(|unwanted| !unwanted.keys.is_empty());
-        if is_skipping && !self.is_in_gap { &mut self.skipping_range } else { &mut self.forward_range }
-    }
-
-    fn reset_forward_ranges(&mut self) {
-        self.forward_range.reset();
-        self.skipping_range.reset();
-    }
-
-    /// Adapts the ID range of later forward reads to the outcome of this one.
-    fn adapt_forward_range(&mut self, scan: &Result<Scan, StoreError>, params: ForwardParams<'_>, started: Instant) {
-        let end = scan.as_ref().ok().map(|scan| scan.page.end);
-        match end {
-            Some(ReadEnd::RangeLimit(_)) => self.range_of(params).adapt(started.elapsed()),
-            Some(ReadEnd::PageLimit) => {}
-            _ => self.reset_forward_ranges(),
-        }
-        let has_skipped = matches!(scan, Ok(scan) if !scan.passed_over.is_empty());
-        self.is_in_gap = matches!(end, Some(ReadEnd::RangeLimit(_))) && !has_skipped;
-        let caught_up = matches!(end, Some(ReadEnd::NoMoreRows | ReadEnd::EndOfTable));
-        self.is_recovering = scan.is_err() || (self.is_recovering && !caught_up);
-    }
-
-    /// Advances the cursor and the watermark after a successful scan, and returns its events.
-    fn advance(&mut self, scan: Scan) -> ReadBatch {
-        let Scan { snapshot, page: Page { events, end, .. }, passed_over } = scan;
-        self.epoch.record_id(events.last().map_or(0, |last| last.envelope.id));
-        let late = self.cursor.advance(&snapshot, &ids(&events), end);
-        let complete = matches!(end, ReadEnd::NoMoreRows | ReadEnd::EndOfTable);
-        self.is_low_rate = complete && events.len() < LOW_RATE_EVENTS;
-        ReadBatch { events, complete, late, covered_through: self.cursor.position(), passed_over }
     }
 
     /// Samples the sequence and the lock holders, then opens the snapshot.
@@ -291,8 +216,9 @@ impl PgLane {
         let sequence = self.epoch.verify(&self.sql.schema, sample, sent_at)?;
         let holders: Vec<String> = sample.try_get("holders")?;
         let xids: Vec<String> = sample.try_get("xids")?;
-        self.sampled_at = Instant::now();
-        self.cursor.add_sample(sequence, with_xids(holders, &xids), self.sampled_at);
+        let now = Instant::now();
+        self.planner.sample_taken(now);
+        self.cursor.add_sample(sequence, with_xids(holders, &xids), now);
         self.finish_begin(session.connection(), snapshot).await
     }
 
@@ -303,8 +229,8 @@ impl PgLane {
 
     /// Extends the timeouts of a newly opened transaction if reads are slow, and parses its snapshot.
     async fn finish_begin(&self, connection: &mut PgConnection, snapshot: &PgRow) -> Result<Snapshot, CallError> {
-        if self.read_limit.is_slow() {
-            let milliseconds = self.read_limit.timeout().as_millis().to_string();
+        if self.planner.limit.is_slow() {
+            let milliseconds = self.planner.limit.timeout().as_millis().to_string();
             let set_timeout = sqlx::query(AssertSqlSafe(&*self.sql.set_timeout)).persistent(false).bind(milliseconds);
             connection.execute(set_timeout).await?;
         }
@@ -368,14 +294,15 @@ impl PgLane {
         max_bytes: usize,
     ) -> Result<ReadBatch, StoreError> {
         let sessions = Arc::clone(&self.sessions);
-        let (max_bytes, timeout, started) =
-            (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
+        let max_bytes = self.planner.limit.bytes(max_bytes);
+        let timeout = self.planner.limit.timeout();
+        let started = Instant::now();
         // `KEYS_SPAN` limits only live rows. Limit the ID range too, or the read could scan any number of dead rows.
-        let end = through.min(after.saturating_add(self.keys_range.ids()));
+        let end = through.min(after.saturating_add(self.planner.refill_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
             sessions.within("rereading events", BASE_TIMEOUT, self.begin(session.connection())).await?;
-            self.read_limit.responded();
+            self.planner.limit.responded();
             let bounds = self.cursor.keys_bounds(after);
             let sql = &self.reads().keys;
             let rows = sqlx::query(AssertSqlSafe(&**sql))
@@ -407,8 +334,8 @@ impl PgLane {
         };
         let read = sessions.within("rereading events", timeout, read).await;
         match &read {
-            Ok((_, covered)) => self.keys_range.record_scan(*covered, end, through, started.elapsed()),
-            Err(_) => self.keys_range.reset(),
+            Ok((_, covered)) => self.planner.refill_range.record_scan(*covered, end, through, started.elapsed()),
+            Err(_) => self.planner.refill_range.reset(),
         }
         let (events, covered_through) = self.record_outcome(read, started)?;
         self.cursor.mark_returned(&ids(&events));
@@ -418,10 +345,10 @@ impl PgLane {
     /// Adapts the byte limit and the timeout of later reads to the outcome of this one, and passes the outcome through.
     fn record_outcome<T>(&mut self, read: Result<T, StoreError>, started: Instant) -> Result<T, StoreError> {
         match &read {
-            Ok(_) => self.read_limit.succeeded(),
+            Ok(_) => self.planner.limit.succeeded(),
             Err(error) => {
                 let timed_out = server_error(error).is_some_and(|cause| sqlstate::TRANSACTION_TIMEOUT.matches(cause));
-                self.read_limit.failed(started.elapsed(), timed_out);
+                self.planner.limit.failed(started.elapsed(), timed_out);
             }
         }
         read
@@ -444,7 +371,7 @@ impl Lane for PgLane {
         let sessions = Arc::clone(&self.sessions);
         // `SWEEP_PAGE` limits only live rows. Limit the ID range too, or the sweep could scan any number of dead rows.
         let (end, started) = (self.cursor.sweep_limit(), Instant::now());
-        let through = end.min(after.saturating_add(self.sweep_range.ids()));
+        let through = end.min(after.saturating_add(self.planner.sweep_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
             self.begin(session.connection()).await?;
@@ -460,10 +387,10 @@ impl Lane for PgLane {
             Ok(rows.iter().map(row).collect::<Result<Vec<(i64, i64, bool)>, sqlx::Error>>()?)
         };
         let page = sessions.within("sweeping", SWEEP_DEADLINE, read).await;
-        let page = page.inspect_err(|_| self.sweep_range.reset())?;
+        let page = page.inspect_err(|_| self.planner.sweep_range.reset())?;
         let is_full = i64::try_from(page.len()).is_ok_and(|rows| rows >= SWEEP_PAGE);
         let covered = page.last().filter(|_| is_full).map_or(through, |(id, ..)| *id);
-        self.sweep_range.record_scan(covered, through, end, started.elapsed());
+        self.planner.sweep_range.record_scan(covered, through, end, started.elapsed());
         let next = (is_full || through < end).then_some(covered);
         let unknown = page.into_iter().filter(|(id, _, own)| *own && self.cursor.is_unknown(*id));
         Ok(SweepPage { unknown: unknown.map(|(id, key, _)| (id, key.cast_unsigned())).collect(), next })
@@ -477,7 +404,7 @@ impl Lane for PgLane {
         self.buckets = buckets;
         if !gained.is_empty() {
             self.cursor.rewind();
-            self.reset_forward_ranges();
+            self.planner.reset_forward_ranges();
         }
     }
 }
