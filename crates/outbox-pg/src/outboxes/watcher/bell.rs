@@ -18,7 +18,7 @@ const MIN_POLL_PACE: Duration = Duration::from_millis(2);
 #[derive(Debug, Clone)]
 pub struct Bell {
     /// Whether every commit is notified. Each change, even to the same value, asks the routes to read.
-    is_covered: watch::Sender<bool>,
+    notifies: watch::Sender<bool>,
     due: Arc<Notify>,
     pollers: Arc<()>,
     interval: Duration,
@@ -27,16 +27,16 @@ pub struct Bell {
 impl Bell {
     /// Each route that polls holds a clone of `pollers`. `interval` is the watcher's.
     pub(super) fn new(pollers: Arc<()>, interval: Duration) -> Self {
-        Self { is_covered: watch::Sender::new(false), due: Arc::default(), pollers, interval }
+        Self { notifies: watch::Sender::new(false), due: Arc::default(), pollers, interval }
     }
 
     /// Returns the wakeup source of a route. While commits are not notified, it polls at `poll_interval`, or less often
     /// if many routes poll.
     #[must_use]
     pub fn route(&self, poll_interval: Duration) -> Box<dyn Wakeup> {
-        let (is_covered, pollers) = (self.is_covered.subscribe(), Arc::downgrade(&self.pollers));
+        let (notifies, pollers) = (self.notifies.subscribe(), Arc::downgrade(&self.pollers));
         let intervals = (poll_interval, self.interval);
-        Box::new(RouteWakeup { is_covered, was_covered: false, pollers, polling: None, intervals, due: None })
+        Box::new(RouteWakeup { notifies, was_notified: false, pollers, polling: None, intervals, due: None })
     }
 
     /// Returns a source that wakes when scheduled events may be due.
@@ -47,8 +47,8 @@ impl Bell {
     }
 
     /// Makes every route read.
-    pub(super) fn ring(&self, is_covered: bool) {
-        self.is_covered.send_replace(is_covered);
+    pub(super) fn ring(&self, notifies: bool) {
+        self.notifies.send_replace(notifies);
     }
 
     pub(super) fn ring_scheduled(&self) {
@@ -58,9 +58,9 @@ impl Bell {
 
 #[derive(Debug)]
 struct RouteWakeup {
-    is_covered: watch::Receiver<bool>,
+    notifies: watch::Receiver<bool>,
     /// Its value when the last read started.
-    was_covered: bool,
+    was_notified: bool,
     pollers: std::sync::Weak<()>,
     polling: Option<Arc<()>>,
     /// The route's poll interval and the watcher's.
@@ -72,14 +72,14 @@ struct RouteWakeup {
 #[async_trait]
 impl Wakeup for RouteWakeup {
     async fn wait(&mut self) -> WakeCause {
-        self.polling = self.pollers.upgrade().filter(|_| !self.was_covered);
+        self.polling = self.pollers.upgrade().filter(|_| !self.was_notified);
         let pollers = u32::try_from(self.pollers.strong_count()).unwrap_or(u32::MAX);
         let (shortest, interval) = self.intervals;
         let delay = (POLL_PACE * pollers).min(interval.max(MIN_POLL_PACE * pollers)).max(shortest);
         let due = *self.due.get_or_insert_with(|| Instant::now() + delay.mul_f64(0.9 + 0.1 * fastrand::f64()));
         let cause = tokio::select! {
-            Ok(()) = self.is_covered.changed() => WakeCause::Doorbell,
-            () = sleep_until(due), if !self.was_covered => WakeCause::Poll,
+            Ok(()) = self.notifies.changed() => WakeCause::Doorbell,
+            () = sleep_until(due), if !self.was_notified => WakeCause::Poll,
             else => std::future::pending().await,
         };
         self.due = None;
@@ -87,12 +87,12 @@ impl Wakeup for RouteWakeup {
     }
 
     fn is_notified(&self) -> bool {
-        self.was_covered
+        self.was_notified
     }
 
     fn note(&mut self, activity: Activity) {
         if activity == Activity::Reading {
-            self.was_covered = *self.is_covered.borrow_and_update();
+            self.was_notified = *self.notifies.borrow_and_update();
         }
     }
 }

@@ -8,7 +8,7 @@ use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::{PgListener, PgPool};
 use sqlx::{Acquire as _, AssertSqlSafe, Executor as _, PgConnection};
 
-use super::sleepers::{Cover, Ring};
+use super::sleepers::{Holder, Notification};
 use crate::db::dedicated;
 use crate::db::error::store_error;
 use crate::db::primary::ServerId;
@@ -72,7 +72,7 @@ impl Listener {
     }
 
     /// Listens to these doorbells, then tries their locks without waiting.
-    pub(super) async fn lock(&mut self, doorbells: &[i64]) -> Result<Vec<(i64, Cover)>, StoreError> {
+    pub(super) async fn lock(&mut self, doorbells: &[i64]) -> Result<Vec<(i64, Holder)>, StoreError> {
         let mut listen = String::new();
         for doorbell in doorbells.iter().filter(|doorbell| self.channels.insert(**doorbell)) {
             let _ = write!(listen, "LISTEN {CHANNEL_PREFIX}{doorbell};"); // writing to a String cannot fail
@@ -85,12 +85,12 @@ impl Listener {
             query.fetch_all(&mut self.session).await.map_err(failed)
         };
         let rows: Vec<(i64, bool, bool)> = within(RESPONSE_TIMEOUT, lock).await?;
-        let cover = |(doorbell, is_ours, is_held)| match (is_ours, is_held) {
-            (true, _) => (doorbell, Cover::Ours),
-            (false, true) => (doorbell, Cover::Theirs),
-            (false, false) => (doorbell, Cover::None),
+        let holder = |(doorbell, is_ours, is_held)| match (is_ours, is_held) {
+            (true, _) => (doorbell, Holder::ThisProcess),
+            (false, true) => (doorbell, Holder::OtherProcess),
+            (false, false) => (doorbell, Holder::Nobody),
         };
-        Ok(rows.into_iter().map(cover).collect())
+        Ok(rows.into_iter().map(holder).collect())
     }
 
     /// Releases the locks, then notifies the other relays.
@@ -122,7 +122,7 @@ impl Listener {
     }
 
     /// Waits for a notification. Cancel safe.
-    pub(super) async fn recv(&mut self) -> Result<(i64, Ring), StoreError> {
+    pub(super) async fn recv(&mut self) -> Result<(i64, Notification), StoreError> {
         loop {
             let closed = || StoreError::new(StoreErrorKind::Unavailable, "the listening connection closed");
             let notification = self.session.try_recv().await.map_err(failed)?.ok_or_else(closed)?;
@@ -130,7 +130,11 @@ impl Listener {
             if let Some(doorbell) = doorbell {
                 return Ok((
                     doorbell,
-                    if notification.payload() == RELEASE_PAYLOAD { Ring::Release } else { Ring::Commit },
+                    if notification.payload() == RELEASE_PAYLOAD {
+                        Notification::Release
+                    } else {
+                        Notification::Commit
+                    },
                 ));
             }
         }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 pub use self::bell::Bell;
 use self::listener::Listener;
 pub use self::sleepers::Notice;
-use self::sleepers::{Ring, Sleepers};
+use self::sleepers::{Notification, Sleepers};
 use super::database::{Database, within};
 use super::probe::probe;
 use crate::SchemaName;
@@ -147,8 +147,8 @@ impl Task {
                 () = self.database.server.left(listening_to) => {
                     Err(StoreError::new(StoreErrorKind::Unavailable, "the database's address leads to another server"))
                 }
-                ring = recv(&mut self.listener) => match ring {
-                    Ok((doorbell, ring)) => self.on_ring(doorbell, ring).await,
+                notification = recv(&mut self.listener) => match notification {
+                    Ok((doorbell, notification)) => self.on_notification(doorbell, notification).await,
                     Err(error) => Err(error),
                 },
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => Box::pin(self.probe()).await,
@@ -184,10 +184,12 @@ impl Task {
 
     /// Passes a notification on. The server serializes commits that notify, so while they are frequent or wait for each
     /// other, each outbox that notifies is polled for a while instead.
-    async fn on_ring(&mut self, doorbell: i64, ring: Ring) -> Result<(), StoreError> {
+    async fn on_notification(&mut self, doorbell: i64, notification: Notification) -> Result<(), StoreError> {
         let now = Instant::now();
-        self.sleepers.on_ring(doorbell, ring, now);
-        let Some(listener) = self.listener.as_mut().filter(|_| ring == Ring::Commit) else { return Ok(()) };
+        self.sleepers.on_notification(doorbell, notification, now);
+        let Some(listener) = self.listener.as_mut().filter(|_| notification == Notification::Commit) else {
+            return Ok(());
+        };
         self.rate.record_notification(now, 1);
         if self.rate.is_contention_check_due(now) {
             match listener.has_notify_contention().await? {
@@ -225,8 +227,8 @@ impl Task {
         // Session locks stack, so a pending release must come before the next attempt.
         self.release().await?;
         if let Some(listener) = self.listener.as_mut().filter(|_| !doorbells.is_empty()) {
-            let covers = listener.lock(&doorbells).await?;
-            self.sleepers.on_locked(&covers, Instant::now());
+            let holders = listener.lock(&doorbells).await?;
+            self.sleepers.on_locked(&holders, Instant::now());
         }
         Ok(())
     }
@@ -280,7 +282,7 @@ async fn follow_address(database: &Database) -> Infallible {
     }
 }
 
-async fn recv(listener: &mut Option<Listener>) -> Result<(i64, Ring), StoreError> {
+async fn recv(listener: &mut Option<Listener>) -> Result<(i64, Notification), StoreError> {
     match listener {
         Some(listener) => listener.recv().await,
         None => std::future::pending().await,

@@ -1,9 +1,12 @@
 //! Decides when to probe each outbox of a database, when to take its doorbell lock and when to wake it. Pure.
 //!
-//! No wakeup is lost, by the [doorbell argument](crate::doorbell): an outbox is *covered* while a relay holds its lock
-//! and this session listens, and it is probed once more after it becomes covered. An outbox that is not covered is
-//! polled. Covered outboxes are still probed occasionally, for scheduled events and in case the lock's holder has died.
-//! The same holds for an outbox that is awake, whose relay reads on each change of cover and polls without one.
+//! No wakeup is lost, by the [doorbell argument](crate::doorbell). An outbox *notifies* while a relay holds its lock and
+//! this session listens, and it is probed once more after it starts to notify. Any other outbox is polled. Outboxes that
+//! notify are still probed occasionally, for scheduled events and in case the lock's holder has died.
+//!
+//! The same holds for an outbox that is awake. Its relay reads whenever the holder changes, and polls without one.
+
+mod entry;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,6 +14,8 @@ use std::time::Duration;
 use outbox_core::Backoff;
 use tokio::time::Instant;
 
+pub(super) use self::entry::Holder;
+use self::entry::{Entry, State};
 use super::bell::Bell;
 use crate::SchemaName;
 use crate::outboxes::probe::{Backlog, Probe, Probed, Target};
@@ -18,7 +23,7 @@ use crate::outboxes::probe::{Backlog, Probe, Probed, Target};
 /// The most outboxes in one probe. Each takes up to 14 locks, and notifications wait while the probe runs.
 const CHUNK: usize = 25;
 
-/// The time per outbox between probes of covered outboxes, which limits them to 100 per second and database.
+/// The time per outbox between probes of outboxes that notify, which limits them to 100 per second and database.
 const SWEEP_PACE: Duration = Duration::from_millis(10);
 
 /// The same for polled outboxes: 500 per second.
@@ -33,26 +38,14 @@ const SILENCE: Duration = Duration::from_secs(2);
 /// How long the process that holds an outbox's lock has to take its lease, before this one tries.
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// An outbox whose remaining events could not be published is woken again after this long, even if it looks the
-/// same. The probe's counts are capped, so it can miss a change.
-const REVISIT: Duration = Duration::from_secs(60);
-
 /// The delay between lock attempts while a producer's open transaction holds the lock.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 
 const FAILURE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 
-/// Who holds an outbox's doorbell lock.
+/// Why a doorbell was notified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cover {
-    None,
-    Ours,
-    Theirs,
-}
-
-/// A notification.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ring {
+pub(super) enum Notification {
     Commit,
     Release,
 }
@@ -74,30 +67,6 @@ pub enum Notice {
 }
 
 #[derive(Debug)]
-struct Entry {
-    due: Instant,
-    doorbell: Option<i64>,
-    cover: Cover,
-    /// It has been probed since it became covered.
-    is_verified: bool,
-    /// It was reported as ready, and its relay has not stopped.
-    is_awake: bool,
-    bell: Option<Bell>,
-    /// The last probe found that another process owns it.
-    is_elsewhere: bool,
-    /// Its lock is not tried before this time.
-    lock_after: Instant,
-    /// The last probe found no event of any kind.
-    is_empty: bool,
-    /// The work that the probe that woke it saw.
-    seen: Option<String>,
-    /// The work that an idle relay has left behind, and when to try it again anyway.
-    left: Option<(String, Instant)>,
-    failures: u32,
-    lock_attempts: u32,
-}
-
-#[derive(Debug)]
 pub(super) struct Sleepers {
     interval: Duration,
     /// Whether outboxes with work are reported as ready. Otherwise they are only observed.
@@ -115,47 +84,43 @@ pub(super) struct Sleepers {
 
 impl Sleepers {
     pub(super) fn new(interval: Duration, wakes: bool, now: Instant) -> Self {
-        let (unlock, forget, notices) = (Vec::new(), Vec::new(), Vec::new());
-        Self { interval, wakes, started: now, max_locks: 0, entries: HashMap::new(), unlock, forget, notices }
+        Self {
+            interval,
+            wakes,
+            started: now,
+            max_locks: 0,
+            entries: HashMap::new(),
+            unlock: Vec::new(),
+            forget: Vec::new(),
+            notices: Vec::new(),
+        }
     }
 
     pub(super) fn add(&mut self, schema: SchemaName, now: Instant) {
-        self.entries.entry(schema).or_insert(Entry {
-            due: now,
-            doorbell: None,
-            cover: Cover::None,
-            is_verified: false,
-            is_awake: false,
-            bell: None,
-            is_elsewhere: false,
-            lock_after: now,
-            is_empty: false,
-            seen: None,
-            left: None,
-            failures: 0,
-            lock_attempts: 0,
-        });
+        self.entries.entry(schema).or_insert_with(|| Entry::new(now));
     }
 
     pub(super) fn remove(&mut self, schema: &SchemaName) {
         if let Some(mut entry) = self.entries.remove(schema) {
-            entry.uncover(&mut self.unlock);
-            self.forget.extend(entry.doorbell);
+            self.unlock.extend(entry.give_up_lock());
+            self.forget.extend(entry.lock.doorbell);
         }
     }
 
     pub(super) fn attach(&mut self, schema: &SchemaName, bell: Bell) {
         if let Some(entry) = self.entries.get_mut(schema) {
             entry.bell = Some(bell);
-            entry.ring();
+            entry.wake_routes();
         }
     }
 
     /// Puts an outbox to sleep. `is_complete` means that its relay published everything that could be published.
     pub(super) fn resume(&mut self, schema: &SchemaName, is_complete: bool, at: Instant) {
         let Some(entry) = self.entries.get_mut(schema) else { return };
-        entry.left = entry.seen.take().filter(|_| is_complete).map(|work| (work, at + REVISIT));
-        (entry.is_awake, entry.bell, entry.is_empty, entry.due) = (false, None, false, at);
+        entry.state.relay_stopped(is_complete, at);
+        entry.bell = None;
+        entry.is_empty = false;
+        entry.next_probe = at;
     }
 
     /// Records that a listening session with room for `max_locks` has opened, or with zero, that it has closed.
@@ -163,47 +128,50 @@ impl Sleepers {
         self.max_locks = max_locks;
         self.unlock.clear();
         for entry in self.entries.values_mut() {
-            entry.set_cover(Cover::None);
-            entry.due = now;
+            entry.set_holder(Holder::Nobody);
+            entry.next_probe = now;
         }
     }
 
-    pub(super) fn on_ring(&mut self, doorbell: i64, ring: Ring, now: Instant) {
-        let found = self.entries.iter_mut().find(|(_, entry)| entry.doorbell == Some(doorbell));
+    pub(super) fn on_notification(&mut self, doorbell: i64, notification: Notification, now: Instant) {
+        let found = self.entries.iter_mut().find(|(_, entry)| entry.lock.doorbell == Some(doorbell));
         let Some((schema, entry)) = found else { return };
-        let needs_probe = match ring {
-            Ring::Commit if entry.is_awake || entry.is_elsewhere => {
-                entry.ring();
+        let needs_probe = match (notification, &entry.state) {
+            (Notification::Commit, State::Awake { .. } | State::Elsewhere { .. }) => {
+                entry.wake_routes();
                 false
             }
-            Ring::Commit if entry.cover == Cover::Ours => {
-                entry.wake(None);
+            (Notification::Commit, State::Asleep { .. }) if entry.lock.holder == Holder::ThisProcess => {
+                entry.state = State::Awake { woken_for: None };
+                entry.is_empty = false;
                 self.notices.push((schema.clone(), Notice::Ready));
                 false
             }
-            Ring::Commit => {
-                entry.left = None;
+            (Notification::Commit, State::Asleep { .. }) => {
+                entry.state = State::Asleep { leftover: None };
                 true
             }
-            Ring::Release if entry.cover == Cover::Theirs => {
-                entry.set_cover(Cover::None);
+            (Notification::Release, _) if entry.lock.holder == Holder::OtherProcess => {
+                entry.set_holder(Holder::Nobody);
                 true
             }
-            Ring::Release => entry.is_elsewhere,
+            (Notification::Release, state) => state.is_elsewhere(),
         };
         if needs_probe {
             // The full probe also shows whether another process has taken the lease.
-            (entry.is_empty, entry.is_verified, entry.due) = (false, false, entry.due.min(now + HEAD_START));
+            entry.is_empty = false;
+            entry.is_verified = false;
+            entry.probe_by(now + HEAD_START);
         }
     }
 
     /// Releases an outbox's lock for a while, so that its producers stop notifying.
     pub(super) fn silence(&mut self, doorbell: i64, now: Instant) {
-        for entry in self.entries.values_mut().filter(|entry| entry.doorbell == Some(doorbell)) {
-            entry.lock_after = now + SILENCE;
-            if entry.cover == Cover::Ours {
-                entry.uncover(&mut self.unlock);
-                entry.due = entry.due.min(entry.lock_after);
+        for entry in self.entries.values_mut().filter(|entry| entry.lock.doorbell == Some(doorbell)) {
+            entry.lock.not_before = now + SILENCE;
+            if entry.lock.holder == Holder::ThisProcess {
+                self.unlock.extend(entry.give_up_lock());
+                entry.probe_by(now + SILENCE);
             }
         }
     }
@@ -211,100 +179,134 @@ impl Sleepers {
     /// Returns the doorbells that no outbox uses any more.
     pub(super) fn take_forgotten(&mut self) -> Vec<i64> {
         let mut forgotten = std::mem::take(&mut self.forget);
-        forgotten.retain(|doorbell| self.entries.values().all(|entry| entry.doorbell != Some(*doorbell)));
+        forgotten.retain(|doorbell| self.entries.values().all(|entry| entry.lock.doorbell != Some(*doorbell)));
         forgotten
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.entries.values().map(|entry| entry.due).min()
+        self.entries.values().map(|entry| entry.next_probe).min()
     }
 
     /// Returns the next outboxes to probe. Those that rely on the probe for their wakeup come first. An outbox that
     /// failed last time is probed alone, because one error aborts the whole query.
     pub(super) fn due(&self, now: Instant) -> Vec<Target> {
-        let mut due: Vec<_> = self.entries.iter().filter(|(_, entry)| entry.due <= now).collect();
-        due.sort_unstable_by_key(|(_, entry)| (entry.can_wait(), entry.due));
+        let mut due: Vec<_> = self.entries.iter().filter(|(_, entry)| entry.next_probe <= now).collect();
+        due.sort_unstable_by_key(|(_, entry)| (entry.can_wait(), entry.next_probe));
         let is_failing = due.first().is_some_and(|(_, entry)| entry.failures > 0);
         let alike = due.into_iter().filter(|(_, entry)| (entry.failures > 0) == is_failing);
         // The quick probe does not look for a lease, which matters only before trying the lock.
         let target = |(schema, entry): (&SchemaName, &Entry)| Target {
             schema: schema.clone(),
-            was_empty: entry.is_empty && (entry.cover != Cover::None || self.max_locks == 0),
+            was_empty: entry.is_empty && (entry.notifies() || self.max_locks == 0),
         };
         alike.take(if is_failing { 1 } else { CHUNK }).map(target).collect()
     }
 
     /// Handles the results of a probe, and returns the doorbells whose locks to try.
     pub(super) fn on_probed(&mut self, targets: Vec<Target>, results: Vec<Probed>, now: Instant) -> Vec<i64> {
-        let (poll, sweep) =
-            (self.next_tick(self.interval, POLL_PACE, now), self.next_tick(self.interval * 2, SWEEP_PACE, now));
-        let held = self.entries.values().filter(|entry| entry.cover == Cover::Ours).count();
+        let held = self.entries.values().filter(|entry| entry.lock.holder == Holder::ThisProcess).count();
         let mut to_lock = Vec::new();
         for (Target { schema, .. }, result) in targets.into_iter().zip(results) {
-            let Some(entry) = self.entries.get_mut(&schema) else { continue };
-            let Probe { doorbell, backlog, is_leased, due_in, work, is_guess } = match result {
-                Ok(probe) => probe,
-                Err(problem) => {
-                    entry.uncover(&mut self.unlock);
-                    entry.failures = entry.failures.saturating_add(1);
-                    let paced = if entry.failures > 3 { sweep } else { now };
-                    (entry.due, entry.is_empty) = (paced.max(now + FAILURE_BACKOFF.delay(entry.failures)), false);
-                    // Forget the doorbell, because a renamed schema takes it along.
-                    self.forget.extend(entry.doorbell.take());
-                    // A single failure is normal, for example while vacuum truncates the table.
-                    self.notices.extend((entry.failures > 1).then_some((schema, Notice::Failed(problem))));
-                    continue;
+            match result {
+                Ok(probe) => {
+                    let has_room = held + to_lock.len() < self.max_locks;
+                    to_lock.extend(self.on_read(schema, probe, now).filter(|_| has_room));
                 }
-            };
-            self.notices.extend((!is_guess).then(|| (schema.clone(), Notice::Seen { backlog, is_leased })));
-            if entry.doorbell != doorbell {
-                entry.uncover(&mut self.unlock);
-                self.forget.extend(std::mem::replace(&mut entry.doorbell, doorbell));
+                Err(problem) => self.on_unreadable(schema, problem, now),
             }
-            (entry.failures, entry.is_verified, entry.is_elsewhere) = (0, true, is_leased && !entry.is_awake);
-            entry.is_empty = work.is_none() && due_in.is_none() && backlog == Backlog::default() && !entry.is_elsewhere;
-            entry.left.take_if(|(left, until)| Some(&*left) != work.as_ref() || *until <= now);
-            if !self.wakes {
-                entry.due = sweep.max(now + OBSERVE_INTERVAL);
-                continue;
-            }
-            if let Some(bell) = entry.bell.as_ref().filter(|_| work.is_some()) {
-                bell.ring_scheduled();
-                entry.ring();
-            } else if work.is_some() && entry.left.is_none() && !entry.is_awake && !is_leased {
-                entry.wake(work);
-                self.notices.push((schema, Notice::Ready));
-            }
-            let may_lock = held + to_lock.len() < self.max_locks && entry.lock_after <= now;
-            to_lock.extend(doorbell.filter(|_| entry.cover != Cover::Ours && may_lock));
-            let next = if entry.cover == Cover::None && !entry.is_awake { poll } else { sweep };
-            let next = if entry.lock_after > now { next.min(entry.lock_after) } else { next };
-            entry.due = due_in.map_or(next, |due_in| next.min(now + due_in));
         }
         to_lock
     }
 
-    pub(super) fn on_locked(&mut self, results: &[(i64, Cover)], now: Instant) {
+    /// Handles a successful probe. Returns the outbox's doorbell if its lock is worth trying.
+    fn on_read(&mut self, schema: SchemaName, probe: Probe, now: Instant) -> Option<i64> {
+        let Probe { doorbell, backlog, is_leased, due_in, work, is_guess } = probe;
+        let poll = self.next_tick(self.interval, POLL_PACE, now);
+        let sweep = self.next_sweep(now);
+        let entry = self.entries.get_mut(&schema)?;
+        if !is_guess {
+            self.notices.push((schema.clone(), Notice::Seen { backlog, is_leased }));
+        }
+        if entry.lock.doorbell != doorbell {
+            self.unlock.extend(entry.give_up_lock());
+            self.forget.extend(entry.lock.doorbell);
+            entry.lock.doorbell = doorbell;
+        }
+        entry.failures = 0;
+        entry.is_verified = true;
+        let may_wake = self.wakes && entry.bell.is_none();
+        if entry.state.probed(work.as_deref(), is_leased, may_wake, now) {
+            self.notices.push((schema, Notice::Ready));
+        }
+        let has_events = work.is_some() || due_in.is_some() || backlog != Backlog::default();
+        entry.is_empty = !has_events && !entry.state.is_elsewhere();
+        if !self.wakes {
+            entry.next_probe = sweep.max(now + OBSERVE_INTERVAL);
+            return None;
+        }
+        if let Some(bell) = &entry.bell
+            && work.is_some()
+        {
+            bell.ring_scheduled();
+            entry.wake_routes();
+        }
+
+        entry.next_probe = if entry.notifies() || entry.state.is_awake() { sweep } else { poll };
+        if let Some(due_in) = due_in {
+            entry.probe_by(now + due_in);
+        }
+        if entry.lock.not_before > now {
+            entry.probe_by(entry.lock.not_before);
+            return None;
+        }
+        doorbell.filter(|_| entry.lock.holder != Holder::ThisProcess)
+    }
+
+    fn on_unreadable(&mut self, schema: SchemaName, problem: String, now: Instant) {
+        let sweep = self.next_sweep(now);
+        let Some(entry) = self.entries.get_mut(&schema) else { return };
+        self.unlock.extend(entry.give_up_lock());
+        // Forget the doorbell, because a renamed schema takes it along.
+        self.forget.extend(entry.lock.doorbell.take());
+        entry.failures = entry.failures.saturating_add(1);
+        entry.is_empty = false;
+        let paced = if entry.failures > 3 { sweep } else { now };
+        entry.next_probe = paced.max(now + FAILURE_BACKOFF.delay(entry.failures));
+        // A single failure is normal, for example while vacuum truncates the table.
+        if entry.failures > 1 {
+            self.notices.push((schema, Notice::Failed(problem)));
+        }
+    }
+
+    pub(super) fn on_locked(&mut self, results: &[(i64, Holder)], now: Instant) {
         for entry in self.entries.values_mut() {
-            let Some((_, cover)) = results.iter().find(|(doorbell, _)| entry.doorbell == Some(*doorbell)) else {
+            let Some(&(_, holder)) = results.iter().find(|(doorbell, _)| entry.lock.doorbell == Some(*doorbell)) else {
                 continue;
             };
-            entry.lock_attempts = if *cover == Cover::None { entry.lock_attempts.saturating_add(1) } else { 0 };
-            if *cover == Cover::None {
-                entry.due = entry.due.min(now + BUSY_BACKOFF.delay(entry.lock_attempts));
-            } else if *cover != entry.cover {
-                (entry.due, entry.is_verified) = (now, false);
+            if holder == Holder::Nobody {
+                entry.lock.attempts = entry.lock.attempts.saturating_add(1);
+                entry.probe_by(now + BUSY_BACKOFF.delay(entry.lock.attempts));
+            } else {
+                entry.lock.attempts = 0;
+                if holder != entry.lock.holder {
+                    entry.is_verified = false;
+                    entry.next_probe = now;
+                }
             }
-            entry.set_cover(*cover);
+            entry.set_holder(holder);
         }
     }
 
     /// Reports every outbox as failed, because the database cannot be reached, and postpones their probes.
     pub(super) fn on_unreachable(&mut self, problem: &str, retry_at: Instant) {
         for (schema, entry) in &mut self.entries {
-            entry.due = retry_at;
+            entry.next_probe = retry_at;
             self.notices.push((schema.clone(), Notice::Failed(problem.to_owned())));
         }
+    }
+
+    fn next_sweep(&self, now: Instant) -> Instant {
+        self.next_tick(self.interval * 2, SWEEP_PACE, now)
     }
 
     /// Returns the next multiple of the period, so that outboxes become due together and share their queries.
@@ -312,33 +314,6 @@ impl Sleepers {
         let period = shortest.max(pace * u32::try_from(self.entries.len()).unwrap_or(u32::MAX));
         let into_period = (now - self.started).as_nanos() % period.as_nanos();
         now + (period - Duration::from_nanos(u64::try_from(into_period).unwrap_or(0)))
-    }
-}
-
-impl Entry {
-    /// Whether no wakeup depends on its next probe.
-    fn can_wait(&self) -> bool {
-        self.is_awake || self.failures > 0 || self.cover != Cover::None && self.is_verified
-    }
-
-    /// Makes the outbox's relay read, if it has one.
-    fn ring(&self) {
-        self.bell.iter().for_each(|bell| bell.ring(self.cover != Cover::None));
-    }
-
-    fn set_cover(&mut self, cover: Cover) {
-        if std::mem::replace(&mut self.cover, cover) != cover {
-            self.ring();
-        }
-    }
-
-    fn uncover(&mut self, unlock: &mut Vec<i64>) {
-        unlock.extend(self.doorbell.filter(|_| self.cover == Cover::Ours));
-        self.set_cover(Cover::None);
-    }
-
-    fn wake(&mut self, seen: Option<String>) {
-        (self.is_awake, self.is_empty, self.seen, self.left) = (true, false, seen, None);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use outbox_core::{Activity, WakeCause};
 
+use super::entry::REVISIT;
 use super::*;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -21,11 +22,11 @@ impl Case {
         Self { sleepers, now }
     }
 
-    /// Returns an empty outbox whose lock is held as `cover` says.
-    fn asleep(cover: Cover) -> Self {
+    /// Returns an empty outbox whose lock is held as `holder` says.
+    fn asleep(holder: Holder) -> Self {
         let mut case = Self::listening();
         assert_eq!(case.probe(None, false), (Duration::ZERO, vec![DOORBELL], false));
-        case.sleepers.on_locked(&[(DOORBELL, cover)], case.now);
+        case.sleepers.on_locked(&[(DOORBELL, holder)], case.now);
         assert_eq!(case.probe(None, false).0, Duration::ZERO, "one more probe must follow the lock");
         case
     }
@@ -46,8 +47,8 @@ impl Case {
 
 #[tokio::test(start_paused = true)]
 async fn commit_wakes_the_lock_holder_once_and_later_ones_reach_its_relay() {
-    let mut case = Case::asleep(Cover::Ours);
-    case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now);
+    let mut case = Case::asleep(Holder::ThisProcess);
+    case.sleepers.on_notification(DOORBELL, Notification::Commit, case.now);
     assert!(case.is_ready());
     let bell = Bell::new(std::sync::Arc::default(), INTERVAL);
     let mut route = bell.route(Duration::from_millis(50));
@@ -57,8 +58,11 @@ async fn commit_wakes_the_lock_holder_once_and_later_ones_reach_its_relay() {
         act();
         tokio::time::timeout(INTERVAL, route.wait()).await.ok()
     };
-    assert_eq!(next(&mut || {}).await, None, "a covered outbox is not polled");
-    assert_eq!(next(&mut || case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now)).await, Some(WakeCause::Doorbell));
+    assert_eq!(next(&mut || {}).await, None, "an outbox whose commits notify is not polled");
+    assert_eq!(
+        next(&mut || case.sleepers.on_notification(DOORBELL, Notification::Commit, case.now)).await,
+        Some(WakeCause::Doorbell)
+    );
     assert_eq!(next(&mut || assert!(!case.probe(Some("a"), true).2)).await, Some(WakeCause::Doorbell));
     assert_eq!(case.sleepers.unlock, [0; 0]);
 
@@ -66,18 +70,18 @@ async fn commit_wakes_the_lock_holder_once_and_later_ones_reach_its_relay() {
     assert_eq!(case.sleepers.unlock, [DOORBELL]);
     assert_eq!(next(&mut || {}).await, Some(WakeCause::Poll));
     assert_eq!(case.probe(None, true), (SILENCE, vec![DOORBELL], false));
-    let mut lock = || case.sleepers.on_locked(&[(DOORBELL, Cover::Ours)], case.now);
+    let mut lock = || case.sleepers.on_locked(&[(DOORBELL, Holder::ThisProcess)], case.now);
     assert_eq!(next(&mut lock).await, Some(WakeCause::Doorbell), "one more read must follow the lock");
 }
 
 #[test]
 fn other_process_wakes_an_outbox_only_if_the_lock_holder_has_not_or_hands_it_over() {
-    let mut case = Case::asleep(Cover::Theirs);
-    case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now);
+    let mut case = Case::asleep(Holder::OtherProcess);
+    case.sleepers.on_notification(DOORBELL, Notification::Commit, case.now);
     assert_eq!(case.probe(Some("a"), true), (HEAD_START, vec![DOORBELL], false));
-    case.sleepers.on_ring(DOORBELL, Ring::Commit, case.now);
+    case.sleepers.on_notification(DOORBELL, Notification::Commit, case.now);
     assert!(case.probe(Some("a"), true).0 > INTERVAL, "the owner's commits cause no probes");
-    case.sleepers.on_ring(DOORBELL, Ring::Release, case.now);
+    case.sleepers.on_notification(DOORBELL, Notification::Release, case.now);
     assert_eq!(case.probe(Some("a"), false), (HEAD_START, vec![DOORBELL], true));
 }
 
@@ -85,7 +89,7 @@ fn other_process_wakes_an_outbox_only_if_the_lock_holder_has_not_or_hands_it_ove
 fn outbox_is_polled_while_a_producer_holds_the_lock() {
     let mut case = Case::listening();
     case.probe(None, false);
-    case.sleepers.on_locked(&[(DOORBELL, Cover::None)], case.now);
+    case.sleepers.on_locked(&[(DOORBELL, Holder::Nobody)], case.now);
     assert_eq!(case.probe(None, false), (BUSY_BACKOFF.delay(1), vec![DOORBELL], false));
 }
 
