@@ -8,7 +8,7 @@ use crate::adopt::names::PUBLISHED;
 use crate::adopt::table::{Column, Table};
 use crate::wal::{Field, TableMapping};
 
-/// Returns the values of the placeholders in `marks.sql`.
+/// Returns the values of the placeholders in the `marks.sql` templates.
 pub(super) fn placeholders(
     table: &Table,
     mapping: &TableMapping,

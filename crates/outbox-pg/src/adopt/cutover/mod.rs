@@ -2,10 +2,22 @@
 //!
 //! The script installs fixed functions that interpret the mapping, in a schema that belongs to the table. The later
 //! steps call those functions, so they act on the mapping that was installed.
+//!
+//! | Folder in `sql` | Contents |
+//! |---|---|
+//! | `forward` | The functions that run for each new row |
+//! | `check` | Tests that run once, and stop the script if the trigger could fail a service's writes |
+//! | `install` | The triggers, and any change to the table |
+//! | `rollback` | The functions that only a rollback calls |
+//! | `steps` | The separate scripts that follow a cut-over |
+//!
+//! `docs/reference/cutover-example.sql` shows the result for one table.
 
 mod encode;
 mod marks;
 mod quote;
+#[cfg(test)]
+mod tests;
 
 use sha2::{Digest as _, Sha256};
 
@@ -18,22 +30,45 @@ use crate::wal::TableMapping;
 /// PostgreSQL silently truncates longer identifiers.
 const MAX_NAME_BYTES: usize = 63;
 
-const BEGIN: &str = include_str!("sql/begin.sql");
-const CONVERT: &str = include_str!("sql/convert.sql");
-const STORE: &str = include_str!("sql/store.sql");
-const MARKS: &str = include_str!("sql/marks.sql");
-const REINSERT: &str = include_str!("sql/reinsert.sql");
-const DELETES: &str = include_str!("sql/deletes.sql");
-const SLOT: &str = include_str!("sql/slot.sql");
-const WARN: &str = include_str!("sql/warn.sql");
+/// The start of every script.
+const START: &[&str] = &[
+    include_str!("sql/begin.sql"),
+    include_str!("sql/forward/convert.sql"),
+    include_str!("sql/forward/store.sql"),
+    include_str!("sql/check/mapping.sql"),
+];
+
+// The rest of the script, for each kind of old relay. Writers are blocked as late as possible.
+const MARKS: &[&str] = &[
+    include_str!("sql/forward/marks.sql"),
+    include_str!("sql/rollback/marks.sql"),
+    include_str!("sql/check/marks.sql"),
+    include_str!("sql/install/marks.sql"),
+];
+const DELETES: &[&str] = &[
+    include_str!("sql/forward/types.sql"),
+    include_str!("sql/rollback/reinsert.sql"),
+    include_str!("sql/check/deletes.sql"),
+    include_str!("sql/install/deletes.sql"),
+];
+const SLOT: &[&str] = &[
+    include_str!("sql/forward/types.sql"),
+    include_str!("sql/rollback/reinsert.sql"),
+    include_str!("sql/install/slot_table.sql"),
+    include_str!("sql/check/slot.sql"),
+    include_str!("sql/install/slot.sql"),
+];
+
+const WARN: &str = include_str!("sql/check/warn.sql");
 const COMMIT: &str = include_str!("sql/commit.sql");
-const DRAIN: &str = include_str!("sql/drain.sql");
-const STEP_BEGIN: &str = include_str!("sql/step_begin.sql");
-const REQUEUE: &str = include_str!("sql/requeue.sql");
-const ROLLBACK_SLOT: &str = include_str!("sql/rollback_slot.sql");
-const ROLLBACK: &str = include_str!("sql/rollback.sql");
-const RETIRE: &str = include_str!("sql/retire.sql");
-const CLEANUP: &str = include_str!("sql/cleanup.sql");
+
+const STEP_BEGIN: &str = include_str!("sql/steps/begin.sql");
+const DRAIN: &str = include_str!("sql/steps/drain.sql");
+const REQUEUE: &str = include_str!("sql/steps/requeue.sql");
+const ROLLBACK_SLOT: &str = include_str!("sql/steps/rollback_slot.sql");
+const ROLLBACK: &str = include_str!("sql/steps/rollback.sql");
+const RETIRE: &str = include_str!("sql/steps/retire.sql");
+const CLEANUP: &str = include_str!("sql/steps/cleanup.sql");
 
 /// How the relay that is being replaced finds rows. This decides how new rows are hidden from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,12 +161,12 @@ impl Cutover {
             ("before_name", identifier(&before)),
             ("mapping", json_literal(&encoder.document())),
         ];
-        let (mut install, rollback) = match old {
+        let (install, rollback) = match old {
             OldRelay::Marks { published, pending } => {
                 values.extend(marks::placeholders(table, &mapping, published, pending)?);
-                (vec![MARKS], vec![STEP_BEGIN, ROLLBACK])
+                (MARKS, vec![STEP_BEGIN, ROLLBACK])
             }
-            OldRelay::Deletes => (vec![REINSERT, DELETES], vec![STEP_BEGIN, ROLLBACK]),
+            OldRelay::Deletes => (DELETES, vec![STEP_BEGIN, ROLLBACK]),
             OldRelay::Slot(_) if mapping.filter.is_some() => {
                 return Err("a filter cannot be used with --old-slot: no relay would see the skipped rows".to_owned());
             }
@@ -140,21 +175,25 @@ impl Cutover {
             }
             OldRelay::Slot(slot) => {
                 values.push(("slot", literal(slot)));
-                (vec![REINSERT, SLOT], vec![STEP_BEGIN, ROLLBACK_SLOT, ROLLBACK])
+                (SLOT, vec![STEP_BEGIN, ROLLBACK_SLOT, ROLLBACK])
             }
         };
-        let rollback_problem = encoder.rollback_problem(table).filter(|_| install.contains(&REINSERT));
+        let keeps_rows = matches!(old, OldRelay::Marks { .. });
+        let rollback_problem = if keeps_rows { None } else { encoder.rollback_problem(table) };
+        let mut script = START.to_vec();
         if let Some(problem) = &rollback_problem {
             values.push(("warning", literal(problem)));
-            install.insert(0, WARN);
+            script.push(WARN);
         }
+        script.extend(install);
+        script.push(COMMIT);
         let sql = |templates: &[&str], separator: &str| {
             templates.iter().map(|template| render(template, &values)).collect::<Vec<_>>().join(separator)
         };
         Ok(Self {
-            script: sql(&[vec![BEGIN, CONVERT, STORE], install, vec![COMMIT]].concat(), "\n"),
+            script: sql(&script, "\n"),
             drain: render(DRAIN, &values),
-            requeue: matches!(old, OldRelay::Marks { .. }).then(|| sql(&[STEP_BEGIN, REQUEUE], "")),
+            requeue: keeps_rows.then(|| sql(&[STEP_BEGIN, REQUEUE], "")),
             rollback: sql(&rollback, ""),
             cleanup: render(CLEANUP, &values),
             rollback_problem,

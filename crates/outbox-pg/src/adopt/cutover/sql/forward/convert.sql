@@ -3,6 +3,8 @@
 -- the bodies are parsed with the standard_conforming_strings of each service's session.
 -- Index: none. Locks: none.
 
+-- ==== Forwarding: convert a row into an event ====
+
 -- Returns the text of the mapped columns, independently of the session's settings. `format` uses a type's output
 -- function, as capture does. The statement is dynamic, so that a column's type can change while services run.
 CREATE FUNCTION {cutover}.cells(r anyelement) RETURNS text[] LANGUAGE plpgsql STABLE

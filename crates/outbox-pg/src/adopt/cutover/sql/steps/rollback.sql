@@ -1,4 +1,4 @@
--- Called by: Cutover::new, after step_begin.sql. Hands the pending events back to the old relay.
+-- Called by: Cutover::new, after steps/begin.sql. Hands the pending events back to the old relay.
 -- Index: none; scans the pending events. Locks: AccessExclusiveLock on the table.
 
 LOCK TABLE {table};

@@ -1,26 +1,13 @@
--- Called by: Cutover::new, for OldRelay::Slot. Replaces the table with an unlogged one, which logical decoding skips.
+-- Called by: Cutover::new, for OldRelay::Slot. Completes the new table and installs its trigger.
 -- Index: none. Locks: AccessExclusiveLock on the table.
 
-CREATE FUNCTION {cutover}.old_slot() RETURNS text IMMUTABLE RETURN {slot};
-
--- old_table() follows the renamed table.
-ALTER TABLE {table} RENAME TO {before_name};
-CREATE UNLOGGED TABLE {table} (LIKE {before} INCLUDING ALL EXCLUDING IDENTITY);
-CREATE FUNCTION {cutover}.new_table() RETURNS regclass STABLE RETURN {table_literal}::regclass;
+-- ==== Installation: privileges and the trigger ====
 
 -- Replaces the default privileges by those of the old table, and keeps using the old identity sequences.
 DO $$
 DECLARE
   statement text;
 BEGIN
-  IF NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = old_slot() AND database = current_database()) THEN
-    RAISE 'logical replication slot "%" does not exist in this database', old_slot();
-  ELSIF EXISTS (SELECT FROM pg_trigger WHERE tgrelid = old_table() AND NOT tgisinternal)
-        OR (SELECT relrowsecurity FROM pg_class WHERE oid = old_table()) THEN
-    RAISE '% has triggers or row security; replace this check with statements that recreate them', new_table();
-  ELSIF EXISTS (SELECT FROM pg_constraint WHERE confrelid = old_table()) THEN
-    RAISE 'a foreign key refers to %, so the table cannot be replaced', new_table();
-  END IF;
   FOR statement IN
     SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', new_table(), role_name(grantee))
       FROM pg_class, aclexplode(relacl) WHERE oid = new_table() AND grantee <> relowner

@@ -1,0 +1,52 @@
+-- Called by: Cutover::new, for OldRelay::Marks. Installs the functions of the drain and the requeue, and the triggers.
+-- Index: none. Locks: ShareRowExclusiveLock on the table.
+
+-- ==== Installation ====
+
+CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint) LANGUAGE plpgsql
+SET search_path = pg_catalog, {cutover}, pg_temp SET row_security = off AS $$
+BEGIN
+  EXECUTE format('SELECT count(*) = 0, count(*) FROM %s AS t WHERE (%s) AND is_selected(t.*)', old_table(), is_unsent())
+     INTO drained, waiting;
+END $$;
+
+CREATE FUNCTION {cutover}.requeue(ordering text DEFAULT {ordering}) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  failed record;
+  total bigint := 0;
+BEGIN
+  FOR failed IN EXECUTE format(
+    'WITH marked AS (UPDATE %1$s AS t SET %2$s WHERE (%3$s) AND is_selected(t.*) RETURNING t.*::%1$s AS r) '
+    'SELECT cells(r) FROM marked %4$s', old_table(), marking(), is_unsent(), 'ORDER BY ' || ordering)
+  LOOP
+    PERFORM store(to_event(failed.cells));
+    total := total + 1;
+  END LOOP;
+  RETURN total;
+END $$;
+
+-- If deferred, runs at commit and sees the row's final values. The old relay never sees the row without its mark.
+CREATE FUNCTION {cutover}.on_insert() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, {cutover}, pg_temp SET DateStyle FROM CURRENT AS $$
+BEGIN
+  PERFORM forward(TG_RELID, NEW.ctid, CASE TG_OP WHEN 'INSERT' THEN 'true' ELSE is_pending() END);
+  RETURN NULL;
+END $$;
+
+-- Evaluates a condition on the rows before ($1) and after ($2) an update, with the caller's privileges.
+CREATE FUNCTION {cutover}.holds(condition text, before anyelement, after anyelement) RETURNS boolean LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp SET DateStyle FROM CURRENT AS $$
+DECLARE
+  result boolean;
+BEGIN
+  EXECUTE 'SELECT ' || condition INTO result USING before, after;
+  RETURN result;
+END $$;
+GRANT EXECUTE ON FUNCTION {cutover}.holds TO PUBLIC;
+
+CREATE CONSTRAINT TRIGGER outbox_forward AFTER INSERT ON {table} {timing}
+FOR EACH ROW EXECUTE FUNCTION {cutover}.on_insert();
+
+-- An update or upsert that makes a published row pending asks for it to be sent again.
+CREATE CONSTRAINT TRIGGER outbox_forward_again AFTER UPDATE ON {table} {timing}
+FOR EACH ROW WHEN ({cutover}.holds({is_reset}, OLD.*, NEW.*)) EXECUTE FUNCTION {cutover}.on_insert();

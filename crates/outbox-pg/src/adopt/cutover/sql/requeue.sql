@@ -1,5 +1,0 @@
--- Called by: Cutover::new, after step_begin.sql. Marks and forwards the rows that the old relay left unpublished.
--- Index: none; scans the table. Locks: the marked rows.
-
-SELECT {cutover}.requeue() AS requeued;
-COMMIT;

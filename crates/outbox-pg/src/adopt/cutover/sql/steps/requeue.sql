@@ -1,0 +1,5 @@
+-- Called by: Cutover::new, after steps/begin.sql. Marks and forwards the rows that the old relay left unpublished.
+-- Index: none; scans the table. Locks: the marked rows.
+
+SELECT {cutover}.requeue() AS requeued;
+COMMIT;
