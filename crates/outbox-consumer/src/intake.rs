@@ -103,20 +103,29 @@ impl Intake {
     /// Stores a batch, however long that takes, and then acknowledges it. Receiving anything else first could store an
     /// aggregate's later events before these.
     async fn accept(&mut self, batch: Vec<Delivery>) -> Result<(), String> {
-        let (counters, received) = (self.health.counters(), batch.len() as u64);
-        let (mut recorded, mut stored, mut failures) = (Vec::new(), 0, 0);
-        while !batch.iter().all(|delivery| self.admission.handles(delivery))
-            && let Err(problem) = self.store.recorded(&self.admission).await.map(|types| recorded = types)
-        {
-            back_off(&self.health, &mut failures, problem).await;
+        let received = batch.len() as u64;
+        let mut failures = 0;
+        let mut recorded = Vec::new();
+        if !batch.iter().all(|delivery| self.admission.handles(delivery)) {
+            recorded = loop {
+                match self.store.recorded(&self.admission).await {
+                    Ok(types) => break types,
+                    Err(problem) => back_off(&self.health, &mut failures, problem).await,
+                }
+            };
         }
         let batch: Vec<_> =
             batch.into_iter().filter_map(|delivery| self.admission.admit(delivery, &recorded)).collect();
-        while !batch.is_empty()
-            && let Err(problem) = self.store.insert(&batch).await.map(|count| stored = count)
-        {
-            back_off(&self.health, &mut failures, problem).await;
+        let mut stored = 0;
+        if !batch.is_empty() {
+            stored = loop {
+                match self.store.insert(&batch).await {
+                    Ok(count) => break count,
+                    Err(problem) => back_off(&self.health, &mut failures, problem).await,
+                }
+            };
         }
+        let counters = self.health.counters();
         self.room = self.room.saturating_sub(batch.len() as u64);
         counters.duplicates.fetch_add(batch.len() as u64 - stored, Relaxed);
         counters.unhandled.fetch_add(received - batch.len() as u64, Relaxed);
@@ -142,12 +151,16 @@ impl Store {
 
     async fn count(&mut self, limit: u64) -> Result<u64, String> {
         let mut connection = self.take_connection().await?;
-        bounded(self.queue.count(&mut connection, limit)).await.inspect(|_| self.connection = Some(connection))
+        let count = bounded(self.queue.count(&mut connection, limit)).await?;
+        self.connection = Some(connection);
+        Ok(count)
     }
 
     async fn recorded(&mut self, admission: &Admission) -> Result<Vec<HandledType>, String> {
         let mut connection = self.take_connection().await?;
-        bounded(admission.recorded(&mut connection)).await.inspect(|_| self.connection = Some(connection))
+        let types = bounded(admission.recorded(&mut connection)).await?;
+        self.connection = Some(connection);
+        Ok(types)
     }
 
     async fn insert(&mut self, batch: &[Delivery]) -> Result<u64, String> {

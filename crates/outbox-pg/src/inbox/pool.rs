@@ -116,23 +116,34 @@ impl HandlerPool {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn begin(&self) -> Result<(PgTransaction<'static>, Arc<HandlerHost>), StoreError> {
-        let mut used = None;
-        let attempts = async {
-            loop {
-                let host = self.host().await?;
-                let is_retry = used.replace(Arc::clone(&host)).is_some();
-                match host.pool.begin_with(AssertSqlSafe(Arc::clone(&host.begin))).await {
-                    Ok(tx) => return Ok((tx, host)),
-                    Err(error) if is_retry => return Err(failed(error)),
-                    // An expired password or a connection that was closed while idle is not an outage.
-                    Err(_) => host.report_outage(),
-                }
-            }
+        let mut last_host = None;
+        let error = match timeout(BEGIN_TIMEOUT, Box::pin(self.begin_twice(&mut last_host))).await {
+            Ok(Ok(begun)) => return Ok(begun),
+            Ok(Err(error)) => error,
+            Err(_) => StoreError::new(StoreErrorKind::Unavailable, format!("no response within {BEGIN_TIMEOUT:?}")),
         };
-        let begun = timeout(BEGIN_TIMEOUT, Box::pin(attempts)).await.unwrap_or_else(|_| {
-            Err(StoreError::new(StoreErrorKind::Unavailable, format!("no response within {BEGIN_TIMEOUT:?}")))
-        });
-        begun.inspect_err(|_| used.iter().for_each(|host| host.report_outage()))
+        if let Some(host) = last_host {
+            host.report_outage();
+        }
+        Err(error)
+    }
+
+    /// Tries twice, because an expired password or a connection that was closed while idle is not an outage. Sets
+    /// `last_host`, so that the caller knows it even after a timeout.
+    async fn begin_twice(
+        &self,
+        last_host: &mut Option<Arc<HandlerHost>>,
+    ) -> Result<(PgTransaction<'static>, Arc<HandlerHost>), StoreError> {
+        let first = self.host().await?;
+        *last_host = Some(Arc::clone(&first));
+        if let Ok(tx) = first.pool.begin_with(AssertSqlSafe(Arc::clone(&first.begin))).await {
+            return Ok((tx, first));
+        }
+        first.report_outage();
+        let second = self.host().await?;
+        *last_host = Some(Arc::clone(&second));
+        let tx = second.pool.begin_with(AssertSqlSafe(Arc::clone(&second.begin))).await.map_err(failed)?;
+        Ok((tx, second))
     }
 
     /// Returns a connection from the pool without the settings of a handler's transaction.

@@ -75,7 +75,9 @@ pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Pro
         (Code::Blocked, stored.blocked, "waiting for an operator"),
         (Code::DeadLetters, stored.dead_letters, "failed permanently"),
     ] {
-        problems.extend((count > 0).then(|| Problem::new(code, format!("{} {state}", events(count)))));
+        if count > 0 {
+            problems.push(Problem::new(code, format!("{} {state}", events(count))));
+        }
     }
     if !stored.partition_publications.is_empty() {
         problems.push(Problem::new(Code::ReplicationAtRisk, stored.partition_publications.join(" ")));
@@ -89,12 +91,21 @@ pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Pro
             .push(Problem::new(if is_stalled { Code::Stalled } else { Code::Lagging }, cause).starting(waiting_since));
     }
     sort(&mut problems);
-    // A relay in this process also has a stored report, which is older but may know when the problem began.
-    problems.dedup_by(|later, first| {
-        let is_same = (later.code, &later.scope) == (first.code, &first.scope);
-        first.since = first.since.or(later.since.filter(|_| is_same));
-        is_same
-    });
+    without_repeats(problems)
+}
+
+/// Keeps the first of adjacent problems that have the same code and scope. A relay in this process also has a stored
+/// report, which is older but may know when the problem began.
+fn without_repeats(sorted: Vec<Problem>) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = Vec::with_capacity(sorted.len());
+    for problem in sorted {
+        match problems.last_mut() {
+            Some(first) if first.code == problem.code && first.scope == problem.scope => {
+                first.since = first.since.or(problem.since);
+            }
+            _ => problems.push(problem),
+        }
+    }
     problems
 }
 

@@ -34,13 +34,12 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn new(name: Arc<str>, database: Database, schema: SchemaName) -> Self {
-        let (state, backlog) = (OutboxState::Starting, Backlog::default());
         Self {
             name,
             database,
             schema,
-            state,
-            backlog,
+            state: OutboxState::Starting,
+            backlog: Backlog::default(),
             unreadable: None,
             undeliverable: None,
             counted: None,
@@ -49,12 +48,17 @@ impl Entry {
     }
 
     pub(super) fn on_seen(&mut self, backlog: Backlog, is_leased: bool) {
-        (self.backlog, self.counted) = (backlog, Some(Instant::now()));
+        self.backlog = backlog;
+        self.counted = Some(Instant::now());
         if self.state != OutboxState::Running {
             self.state = if is_leased { OutboxState::Elsewhere } else { OutboxState::Sleeping };
         }
-        self.undeliverable.take_if(|_| backlog.pending == 0 || self.state == OutboxState::Elsewhere);
-        self.inspection = self.inspection.take().filter(|_| self.has_waiting_events());
+        if backlog.pending == 0 || self.state == OutboxState::Elsewhere {
+            self.undeliverable = None;
+        }
+        if !self.has_waiting_events() {
+            self.inspection = None;
+        }
     }
 
     pub(super) fn on_inspected(&mut self, inspection: Inspection) {
@@ -68,17 +72,26 @@ impl Entry {
     pub(super) fn problems(&self, mut local: Local, stale_after: Duration) -> Vec<Problem> {
         let Backlog { oldest_age, retrying, blocked, dead_letters, .. } = self.backlog;
         let mut stored = Stored { oldest_age, retrying, blocked, dead_letters, may_sleep: true, ..Stored::default() };
-        let stale = match (self.counted.map(|at| at.elapsed()), self.inspection.clone()) {
-            _ if self.unreadable.is_some() => None,
-            (None, _) => Some("the outbox has not been read yet".to_owned()),
-            (Some(age), _) if age > stale_after => Some(format!("the outbox was last read {} s ago", age.as_secs())),
-            (_, Some(Ok((routing, backlog)))) => {
-                (stored.routing, stored.backlog) = (Some(routing), backlog);
-                None
+        if self.unreadable.is_none() {
+            match self.current_inspection(stale_after) {
+                Ok(Some((routing, backlog))) => {
+                    stored.routing = Some(routing);
+                    stored.backlog = backlog;
+                }
+                Ok(None) => {}
+                Err(cause) => local.problems.push(Problem::new(Code::Stale, cause)),
             }
-            (_, inspection) => inspection.and_then(Result::err),
-        };
-        local.problems.extend(stale.map(|cause| Problem::new(Code::Stale, cause)));
+        }
         rules::derive(&stored, &local, SystemTime::now())
+    }
+
+    /// Returns the last inspection, if there is one, or why what is known about the outbox is out of date.
+    fn current_inspection(&self, stale_after: Duration) -> Result<Option<(Routing, Vec<routes::Backlog>)>, String> {
+        let Some(counted) = self.counted else { return Err("the outbox has not been read yet".to_owned()) };
+        let age = counted.elapsed();
+        if age > stale_after {
+            return Err(format!("the outbox was last read {} s ago", age.as_secs()));
+        }
+        self.inspection.clone().transpose()
     }
 }
