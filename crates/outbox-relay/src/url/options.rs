@@ -7,16 +7,15 @@ use outbox_core::ConfigError;
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{self, DeserializeOwned, Deserializer, Expected, IntoDeserializer, Unexpected, Visitor};
 
-/// The problem of an option that the type does not have.
-pub(crate) const UNKNOWN: &str = "unknown option";
-
 /// Parses each option as the type of the field with its name. Tables are JSON, and lists are JSON or comma-separated.
+/// `other_names` are options that the caller has taken out, which the error for an unknown option lists too.
 pub(crate) fn parse<'a, T: DeserializeOwned>(
     options: impl Iterator<Item = (&'a str, &'a str)>,
+    other_names: &[&'static str],
 ) -> Result<T, ConfigError> {
     let mut last = ("", "");
     let options = options.inspect(|option| last = *option).map(|(name, text)| (name, Text(text)));
-    T::deserialize(MapDeserializer::new(options)).map_err(|error: Error| error.at(last))
+    T::deserialize(MapDeserializer::new(options)).map_err(|error: Error| error.at(last, other_names))
 }
 
 /// Whether an option's name suggests that its value is a secret.
@@ -43,6 +42,9 @@ pub(crate) fn looks_secret(name: &str) -> bool {
 enum Error {
     #[error("is missing")]
     Missing(&'static str),
+    /// The type has only these options.
+    #[error("unknown option; expected one of {}", .0.join(", "))]
+    Unknown(Vec<&'static str>),
     #[error("{0}")]
     Invalid(String),
     /// The message of a `Deserialize` implementation, which may quote the value.
@@ -51,9 +53,17 @@ enum Error {
 }
 
 impl Error {
-    fn at(self, (name, text): (&str, &str)) -> ConfigError {
+    fn at(self, (name, text): (&str, &str), other_names: &[&'static str]) -> ConfigError {
         match self {
             Self::Missing(name) => ConfigError::new(name, self.to_string()),
+            Self::Unknown(mut known) => {
+                for other in other_names {
+                    if !known.contains(other) {
+                        known.push(other);
+                    }
+                }
+                ConfigError::new(name.to_owned(), Self::Unknown(known).to_string())
+            }
             Self::Invalid(problem) => ConfigError::new(name.to_owned(), problem),
             Self::Custom(problem) => {
                 let quoted = [format!("`{text}`"), format!("{text:?}")];
@@ -88,7 +98,7 @@ impl de::Error for Error {
     }
 
     fn unknown_field(_: &str, known: &'static [&'static str]) -> Self {
-        Self::Invalid(format!("{UNKNOWN}; expected one of {}", known.join(", ")))
+        Self::Unknown(known.to_vec())
     }
 
     fn missing_field(name: &'static str) -> Self {

@@ -95,7 +95,7 @@ impl Url {
     pub(super) fn take<T: DeserializeOwned>(&mut self, name: &'static str) -> Result<Option<T>> {
         self.known.push(name);
         let text = self.options.remove(name);
-        let parsed = options::parse::<BTreeMap<String, T>>(text.iter().map(|text| (name, text.as_str())));
+        let parsed = options::parse::<BTreeMap<String, T>>(text.iter().map(|text| (name, text.as_str())), &[]);
         Ok(parsed.map_err(|error| vec![error])?.remove(name))
     }
 
@@ -115,18 +115,8 @@ impl Url {
 
     /// Parses the remaining options.
     pub(super) fn config<T: DeserializeOwned>(self) -> Result<T> {
-        options::parse(self.options.iter().map(|(name, text)| (name.as_str(), text.as_str()))).map_err(|mut error| {
-            if error.problem.starts_with(options::UNKNOWN) {
-                let others: Vec<_> = self
-                    .known
-                    .iter()
-                    .map(|name| format!(", {name}"))
-                    .filter(|name| !error.problem.contains(name))
-                    .collect();
-                error.problem += &others.concat();
-            }
-            vec![error].into()
-        })
+        let options = self.options.iter().map(|(name, text)| (name.as_str(), text.as_str()));
+        options::parse(options, &self.known).map_err(|error| vec![error].into())
     }
 
     pub(super) fn not_compiled_in(&self) -> Errors<ConfigError> {

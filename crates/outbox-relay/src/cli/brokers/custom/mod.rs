@@ -84,7 +84,7 @@ impl<C> fmt::Debug for Custom<C> {
 
 fn config<C: DeserializeOwned>(table: &Table) -> Result<C, Failure> {
     let values: Vec<_> = table.entry().keys.iter().filter_map(|key| Some((key.name, table.text(key.name)?))).collect();
-    options::parse(values.iter().map(|(name, text)| (*name, text.as_str()))).map_err(|error| {
+    options::parse(values.iter().map(|(name, text)| (*name, text.as_str())), &[]).map_err(|error| {
         Failure::Config(vec![Problem::new(
             format!("{}.{}", table.path(), error.field),
             table.redactor().redact(&error.problem),
