@@ -5,7 +5,7 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_identifier;
 use sqlx::postgres::types::Oid;
 use sqlx::postgres::{PgArguments, PgRow};
-use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Postgres};
+use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Postgres, Row as _};
 
 use super::error::AdoptError;
 use super::table::{Column, Table};
@@ -27,6 +27,66 @@ const SAMPLE_CHARS: u16 = 16_000;
 /// The result of reading a table's rows, or the reason why the server refused. A mapping can be proposed without rows.
 pub(super) type Readable<T> = Result<T, String>;
 
+struct TableRow {
+    schema: String,
+    name: String,
+    /// `pg_class.relkind`.
+    kind: String,
+    /// The root table, if this is a partition.
+    root: Option<String>,
+    primary_key: Vec<String>,
+}
+
+impl FromRow<'_, PgRow> for TableRow {
+    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
+        Ok(Self {
+            schema: row.try_get("schema")?,
+            name: row.try_get("name")?,
+            kind: row.try_get("kind")?,
+            root: row.try_get("root")?,
+            primary_key: row.try_get("primary_key")?,
+        })
+    }
+}
+
+impl FromRow<'_, PgRow> for Column {
+    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
+        let base_type: String = row.try_get("base_type")?;
+        Ok(Self {
+            name: row.try_get("name")?,
+            base_type_oid: row.try_get::<Oid, _>("base_type_oid")?.0,
+            is_large_object: base_type == "oid",
+            base_type,
+            category: row.try_get::<&str, _>("category")?.chars().next().unwrap_or('X'),
+            not_null: row.try_get("not_null")?,
+            default: row.try_get("default_sql")?,
+            is_generated: row.try_get("is_generated")?,
+            is_unique: row.try_get("is_unique")?,
+            allowed: row.try_get("allowed")?,
+            sample: Vec::new(),
+        })
+    }
+}
+
+/// What the database says about a table beyond its definition.
+struct Surroundings {
+    slots: Vec<String>,
+    database: String,
+    time_zone: String,
+    now: String,
+}
+
+impl FromRow<'_, PgRow> for Surroundings {
+    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
+        Ok(Self {
+            slots: row.try_get("slots")?,
+            database: row.try_get("database")?,
+            time_zone: row.try_get("time_zone")?,
+            now: row.try_get("now")?,
+        })
+    }
+}
+
 /// Returns the OID of the relation that `name` refers to in SQL, or else literally.
 async fn find(conn: &mut PgConnection, name: &str) -> Result<Option<i64>, AdoptError> {
     let query = sqlx::query(include_str!("sql/resolve.sql")).bind(name);
@@ -41,16 +101,13 @@ async fn find(conn: &mut PgConnection, name: &str) -> Result<Option<i64>, AdoptE
 }
 
 pub(super) async fn describe(conn: &mut PgConnection, wanted: &str) -> Result<Table, AdoptError> {
-    type TableRow = (String, String, String, Option<String>, Vec<String>);
-    type ColumnRow = (String, Oid, String, String, bool, Option<String>, bool, bool, Vec<String>);
-
     let missing = || {
         let hint = "check database.url, and write schema.table if the table is not on the search path";
         AdoptError::Table(format!("table {wanted:?} does not exist; {hint}"))
     };
     let oid = find(conn, wanted).await?.ok_or_else(missing)?;
     let mut tables: Vec<TableRow> = query(conn, sqlx::query(include_str!("sql/table.sql")).bind(oid)).await?;
-    let (schema, name, kind, root, primary_key) = tables.pop().ok_or_else(missing)?;
+    let TableRow { schema, name, kind, root, primary_key } = tables.pop().ok_or_else(missing)?;
     let problem = match (kind.as_str(), root) {
         ("v" | "m", _) => Some("is a view; name the table that the service inserts into".to_owned()),
         ("f", _) => Some("is a foreign table; connect to the database that stores it".to_owned()),
@@ -63,26 +120,22 @@ pub(super) async fn describe(conn: &mut PgConnection, wanted: &str) -> Result<Ta
     if let Some(problem) = problem {
         return Err(AdoptError::Table(format!("{schema}.{name} {problem}")));
     }
-    let columns: Vec<ColumnRow> = query(conn, sqlx::query(include_str!("sql/columns.sql")).bind(oid)).await?;
-    let column =
-        |(name, oid, base_type, category, not_null, default, is_generated, is_unique, allowed): ColumnRow| Column {
-            name,
-            base_type_oid: oid.0,
-            is_large_object: base_type == "oid",
-            base_type,
-            category: category.chars().next().unwrap_or('X'),
-            not_null,
-            default,
-            is_generated,
-            is_unique,
-            allowed,
-            sample: Vec::new(),
-        };
-    let columns = columns.into_iter().map(column).collect();
-    let mut table = Table { schema, name, columns, primary_key, is_partitioned: kind == "p", ..Table::default() };
+    let columns: Vec<Column> = query(conn, sqlx::query(include_str!("sql/columns.sql")).bind(oid)).await?;
     let surroundings = sqlx::query(include_str!("sql/surroundings.sql")).bind(oid);
-    (table.slots, table.database, table.time_zone, table.sampled_at) =
+    let Surroundings { slots, database, time_zone, now } =
         query(conn, surroundings).await?.pop().ok_or_else(missing)?;
+    let mut table = Table {
+        schema,
+        name,
+        columns,
+        primary_key,
+        is_partitioned: kind == "p",
+        slots,
+        time_zone,
+        sampled_at: now,
+        database,
+        unreadable: None,
+    };
     // Some providers deny this, and the database's name must then suffice.
     let cluster: Readable<Vec<String>> =
         readable(query(conn, sqlx::query(include_str!("sql/cluster.sql"))).await, &table)?;

@@ -9,12 +9,12 @@ SELECT ARRAY(SELECT slot_name::text FROM pg_replication_slots
                         JOIN pg_namespace AS n ON n.nspname = p.schemaname
                         JOIN pg_class AS member ON member.relnamespace = n.oid AND member.relname = p.tablename
                        WHERE coalesce(pg_partition_root(member.oid), member.oid) = c.oid))
-              ORDER BY 1),
-       current_database()::text,
+              ORDER BY 1) AS slots,
+       current_database()::text AS database,
        coalesce((SELECT split_part(setting, '=', 2) FROM pg_db_role_setting, unnest(setconfig) AS setting
                   WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
                     AND setrole IN (0, c.relowner) AND lower(setting) LIKE 'timezone=%'
                   ORDER BY setrole DESC, setdatabase DESC LIMIT 1),
-                current_setting('log_timezone')),
-       now()::text
+                current_setting('log_timezone')) AS time_zone,
+       now()::text AS now
   FROM pg_class AS c WHERE c.oid = $1::int8::oid
