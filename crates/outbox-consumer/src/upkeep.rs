@@ -20,7 +20,7 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The timeout for preparing or purging. It covers the wait for another replica's migration.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-type Failure = Box<dyn Error + Send + Sync>;
+type UpkeepError = Box<dyn Error + Send + Sync>;
 
 #[derive(Debug)]
 pub(crate) struct Upkeep {
@@ -87,7 +87,7 @@ impl Upkeep {
 }
 
 /// Applies the timeout, and formats an error with its direct cause.
-async fn attempt<T>(call: impl Future<Output = Result<T, Failure>>) -> Result<T, String> {
+async fn attempt<T>(call: impl Future<Output = Result<T, UpkeepError>>) -> Result<T, String> {
     let result = timeout(TIMEOUT, Box::pin(call)).await.map_err(|_| format!("no response within {TIMEOUT:?}"))?;
     result.map_err(|error| error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}")))
 }

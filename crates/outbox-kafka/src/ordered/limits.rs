@@ -29,7 +29,7 @@ pub(crate) struct Limits(Mutex<HashMap<String, Lookup>>);
 
 #[derive(Debug)]
 struct Lookup {
-    result: Result<usize, Failure>,
+    result: Result<usize, LookupError>,
     requested_at: Instant,
 }
 
@@ -112,12 +112,12 @@ impl Limits {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Failure {
+pub(crate) struct LookupError {
     cause: String,
     is_transient: bool,
 }
 
-impl Failure {
+impl LookupError {
     fn of(error: &krafka::KrafkaError) -> Self {
         Self { cause: error.to_string(), is_transient: error.is_retriable() }
     }
@@ -136,7 +136,7 @@ pub(crate) async fn describe<'t>(
     admin: &AdminClient,
     topics: &[&'t str],
     config: &KafkaConfig,
-) -> Vec<(&'t str, Result<usize, Failure>)> {
+) -> Vec<(&'t str, Result<usize, LookupError>)> {
     if topics.is_empty() {
         return Vec::new();
     }
@@ -146,10 +146,10 @@ pub(crate) async fn describe<'t>(
     let resources: Vec<ConfigResource> = topics.iter().map(|topic| ConfigResource::topic(*topic)).collect();
     let described = hedged(|| admin.describe_configs(resources.clone(), options.clone())).await;
     let limit = |topic: &str| match described.as_ref().map(|topics| topics.get(&ConfigResource::topic(topic))) {
-        Err(error) | Ok(Some(Err(error))) => Err(Failure::of(error)),
+        Err(error) | Ok(Some(Err(error))) => Err(LookupError::of(error)),
         Ok(entries) => entries
             .and_then(|entries| smallest_limit(entries.as_ref().ok()?))
-            .ok_or_else(|| Failure { cause: "the broker does not report it".to_owned(), is_transient: false }),
+            .ok_or_else(|| LookupError { cause: "the broker does not report it".to_owned(), is_transient: false }),
     };
     topics.iter().map(|topic| (*topic, limit(topic))).collect()
 }

@@ -119,7 +119,7 @@ pub struct Purged {
 
 /// The reason why a run failed.
 #[derive(Debug)]
-enum Failure {
+enum RunError {
     Rejected(String),
     Unavailable(String),
     /// Another session holds the maintenance lock. That session's relay may crash or have crashed before finishing the
@@ -188,25 +188,25 @@ impl Retention {
         self.failures == 0
     }
 
-    fn log_failure(&mut self, failure: Failure) {
+    fn log_failure(&mut self, failure: RunError) {
         self.failures = self.failures.saturating_add(1);
         match failure {
-            Failure::Rejected(error) if self.failures >= WARN_AFTER && self.logged.as_ref() != Some(&error) => {
+            RunError::Rejected(error) if self.failures >= WARN_AFTER && self.logged.as_ref() != Some(&error) => {
                 tracing::warn!(error, "retention cleanup or partition maintenance failed; will retry");
                 self.logged = Some(error);
             }
             // Log at debug level, because the routes already warn about outages and a rejection is warned about above.
-            Failure::Rejected(error) | Failure::Unavailable(error) => {
+            RunError::Rejected(error) | RunError::Unavailable(error) => {
                 tracing::debug!(error, "retention cleanup failed");
             }
-            Failure::Busy => tracing::debug!("another session is maintaining the history; will retry"),
+            RunError::Busy => tracing::debug!("another session is maintaining the history; will retry"),
         }
     }
 
-    async fn round(&self) -> Result<(), Failure> {
+    async fn round(&self) -> Result<(), RunError> {
         let mut conn = self.connector.connect().await.map_err(|error| match error.kind() {
-            outbox_core::StoreErrorKind::Unavailable => Failure::Unavailable(error.to_string()),
-            _ => Failure::Rejected(error.to_string()),
+            outbox_core::StoreErrorKind::Unavailable => RunError::Unavailable(error.to_string()),
+            _ => RunError::Rejected(error.to_string()),
         })?;
         let now = within(STEP_TIMEOUT, operator::now(&mut conn)).await?;
         // Hold back an error from deleting dead letters until the end, so that the history is still maintained.
@@ -215,7 +215,7 @@ impl Retention {
             None => Ok(()),
         };
         if let Some((keep, partition)) = self.history {
-            while within(SCAN_TIMEOUT, self.extend(&mut conn, partition)).await?.ok_or(Failure::Busy)? {}
+            while within(SCAN_TIMEOUT, self.extend(&mut conn, partition)).await?.ok_or(RunError::Busy)? {}
             self.published(&mut conn, now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)).await?;
         }
         // If the Terminate message is not delivered, the server still detects the closed socket.
@@ -223,7 +223,7 @@ impl Retention {
         letters
     }
 
-    async fn dead_letters(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), Failure> {
+    async fn dead_letters(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), RunError> {
         let selector = Selector { before: Some(before), ..Selector::default() };
         let operator = Operator { os_user: None, reason: Some(DEAD_LETTERS_REASON.to_owned()) };
         let mut next = Some(0);
@@ -242,10 +242,10 @@ impl Retention {
         Ok(())
     }
 
-    async fn published(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), Failure> {
+    async fn published(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), RunError> {
         let mut next = Some(0);
         while let Some(page) = next {
-            let purged = within(STEP_TIMEOUT, self.purge(conn, before, page)).await?.ok_or(Failure::Busy)?;
+            let purged = within(STEP_TIMEOUT, self.purge(conn, before, page)).await?.ok_or(RunError::Busy)?;
             self.progress.published.fetch_add(purged.events, Relaxed);
             next = purged.next;
             if let Some(partition) = purged.partition {
@@ -293,12 +293,12 @@ impl Retention {
     }
 }
 
-async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, Failure> {
+async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, RunError> {
     match timeout(limit + NETWORK_MARGIN, call).await {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(sqlx::Error::Database(error))) => Err(Failure::Rejected(error.message().to_owned())),
-        Ok(Err(error)) => Err(Failure::Unavailable(error.to_string())),
-        Err(_) => Err(Failure::Unavailable(format!("no response within {limit:?}"))),
+        Ok(Err(sqlx::Error::Database(error))) => Err(RunError::Rejected(error.message().to_owned())),
+        Ok(Err(error)) => Err(RunError::Unavailable(error.to_string())),
+        Err(_) => Err(RunError::Unavailable(format!("no response within {limit:?}"))),
     }
 }
 

@@ -7,7 +7,7 @@ use lapin::uri::AMQPUri;
 use outbox_core::{ErrorKind, PublishError, Redactor};
 use tokio::time::{Instant, timeout};
 
-use super::socket::{self, AddressHistory, Failure, SocketGuard};
+use super::socket::{self, AddressHistory, ConnectError, SocketGuard};
 use crate::config::RabbitMqConfig;
 
 const AFTER_TLS: &str =
@@ -42,7 +42,7 @@ impl Nodes {
                     tracing::info!(broker = %node, "connected to rabbitmq");
                     return Ok(connected);
                 }
-                Ok(Err(Failure { error, after_tls })) => {
+                Ok(Err(ConnectError { error, after_tls })) => {
                     let hint = if after_tls {
                         AFTER_TLS
                     } else if uri.vhost.is_empty() {

@@ -33,14 +33,14 @@ impl Drop for SocketGuard {
 
 /// The error from a failed connection attempt.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct ConnectError {
     pub(crate) error: lapin::Error,
     /// The TLS handshake succeeded, but the connection then failed without an AMQP error. With TLS 1.3, the client
     /// learns only at this point that its certificate was rejected, and may see a reset instead of the broker's alert.
     pub(crate) after_tls: bool,
 }
 
-impl<E: Into<lapin::Error>> From<E> for Failure {
+impl<E: Into<lapin::Error>> From<E> for ConnectError {
     fn from(error: E) -> Self {
         Self { error: error.into(), after_tls: false }
     }
@@ -54,7 +54,7 @@ pub(crate) async fn connect(
     uri: &AMQPUri,
     config: &RabbitMqConfig,
     history: &mut AddressHistory,
-) -> Result<(Connection, SocketGuard), Failure> {
+) -> Result<(Connection, SocketGuard), ConnectError> {
     #[cfg(feature = "tls")]
     let tls = match uri.scheme {
         AMQPScheme::AMQP => None,
@@ -95,7 +95,7 @@ pub(crate) async fn connect(
             history.record_success();
             Ok((connection, guard))
         }
-        Err(error) => Err(Failure { after_tls: secured && !error.is_amqp_error(), error }),
+        Err(error) => Err(ConnectError { after_tls: secured && !error.is_amqp_error(), error }),
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 pub use self::config::RabbitMqSubscriberConfig;
-use self::session::{Failure, IDLE_WAIT, Session};
+use self::session::{IDLE_WAIT, Session, SessionError};
 use crate::connection::nodes::Nodes;
 use crate::receive::{headers, receive};
 
@@ -114,15 +114,19 @@ impl Subscriber for RabbitMqSubscriber {
 async fn within<T>(
     limit: Duration,
     queue: &str,
-    operation: impl Future<Output = Result<T, Failure>>,
+    operation: impl Future<Output = Result<T, SessionError>>,
 ) -> Result<T, SubscribeError> {
     let cause = match timeout(limit, operation).await {
         Ok(Ok(value)) => return Ok(value),
-        Ok(Err(Failure::Client(error))) => error.to_string(),
-        Ok(Err(Failure::Cancelled)) => "rabbitmq cancelled the consumer; the queue may have been deleted".to_owned(),
-        Ok(Err(Failure::Shared)) => "it has or had a second consumer, which can reorder events unless the queue is \
+        Ok(Err(SessionError::Client(error))) => error.to_string(),
+        Ok(Err(SessionError::Cancelled)) => {
+            "rabbitmq cancelled the consumer; the queue may have been deleted".to_owned()
+        }
+        Ok(Err(SessionError::Shared)) => {
+            "it has or had a second consumer, which can reorder events unless the queue is \
                                      declared with x-single-active-consumer"
-            .to_owned(),
+                .to_owned()
+        }
         Err(_) => format!("rabbitmq did not respond within {limit:?}"),
     };
     Err(SubscribeError::new(format!("can't consume from the queue `{queue}`: {cause}")))

@@ -20,7 +20,7 @@ pub(super) const IDLE_WAIT: Duration = Duration::from_secs(1);
 const HIGH_DELIVERY_COUNT: i64 = 5;
 
 /// The reason that a session cannot continue.
-pub(super) enum Failure {
+pub(super) enum SessionError {
     Client(lapin::Error),
     /// The broker cancelled the consumer.
     Cancelled,
@@ -28,7 +28,7 @@ pub(super) enum Failure {
     Shared,
 }
 
-impl From<lapin::Error> for Failure {
+impl From<lapin::Error> for SessionError {
     fn from(error: lapin::Error) -> Self {
         Self::Client(error)
     }
@@ -62,7 +62,7 @@ impl Session {
         socket: SocketGuard,
         queue: ShortString,
         prefetch: u16,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, SessionError> {
         let mut channel = open_channel(&connection, prefetch).await?;
         let can_declare = match consumer_count(&channel, &queue).await {
             Ok(_) => true,
@@ -95,7 +95,7 @@ impl Session {
     }
 
     /// Becomes the consumer if the queue has none. Does nothing if this session is already the consumer.
-    pub(super) async fn claim(&mut self) -> Result<(), Failure> {
+    pub(super) async fn claim(&mut self) -> Result<(), SessionError> {
         if self.consumer.is_some() {
             return Ok(());
         }
@@ -125,7 +125,7 @@ impl Session {
     }
 
     /// Waits up to [`IDLE_WAIT`] for a message, and returns it with those already prefetched.
-    pub(super) async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, Failure> {
+    pub(super) async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SessionError> {
         let mut batch = Vec::new();
         let Some(consumer) = &mut self.consumer else {
             tracing::debug!(queue = %self.queue, "queue has another consumer; standing by");
@@ -141,9 +141,9 @@ impl Session {
                 consumer.next().now_or_never()
             };
             let Some(next) = next else { break };
-            let message = next.ok_or(Failure::Cancelled)??;
+            let message = next.ok_or(SessionError::Cancelled)??;
             if message.redelivered && self.has_first_delivery {
-                return Err(Failure::Shared);
+                return Err(SessionError::Shared);
             }
             self.has_first_delivery |= !message.redelivered;
             bytes += message.data.len();
@@ -160,7 +160,7 @@ impl Session {
         }
         // The round trip also rejects messages that were prefetched on a connection that has since been lost.
         if self.consumer_count().await? > 1 {
-            return Err(Failure::Shared);
+            return Err(SessionError::Shared);
         }
         self.unacknowledged = batch.last().map(|message| message.delivery_tag);
         self.is_receiving = false;
@@ -168,7 +168,7 @@ impl Session {
     }
 
     /// Acknowledges the last batch and waits until the broker has read the acknowledgement.
-    pub(super) async fn acknowledge(&mut self) -> Result<(), Failure> {
+    pub(super) async fn acknowledge(&mut self) -> Result<(), SessionError> {
         if let Some(tag) = self.unacknowledged.take() {
             self.channel.basic_ack(tag, BasicAckOptions { multiple: true }).await?;
             // `basic.ack` has no reply, but the broker handles the methods of a channel in order.

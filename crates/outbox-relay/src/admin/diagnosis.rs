@@ -117,7 +117,7 @@ impl Diagnosis {
 
 /// The state of the outbox from which events are diagnosed.
 #[derive(Debug)]
-pub(super) struct Evidence<'a> {
+pub(super) struct OutboxFacts<'a> {
     pub(super) routing: Routing,
     /// The failing events that share an aggregate with an event being diagnosed, oldest first.
     pub(super) failing: Vec<Record>,
@@ -125,7 +125,7 @@ pub(super) struct Evidence<'a> {
     pub(super) now: SystemTime,
 }
 
-impl Evidence<'_> {
+impl OutboxFacts<'_> {
     pub(super) fn route(&self, event: &Record) -> Option<&str> {
         self.routing.route_of(&event.aggregate_type, &event.event_type)
     }

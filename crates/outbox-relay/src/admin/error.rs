@@ -8,7 +8,7 @@ use outbox_pg::{Role, SchemaName};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::admin::failure::{Failure, with_causes};
+use crate::admin::failure::{CommandError, with_causes};
 
 pub(super) type Result<T> = std::result::Result<T, AdminError>;
 
@@ -71,7 +71,7 @@ impl fmt::Display for AdminError {
     }
 }
 
-impl From<AdminError> for Failure {
+impl From<AdminError> for CommandError {
     fn from(error: AdminError) -> Self {
         match (error.code, error.field) {
             (ErrorCode::Invalid, Some(_)) => Self::Usage(format!("--{error}")),

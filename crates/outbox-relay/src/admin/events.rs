@@ -13,7 +13,7 @@ use sqlx::PgConnection;
 use utoipa::ToSchema;
 
 use super::database::{Database, query};
-use super::diagnosis::{Diagnosis, Evidence};
+use super::diagnosis::{Diagnosis, OutboxFacts};
 use super::error::{AdminError, ErrorCode, Result};
 use super::local::LocalConfig;
 use super::response::EventSummary;
@@ -138,9 +138,9 @@ async fn evidence<'a>(
     schema: &SchemaName,
     local: &'a LocalConfig,
     records: &[Record],
-) -> sqlx::Result<Evidence<'a>> {
+) -> sqlx::Result<OutboxFacts<'a>> {
     let ids: Vec<&str> = records.iter().map(|record| record.aggregate_id.as_str()).collect();
-    Ok(Evidence {
+    Ok(OutboxFacts {
         routing: routes::list(conn, schema).await?,
         failing: events::failing(conn, schema, &ids).await?,
         now: operator::now(conn).await?,
@@ -177,7 +177,7 @@ fn state_name<S: Serializer>(state: &State, serializer: S) -> std::result::Resul
 }
 
 impl Event {
-    fn new(record: Record, evidence: &Evidence<'_>) -> Self {
+    fn new(record: Record, evidence: &OutboxFacts<'_>) -> Self {
         let (route, waiting) = (evidence.route(&record).map(str::to_owned), evidence.diagnose(&record));
         let Record { id, event_id, aggregate_type, aggregate_id, event_type, .. } = record;
         Self {
@@ -197,7 +197,7 @@ impl Event {
 }
 
 impl EventList {
-    fn new(page: events::Page, evidence: &Evidence<'_>, schema: &SchemaName) -> Self {
+    fn new(page: events::Page, evidence: &OutboxFacts<'_>, schema: &SchemaName) -> Self {
         Self {
             has_history: evidence.local.keeps_history(&evidence.routing),
             warning: unreadable(&page, schema),

@@ -11,7 +11,7 @@ use super::outboxes::{Item, Results, for_all};
 use super::output::{Output, print, render_failure};
 use super::routes::{self, RoutesCommand};
 use crate::admin::escape::one_line;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change, EventQuery, RouteChange};
 use crate::cli::settings::Settings;
 
@@ -27,9 +27,9 @@ struct Printed {
     json: Value,
 }
 
-pub(super) async fn run(settings: &Settings, command: Command, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(settings: &Settings, command: Command, output: Output) -> Result<(), CommandError> {
     if settings.outboxes.is_none() {
-        return Err(Failure::Usage("--all-outboxes: the configuration has no `[outboxes]` section".to_owned()));
+        return Err(CommandError::Usage("--all-outboxes: the configuration has no `[outboxes]` section".to_owned()));
     }
     let results = match command {
         Command::Routes(RoutesCommand::Pause { name, reason }) => {
@@ -39,7 +39,7 @@ pub(super) async fn run(settings: &Settings, command: Command, output: Output) -
         Command::DeadLetters(DeadLettersCommand::Redrive(args)) => redrive(settings, args.into()).await,
         Command::Events(EventsCommand::List(args)) => search(settings, (*args).into()).await,
         Command::Migrate(Migrate::Roles) => return roles(settings, output).await,
-        _ => Err(Failure::Usage(SUPPORTED.to_owned())),
+        _ => Err(CommandError::Usage(SUPPORTED.to_owned())),
     }?;
     let mut text = String::new();
     for Item { outbox, result, error } in &results.items {
@@ -56,7 +56,7 @@ async fn change_route(
     route: String,
     paused: bool,
     reason: Option<String>,
-) -> Result<Results<Printed>, Failure> {
+) -> Result<Results<Printed>, CommandError> {
     let change = RouteChange { route, paused, reason, actor: os_user() };
     change.validate()?;
     let store = async |mut admin: AdminService, _| {
@@ -80,7 +80,7 @@ async fn change_route(
     Ok(results)
 }
 
-async fn redrive(settings: &Settings, change: Change) -> Result<Results<Printed>, Failure> {
+async fn redrive(settings: &Settings, change: Change) -> Result<Results<Printed>, CommandError> {
     change.validate(Action::Redrive)?;
     // `--rate` limits all outboxes together, so they then take turns.
     let turn = tokio::sync::Mutex::new(());
@@ -95,9 +95,9 @@ async fn redrive(settings: &Settings, change: Change) -> Result<Results<Printed>
     for_all(settings, call, |_| Ok(())).await
 }
 
-async fn search(settings: &Settings, query: EventQuery) -> Result<Results<Printed>, Failure> {
+async fn search(settings: &Settings, query: EventQuery) -> Result<Results<Printed>, CommandError> {
     if query.cursor.is_some() {
-        return Err(Failure::Usage("--cursor belongs to one outbox; use it with --outbox NAME".to_owned()));
+        return Err(CommandError::Usage("--cursor belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
     let call = async |mut admin: AdminService, _| {
         let found = admin.events(query.clone()).await.map_err(|error| error.message)?;
@@ -108,7 +108,7 @@ async fn search(settings: &Settings, query: EventQuery) -> Result<Results<Printe
 
 /// Prints one script for all schemas. Outboxes in different databases often have the same schema name, and so the same
 /// script, which the text then has once.
-async fn roles(settings: &Settings, output: Output) -> Result<(), Failure> {
+async fn roles(settings: &Settings, output: Output) -> Result<(), CommandError> {
     let call = async |_, config: outbox_pg::PgConfig| {
         let sql = outbox_pg::migrate::roles_sql(&config.schema);
         Ok(Printed { json: json!({ "sql": sql }), text: sql })

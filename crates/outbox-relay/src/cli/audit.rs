@@ -5,7 +5,7 @@ use clap::Subcommand;
 use super::output::{Output, print};
 use crate::admin::AdminService;
 use crate::admin::escape::one_line;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::AuditEntry;
 
 #[derive(Debug, Subcommand)]
@@ -22,7 +22,7 @@ pub(crate) enum AuditCommand {
     },
 }
 
-pub(super) async fn run(mut admin: AdminService, command: AuditCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(mut admin: AdminService, command: AuditCommand, output: Output) -> Result<(), CommandError> {
     let AuditCommand::List { limit, after } = command;
     let found = admin.audit(after, limit).await?;
     let mut text = String::new();

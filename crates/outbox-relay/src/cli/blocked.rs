@@ -6,7 +6,7 @@ use super::change::{ChangeArgs, apply};
 use super::filter::ListArgs;
 use super::list::print_page;
 use super::output::Output;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::{BlockedEvent, EventSummary};
 use crate::admin::{Action, AdminService};
 
@@ -43,7 +43,7 @@ pub(crate) enum BlockedCommand {
     Skip(ChangeArgs),
 }
 
-pub(super) async fn run(mut admin: AdminService, command: BlockedCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(mut admin: AdminService, command: BlockedCommand, output: Output) -> Result<(), CommandError> {
     match command {
         BlockedCommand::List(args) => {
             let (filter, page) = args.split();

@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 use super::args::Args;
 use super::dispatch::dispatch;
 use super::output::{Output, render_failure};
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::brokers::{self, Transforms, custom};
-use crate::cli::settings::Problem;
+use crate::cli::settings::InvalidInput;
 use crate::cli::settings::table::Broker;
 use crate::{HandlerError, Transform};
 
@@ -40,7 +40,7 @@ use crate::{HandlerError, Transform};
 pub struct Cli {
     brokers: Vec<Broker>,
     transforms: Transforms,
-    mistakes: Vec<Problem>,
+    mistakes: Vec<InvalidInput>,
 }
 
 impl Default for Cli {
@@ -77,7 +77,7 @@ impl Cli {
         self.brokers.retain(|broker| broker.name != name);
         match custom::broker(name, Box::new(move |config| Ok(Arc::new(build(config).map_err(Into::into)?)))) {
             Ok(broker) => self.brokers.push(broker),
-            Err(mistake) => self.mistakes.push(Problem::new(format!("publisher {name:?}"), mistake)),
+            Err(mistake) => self.mistakes.push(InvalidInput::new(format!("publisher {name:?}"), mistake)),
         }
         self
     }
@@ -101,12 +101,12 @@ impl Cli {
     #[must_use]
     pub fn run(self) -> ExitCode {
         let (output, done) = match Args::try_parse() {
-            Ok(args) if !self.mistakes.is_empty() => (args.output, Err(Failure::Config(self.mistakes))),
+            Ok(args) if !self.mistakes.is_empty() => (args.output, Err(CommandError::Config(self.mistakes))),
             Ok(args) => (args.output, dispatch(args, self.brokers.leak(), self.transforms)),
             Err(error) if error.use_stderr() && wants_json(std::env::args_os()) => {
                 let text = error.to_string();
                 let text = text.trim().trim_start_matches("error: ").to_owned();
-                (Output::Json, Err(Failure::Usage(text)))
+                (Output::Json, Err(CommandError::Usage(text)))
             }
             Err(error) => error.exit(),
         };

@@ -8,7 +8,7 @@ use outbox_core::rfc3339_micros;
 use super::filter::FailedFilterArgs;
 use super::output::{Output, print};
 use crate::admin::escape::one_line;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change, Filter, Job};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -53,7 +53,12 @@ impl From<RepublishArgs> for Change {
 }
 
 /// Runs a bulk change and prints the result.
-pub(super) async fn apply(admin: AdminService, action: Action, change: Change, output: Output) -> Result<(), Failure> {
+pub(super) async fn apply(
+    admin: AdminService,
+    action: Action,
+    change: Change,
+    output: Output,
+) -> Result<(), CommandError> {
     let Change { dry_run, new_id, .. } = change;
     let (summary, affected) = execute(admin, action, change, true).await?;
     if action == Action::Replay && affected > 0 && !new_id && output == Output::Text {
@@ -63,7 +68,7 @@ pub(super) async fn apply(admin: AdminService, action: Action, change: Change, o
     }
     let printed = print(output, &summary, &serde_json::json!({ "affected": affected }));
     let committed =
-        |failure: Failure| failure.context(&format!("the change is committed, do not repeat it: {summary}"));
+        |failure: CommandError| failure.context(&format!("the change is committed, do not repeat it: {summary}"));
     if dry_run { printed } else { printed.map_err(committed) }
 }
 
@@ -74,7 +79,7 @@ pub(super) async fn execute(
     action: Action,
     change: Change,
     shows_cutoff: bool,
-) -> Result<(String, u64), Failure> {
+) -> Result<(String, u64), CommandError> {
     let Change { dry_run, batch_size, .. } = change;
     let change = Change { actor: os_user(), ..change };
     let warnings = change.warnings(action);
@@ -93,18 +98,18 @@ pub(super) async fn execute(
     }
     if let count @ 1.. = progress.rejected.len() {
         let rows = one_line(&progress.rejected[..count.min(MAX_LISTED)].join("; "));
-        return Err(Failure::Failed(format!("{summary}; {count} skipped as invalid: {rows}; {}", job.fix())));
+        return Err(CommandError::Failed(format!("{summary}; {count} skipped as invalid: {rows}; {}", job.fix())));
     }
     Ok((summary, progress.affected))
 }
 
-async fn complete(job: &mut Job, rate: Option<u32>) -> Result<(), Failure> {
+async fn complete(job: &mut Job, rate: Option<u32>) -> Result<(), CommandError> {
     let mut reported = Instant::now();
     loop {
         let before = job.progress().affected;
         job.step().await.map_err(|error| match before {
-            0 => Failure::from(error),
-            _ => Failure::from(error).context(&format!("stopped after {before} events")),
+            0 => CommandError::from(error),
+            _ => CommandError::from(error).context(&format!("stopped after {before} events")),
         })?;
         let progress = job.progress();
         if progress.next.is_none() {

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::output::{Output, print};
 use crate::admin::AdminService;
 use crate::admin::check::Finding;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::settings::table::State;
 use crate::cli::settings::{DestinationSettings, Settings, Shown, for_admin, joined};
 
@@ -26,7 +26,7 @@ pub(crate) async fn run(
     connect: bool,
     show: bool,
     output: Output,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let mut report = Report { config: show.then(|| settings.shown.clone()), findings: Vec::new() };
     // Publishers validate their own configuration, so they are built even without --connect.
     let publishers = crate::cli::brokers::connect(settings)?;
@@ -61,8 +61,8 @@ pub(crate) async fn run(
     let errors = report.findings.iter().filter(|item| item.severity == "error").count();
     match errors {
         0 => Ok(()),
-        1 => Err(Failure::Failed("1 check failed".to_owned())),
-        _ => Err(Failure::Failed(format!("{errors} checks failed"))),
+        1 => Err(CommandError::Failed("1 check failed".to_owned())),
+        _ => Err(CommandError::Failed(format!("{errors} checks failed"))),
     }
 }
 

@@ -9,7 +9,7 @@ use super::filter::{FailedFilterArgs, ListArgs};
 use super::list::print_page;
 use super::output::{Output, print};
 use crate::admin::escape::{multiline, one_line};
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter};
 use crate::admin::{Action, AdminService};
 
@@ -69,7 +69,11 @@ pub(crate) enum DeadLettersCommand {
     Discard(ChangeArgs),
 }
 
-pub(super) async fn run(mut admin: AdminService, command: DeadLettersCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(
+    mut admin: AdminService,
+    command: DeadLettersCommand,
+    output: Output,
+) -> Result<(), CommandError> {
     match command {
         DeadLettersCommand::List(args) => {
             let (filter, page) = args.split();

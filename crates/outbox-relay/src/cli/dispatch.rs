@@ -11,7 +11,7 @@ use super::{
     adopt, all_outboxes, audit, blocked, check, dead_letters, enqueue, events, generate, history, inbox, init, logging,
     migrate, outboxes, retries, routes, scheduled, status, wal,
 };
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::{AdminService, Limits};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::table::Broker;
@@ -28,12 +28,12 @@ fn workers() -> usize {
     wanted.map_or_else(|| std::thread::available_parallelism().map_or(1, half), NonZeroUsize::get)
 }
 
-pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Transforms) -> Result<(), Failure> {
+pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Transforms) -> Result<(), CommandError> {
     let command = match args.invocation {
         Invocation::Command(command) => *command,
         Invocation::Generate(artifact) => return generate::run(artifact, Args::command()),
         Invocation::Init { .. } if !args.set.is_empty() => {
-            return Err(Failure::Usage("init does not accept --set; edit the file that it creates".to_owned()));
+            return Err(CommandError::Usage("init does not accept --set; edit the file that it creates".to_owned()));
         }
         Invocation::Init { broker } => {
             return init::init(brokers, &broker, transforms.first_route(), args.config.as_deref(), args.output);
@@ -50,7 +50,7 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
     let hints = settings::near_miss::variables(&inputs.env, brokers);
     let mut settings = settings::load(&inputs, needs, brokers)
-        .map_err(|problems| Failure::Config(problems.into_iter().chain(hints.iter().cloned()).collect()))?;
+        .map_err(|problems| CommandError::Config(problems.into_iter().chain(hints.iter().cloned()).collect()))?;
     if needs.route {
         transforms.check(&settings)?;
     }
@@ -59,13 +59,13 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
         tracing::warn!("{hint}");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::Failed(format!("cannot start the runtime: {error}")))?;
+    let runtime = runtime.map_err(|error| CommandError::Failed(format!("cannot start the runtime: {error}")))?;
     let output = args.output;
     let local = Arc::new(for_admin::local_config(&settings));
     let result = runtime.block_on(async {
         match (&args.outbox, &command) {
             (Some(_), Command::Run { .. } | Command::Console) => {
-                return Err(Failure::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()));
+                return Err(CommandError::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()));
             }
             (Some(name), _) => outboxes::select(&mut settings, name).await?,
             (None, _) => {}
@@ -92,7 +92,7 @@ pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Trans
             Command::Status if is_many => outboxes::status(&settings, output).await,
             Command::Status => status::run(admin, &settings, output).await,
             Command::Inbox(command) => inbox::run(&settings, command, output).await,
-            _ if is_many => Err(Failure::Usage(NEEDS_OUTBOX.to_owned())),
+            _ if is_many => Err(CommandError::Usage(NEEDS_OUTBOX.to_owned())),
             Command::Migrate(Migrate::Sql(script)) => migrate::sql(&settings, &script, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
             Command::Events(command) => events::run(admin, command, output).await,

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::output::{Output, print};
 use crate::admin::escape::excerpt;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
 use crate::admin::{AdminService, Due};
 use crate::cli::settings::{parse_duration, text_file};
@@ -103,7 +103,7 @@ struct Written {
     event_id: EventId,
 }
 
-pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Output) -> Result<(), Failure> {
+pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Output) -> Result<(), CommandError> {
     let events = if args.stdin { from_lines(&read(std::io::stdin(), "stdin")?)? } else { vec![from_flags(args)?] };
     let due = match (&args.at, args.delay) {
         (Some(at), _) => Some(Due::At(time(at)?)),
@@ -117,17 +117,17 @@ pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Out
     printed.map_err(|failure| failure.context("the events are committed, do not write them again"))
 }
 
-fn time(text: &str) -> Result<SystemTime, Failure> {
-    let wrong = || Failure::Usage(format!("--at: `{text}` is not a timestamp like 2026-12-24T18:00:00Z"));
+fn time(text: &str) -> Result<SystemTime, CommandError> {
+    let wrong = || CommandError::Usage(format!("--at: `{text}` is not a timestamp like 2026-12-24T18:00:00Z"));
     parse_time(text).ok_or_else(wrong)
 }
 
-fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, Failure> {
+fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, CommandError> {
     let name = |name: &Option<String>| name.clone().unwrap_or_default(); // clap ensures that these are present
     let payload = match (&args.payload, &args.payload_file) {
         (_, Some(path)) => {
             let shown = path.display().to_string();
-            let unreadable = |error| Failure::Usage(format!("--payload-file {shown} can't be read: {error}"));
+            let unreadable = |error| CommandError::Usage(format!("--payload-file {shown} can't be read: {error}"));
             let data = read(std::fs::File::open(path).map_err(unreadable)?, &shown)?;
             match &args.content_type {
                 Some(content_type) => Payload::bytes(data, content_type.clone()),
@@ -143,8 +143,8 @@ fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, Failure> {
     let event = NewEvent::new(name(&args.aggregate_type), name(&args.aggregate_id), name(&args.event_type), payload);
     let pair = |header: &String| header.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
     let headers: Option<Vec<_>> = args.headers.iter().map(pair).collect();
-    let headers = headers.ok_or_else(|| Failure::Usage("--header needs NAME=VALUE".to_owned()))?;
-    let event = with_headers(event, headers).map_err(|problem| Failure::Usage(format!("--header: {problem}")))?;
+    let headers = headers.ok_or_else(|| CommandError::Usage("--header needs NAME=VALUE".to_owned()))?;
+    let event = with_headers(event, headers).map_err(|problem| CommandError::Usage(format!("--header: {problem}")))?;
     Ok(match args.event_id {
         Some(id) => event.with_event_id(EventId::from_uuid(id)),
         None => event,
@@ -163,17 +163,17 @@ fn with_headers(mut event: NewEvent, headers: Vec<(String, String)>) -> Result<N
     Ok(event)
 }
 
-pub(super) fn from_lines(input: &[u8]) -> Result<Vec<NewEvent>, Failure> {
+pub(super) fn from_lines(input: &[u8]) -> Result<Vec<NewEvent>, CommandError> {
     let input =
-        text_file::to_utf8(input).map_err(|problem| Failure::Usage(format!("stdin can't be read: {problem}")))?;
+        text_file::to_utf8(input).map_err(|problem| CommandError::Usage(format!("stdin can't be read: {problem}")))?;
     let mut events = Vec::new();
     for (index, line) in input.split(|&byte| byte == b'\n').enumerate() {
         if line.trim_ascii().is_empty() {
             continue;
         }
-        events.push(from_line(line).map_err(|problem| Failure::Usage(format!("line {}: {problem}", index + 1)))?);
+        events.push(from_line(line).map_err(|problem| CommandError::Usage(format!("line {}: {problem}", index + 1)))?);
     }
-    if events.is_empty() { Err(Failure::Usage("stdin contains no events".to_owned())) } else { Ok(events) }
+    if events.is_empty() { Err(CommandError::Usage("stdin contains no events".to_owned())) } else { Ok(events) }
 }
 
 fn from_line(json: &[u8]) -> Result<NewEvent, String> {
@@ -218,12 +218,12 @@ fn from_line(json: &[u8]) -> Result<NewEvent, String> {
     })
 }
 
-fn read(from: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
+fn read(from: impl Read, name: &str) -> Result<Vec<u8>, CommandError> {
     let mut data = Vec::new();
     let read = from.take(MAX_INPUT_BYTES + 1).read_to_end(&mut data);
-    read.map_err(|error| Failure::Failed(format!("{name} can't be read: {error}")))?;
+    read.map_err(|error| CommandError::Failed(format!("{name} can't be read: {error}")))?;
     if data.len() as u64 > MAX_INPUT_BYTES {
-        return Err(Failure::Usage(format!("{name} exceeds {MAX_INPUT_BYTES} bytes; split the input")));
+        return Err(CommandError::Usage(format!("{name} exceeds {MAX_INPUT_BYTES} bytes; split the input")));
     }
     Ok(data)
 }
@@ -265,7 +265,7 @@ mod tests {
     fn invalid_line_is_reported_by_number_without_its_content() {
         let check = |line: &str, expected: &str| {
             let text = format!("\n{line}\n");
-            let Err(Failure::Usage(problem)) = from_lines(text.as_bytes()) else { panic!("{line}") };
+            let Err(CommandError::Usage(problem)) = from_lines(text.as_bytes()) else { panic!("{line}") };
             assert!(problem.contains(expected) && !problem.contains("geheim"), "{problem}");
         };
         let with = |rest: &str| format!(r#"{{"aggregate_type":"o","aggregate_id":"1","event_type":"e"{rest}}}"#);

@@ -9,7 +9,7 @@ use super::filter::{FailedFilterArgs, FilterArgs};
 use super::output::{Output, print};
 use crate::admin::escape::{multiline, one_line};
 use crate::admin::events::{EventDetail, EventList};
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::EventSummary;
 use crate::admin::{Action, AdminService, EventQuery};
 
@@ -66,7 +66,7 @@ impl From<SearchArgs> for EventQuery {
     }
 }
 
-pub(super) async fn run(mut admin: AdminService, command: EventsCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(mut admin: AdminService, command: EventsCommand, output: Output) -> Result<(), CommandError> {
     match command {
         EventsCommand::List(args) => {
             let found = admin.events((*args).into()).await?;

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use clap_complete::Shell;
 
 use super::output;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::brokers;
 use crate::cli::settings::compiled_in;
 
@@ -35,7 +35,7 @@ pub(crate) enum Generate {
     },
 }
 
-pub(crate) fn run(artifact: Generate, mut command: clap::Command) -> Result<(), Failure> {
+pub(crate) fn run(artifact: Generate, mut command: clap::Command) -> Result<(), CommandError> {
     match artifact {
         Generate::Completions { shell } => {
             let mut script = Vec::new();
@@ -43,7 +43,7 @@ pub(crate) fn run(artifact: Generate, mut command: clap::Command) -> Result<(), 
             output::write(&script)
         }
         Generate::ManPages { directory } => clap_mangen::generate_to(command, &directory)
-            .map_err(|error| Failure::Failed(format!("cannot write to {}: {error}", directory.display()))),
+            .map_err(|error| CommandError::Failed(format!("cannot write to {}: {error}", directory.display()))),
     }
 }
 

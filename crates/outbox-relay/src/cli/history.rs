@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::change::{RepublishArgs, apply};
 use super::output::Output;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change, Filter};
 use crate::cli::settings::{Settings, format_duration};
 
@@ -36,7 +36,7 @@ pub(crate) struct PurgeArgs {
     reason: Option<String>,
 }
 
-pub(super) async fn replay(admin: AdminService, args: RepublishArgs, output: Output) -> Result<(), Failure> {
+pub(super) async fn replay(admin: AdminService, args: RepublishArgs, output: Output) -> Result<(), CommandError> {
     apply(admin, Action::Replay, args.into(), output).await
 }
 
@@ -45,10 +45,11 @@ pub(super) async fn purge(
     settings: &Settings,
     args: PurgeArgs,
     output: Output,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let PurgeArgs { before, dead_letters, dry_run, reason } = args;
     let before = before.or_else(|| settings.history.map(|history| format_duration(history.keep)));
-    let before = before.ok_or_else(|| Failure::Usage("--before: is required when history.keep is off".to_owned()))?;
+    let before =
+        before.ok_or_else(|| CommandError::Usage("--before: is required when history.keep is off".to_owned()))?;
     let filter = Filter { before: Some(before), ..Filter::default() };
     let action = if dead_letters { Action::Discard } else { Action::PurgeHistory };
     apply(admin, action, Change { filter, dry_run, reason, ..Change::default() }, output).await

@@ -9,7 +9,7 @@ use outbox_pg::inbox::{Inbox, InboxError};
 use serde_json::json;
 
 use super::output::{Output, print};
-use crate::admin::failure::{Failure, with_causes};
+use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::Settings;
 
 pub(super) const EXAMPLES: &str = "\
@@ -36,7 +36,7 @@ pub(crate) enum InboxCommand {
     },
 }
 
-pub(super) async fn run(settings: &Settings, command: InboxCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(settings: &Settings, command: InboxCommand, output: Output) -> Result<(), CommandError> {
     match command {
         InboxCommand::Sql { schema } => {
             // tidy: this text is printed, not executed
@@ -44,16 +44,19 @@ pub(super) async fn run(settings: &Settings, command: InboxCommand, output: Outp
             print(output, &sql, &json!({ "sql": sql }))
         }
         InboxCommand::Purge { schema, keep } => {
-            let database =
-                settings.database.pg.as_ref().ok_or_else(|| Failure::Usage("database.url: is missing".to_owned()))?;
-            let mut connection = database.connect().await.map_err(|error| Failure::failed(&error))?;
+            let database = settings
+                .database
+                .pg
+                .as_ref()
+                .ok_or_else(|| CommandError::Usage("database.url: is missing".to_owned()))?;
+            let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
             let purged = Inbox::new(schema).without_named_statements().purge(&mut connection, keep).await;
             let purged = purged.map_err(|error| match error {
-                InboxError::ShortRetention { .. } => Failure::Usage(format!("--keep: {error}")),
-                InboxError::Missing { schema, .. } => {
-                    Failure::Failed(format!("schema {schema:?} has no inbox table; `outbox-relay inbox sql` prints it"))
-                }
-                other => Failure::Failed(with_causes(&other)),
+                InboxError::ShortRetention { .. } => CommandError::Usage(format!("--keep: {error}")),
+                InboxError::Missing { schema, .. } => CommandError::Failed(format!(
+                    "schema {schema:?} has no inbox table; `outbox-relay inbox sql` prints it"
+                )),
+                other => CommandError::Failed(with_causes(&other)),
             })?;
             print(output, &format!("event IDs deleted: {purged}"), &json!({ "affected": purged }))
         }

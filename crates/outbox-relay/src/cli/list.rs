@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::output::{Output, print};
 use crate::admin::Page;
 use crate::admin::escape::one_line;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::{EventSummary, Items};
 
 /// Prints a page of events. `describe` returns an item's common fields and the text for the rest of its line.
@@ -14,7 +14,7 @@ pub(super) fn print_page<T: Serialize>(
     page: Page,
     found: &Items<T>,
     describe: fn(&T) -> (&EventSummary, String),
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let (mut text, mut last) = (String::new(), 0);
     for (event, details) in found.items.iter().map(describe) {
         let EventSummary { id, event_id, aggregate_type, aggregate_id, event_type } = event;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::output::{Output, print};
 use crate::admin::AdminService;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
 use crate::cli::settings::Settings;
 
@@ -37,7 +37,7 @@ pub(crate) async fn up(
     settings: &Settings,
     doorbell: Option<bool>,
     output: Output,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let schema = &settings.database.schema;
     let applied = admin.migrate().await?;
     let mut text = match applied.len() {
@@ -54,29 +54,30 @@ pub(crate) async fn up(
     print(output, &text, &Items { items })
 }
 
-pub(crate) async fn status(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), Failure> {
+pub(crate) async fn status(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), CommandError> {
     let schema = &settings.database.schema;
     let status = admin.migrations().await?;
     let items = list(&status);
     let text: String = items.iter().map(|item| format!("{} {}\n", item.version, item.state)).collect();
     print(output, &text, &Items { items })?;
     if status.is_foreign() {
-        return Err(Failure::failed(&MigrateError::Foreign { schema: schema.quoted().to_owned() }));
+        return Err(CommandError::failed(&MigrateError::Foreign { schema: schema.quoted().to_owned() }));
     }
     if status.is_current() {
         return Ok(());
     }
-    Err(Failure::Failed(format!("schema {schema} lacks {} migrations: run `migrate up`", status.pending.len())))
+    Err(CommandError::Failed(format!("schema {schema} lacks {} migrations: run `migrate up`", status.pending.len())))
 }
 
-pub(crate) fn roles(settings: &Settings, output: Output) -> Result<(), Failure> {
+pub(crate) fn roles(settings: &Settings, output: Output) -> Result<(), CommandError> {
     let sql = migrate::roles_sql(&settings.database.schema);
     print(output, &sql, &json!({ "sql": sql }))
 }
 
-pub(crate) fn sql(settings: &Settings, args: &SqlArgs, output: Output) -> Result<(), Failure> {
+pub(crate) fn sql(settings: &Settings, args: &SqlArgs, output: Output) -> Result<(), CommandError> {
     let schema = &settings.database.schema;
-    let unknown = |version: i64| Failure::Usage(format!("--from: unknown migration {version}; see `migrate status`"));
+    let unknown =
+        |version: i64| CommandError::Usage(format!("--from: unknown migration {version}; see `migrate status`"));
     let mut sql = match (args.from, args.no_transaction) {
         (None, false) => migrate::sql(schema),
         (None, true) => migrate::sql_no_transaction(schema),

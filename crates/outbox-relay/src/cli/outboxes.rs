@@ -15,7 +15,7 @@ use serde_json::json;
 use super::output::{Output, print};
 use crate::admin::check::Finding;
 use crate::admin::escape::{excerpt, one_line};
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::failure::problem::nearest;
 use crate::admin::response::{Count, Status};
 use crate::admin::{AdminService, Limits};
@@ -32,20 +32,20 @@ const MAX_FINDINGS: usize = 4;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Points the settings at one outbox, so that any command works on it.
-pub(super) async fn select(settings: &mut Settings, name: &str) -> Result<(), Failure> {
-    let needs_section = || Failure::Usage("--outbox: the configuration has no `[outboxes]` section".to_owned());
+pub(super) async fn select(settings: &mut Settings, name: &str) -> Result<(), CommandError> {
+    let needs_section = || CommandError::Usage("--outbox: the configuration has no `[outboxes]` section".to_owned());
     let Listing { mut outboxes, errors, .. } =
         Discovery::list(&settings.outboxes.take().ok_or_else(needs_section)?.sources).await;
     let config = match (outboxes.remove(name), errors.first()) {
         (Some(config), _) => {
-            config.map_err(|problem| Failure::Failed(format!("outbox `{}`: {problem}", excerpt(name))))?
+            config.map_err(|problem| CommandError::Failed(format!("outbox `{}`: {problem}", excerpt(name))))?
         }
-        (None, Some(error)) => return Err(Failure::Failed(format!("discovery failed: {error}"))),
+        (None, Some(error)) => return Err(CommandError::Failed(format!("discovery failed: {error}"))),
         (None, None) => {
             let near = nearest(name, outboxes.keys().map(String::as_str));
             let hint = near
                 .map_or_else(|| "`status` lists them".to_owned(), |near| format!("did you mean `{}`?", one_line(near)));
-            return Err(Failure::Usage(format!("--outbox: there is no outbox `{}`; {hint}", excerpt(name))));
+            return Err(CommandError::Usage(format!("--outbox: there is no outbox `{}`; {hint}", excerpt(name))));
         }
     };
     settings.database.schema = config.schema.clone();
@@ -75,13 +75,16 @@ pub(super) struct Results<T> {
 
 impl<T> Results<T> {
     /// Fails if a discovery failed or any outbox has an error.
-    pub(super) fn verdict(&self) -> Result<(), Failure> {
+    pub(super) fn verdict(&self) -> Result<(), CommandError> {
         let failed = self.items.iter().filter(|item| item.error.is_some()).count();
         match self.discovery_errors.first() {
-            Some(error) => {
-                Err(Failure::Failed(format!("discovery failed, so some outboxes were left out: {}", one_line(error))))
+            Some(error) => Err(CommandError::Failed(format!(
+                "discovery failed, so some outboxes were left out: {}",
+                one_line(error)
+            ))),
+            None if failed > 0 => {
+                Err(CommandError::Failed(format!("{failed} of {} outboxes failed", self.items.len())))
             }
-            None if failed > 0 => Err(Failure::Failed(format!("{failed} of {} outboxes failed", self.items.len()))),
             None => Ok(()),
         }
     }
@@ -92,8 +95,8 @@ impl<T> Results<T> {
 pub(super) async fn for_all<T>(
     settings: &Settings,
     call: impl AsyncFn(AdminService, PgConfig) -> Result<T, String>,
-    mut each: impl FnMut(&Item<T>) -> Result<(), Failure>,
-) -> Result<Results<T>, Failure> {
+    mut each: impl FnMut(&Item<T>) -> Result<(), CommandError>,
+) -> Result<Results<T>, CommandError> {
     let sources = settings.outboxes.as_ref().map_or(&[][..], |outboxes| &outboxes.sources);
     let (Listing { outboxes, errors, warnings }, local) =
         (Discovery::list(sources).await, Arc::new(for_admin::local_config(settings)));
@@ -135,7 +138,7 @@ pub(super) async fn migrate(
     apply: bool,
     doorbell: Option<bool>,
     output: Output,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let call = async |mut admin: AdminService, _| {
         if !apply {
             return match admin.migrations().await.map_err(|error| error.message)?.pending.len() {
@@ -167,7 +170,7 @@ pub(super) async fn migrate(
 }
 
 /// Prints one line per outbox, worst first.
-pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Failure> {
+pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), CommandError> {
     let call = async |mut admin: AdminService, _| {
         if !admin.migrations().await.map_err(|error| error.message)?.is_current() {
             return Err("the schema is missing or not migrated; run `outbox-relay migrate up`".to_owned());
@@ -225,7 +228,7 @@ pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Fa
 }
 
 /// The database checks of `check --connect` for every outbox.
-pub(super) async fn check(settings: &Settings) -> Result<Vec<Finding>, Failure> {
+pub(super) async fn check(settings: &Settings) -> Result<Vec<Finding>, CommandError> {
     // Test notifications once per database, because that takes several connections.
     let tested = std::sync::Mutex::new(HashSet::new());
     let call = async |mut admin: AdminService, config: PgConfig| {

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::admin::escape;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 
 /// How results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -18,12 +18,12 @@ pub(crate) enum Output {
 }
 
 /// Prints a result: its text, or its JSON on one line.
-pub(crate) fn print(output: Output, text: &str, json: &impl Serialize) -> Result<(), Failure> {
+pub(crate) fn print(output: Output, text: &str, json: &impl Serialize) -> Result<(), CommandError> {
     let line = match output {
         Output::Text if text.is_empty() || text.ends_with('\n') => text.to_owned(),
         Output::Text => format!("{text}\n"),
         Output::Json => {
-            let json = serde_json::to_string(json).map_err(|error| Failure::failed(&error))?;
+            let json = serde_json::to_string(json).map_err(|error| CommandError::failed(&error))?;
             escape::json(&json) + "\n"
         }
     };
@@ -31,30 +31,32 @@ pub(crate) fn print(output: Output, text: &str, json: &impl Serialize) -> Result
 }
 
 /// Writes bytes to stdout unchanged.
-pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write(bytes: &[u8]) -> Result<(), CommandError> {
     let mut stdout = std::io::stdout().lock();
     let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
-    written.map_err(|error| Failure::Failed(format!("the result could not be written to stdout: {error}")))
+    written.map_err(|error| CommandError::Failed(format!("the result could not be written to stdout: {error}")))
 }
 
 /// Formats a failure for stderr.
-pub(crate) fn render_failure(failure: &Failure, output: Output) -> String {
+pub(crate) fn render_failure(failure: &CommandError, output: Output) -> String {
     if output == Output::Json {
         let value = match failure {
-            Failure::Config(problems) => serde_json::json!({ "error": "config", "problems": problems }),
-            Failure::Usage(text) => serde_json::json!({ "error": "usage", "message": text }),
-            Failure::Failed(text) => serde_json::json!({ "error": "failed", "message": text }),
-            Failure::NotIdle(text) => serde_json::json!({ "error": "not_idle", "message": text }),
+            CommandError::Config(problems) => serde_json::json!({ "error": "config", "problems": problems }),
+            CommandError::Usage(text) => serde_json::json!({ "error": "usage", "message": text }),
+            CommandError::Failed(text) => serde_json::json!({ "error": "failed", "message": text }),
+            CommandError::NotIdle(text) => serde_json::json!({ "error": "not_idle", "message": text }),
         };
         return escape::json(&value.to_string()) + "\n";
     }
     match failure {
-        Failure::Config(problems) => {
+        CommandError::Config(problems) => {
             let count = problems.len();
             let noun = if count == 1 { "problem" } else { "problems" };
             let lines: String = problems.iter().map(|problem| format!("  {problem}\n")).collect();
             format!("error: {count} {noun} in the configuration\n{lines}")
         }
-        Failure::Usage(text) | Failure::Failed(text) | Failure::NotIdle(text) => format!("error: {text}\n"),
+        CommandError::Usage(text) | CommandError::Failed(text) | CommandError::NotIdle(text) => {
+            format!("error: {text}\n")
+        }
     }
 }

@@ -6,7 +6,7 @@ use super::change::{ChangeArgs, apply};
 use super::filter::ListArgs;
 use super::list::print_page;
 use super::output::Output;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::{EventSummary, WaitingEvent};
 use crate::admin::{Action, AdminService};
 
@@ -25,7 +25,7 @@ pub(crate) enum RetriesCommand {
     Now(ChangeArgs),
 }
 
-pub(super) async fn run(mut admin: AdminService, command: RetriesCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(mut admin: AdminService, command: RetriesCommand, output: Output) -> Result<(), CommandError> {
     match command {
         RetriesCommand::List(args) => {
             let (filter, page) = args.split();

@@ -5,7 +5,7 @@ use clap::Subcommand;
 use super::change::os_user;
 use super::output::{Output, print};
 use crate::admin::escape::one_line;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::routes::{Pause, RouteList, UnroutedType};
 use crate::admin::{AdminService, RouteChange};
 
@@ -41,7 +41,7 @@ pub(crate) enum RoutesCommand {
     },
 }
 
-pub(super) async fn run(mut admin: AdminService, command: RoutesCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(mut admin: AdminService, command: RoutesCommand, output: Output) -> Result<(), CommandError> {
     let (route, paused, reason) = match command {
         RoutesCommand::List => {
             let routes = admin.routes().await?;

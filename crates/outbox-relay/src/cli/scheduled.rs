@@ -6,7 +6,7 @@ use super::change::{ChangeArgs, apply};
 use super::filter::{FilterArgs, ListArgs};
 use super::list::print_page;
 use super::output::Output;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::{EventSummary, ScheduledEvent};
 use crate::admin::{Action, AdminService};
 
@@ -35,7 +35,11 @@ pub(crate) enum ScheduledCommand {
     Cancel(ChangeArgs<FilterArgs>),
 }
 
-pub(super) async fn run(mut admin: AdminService, command: ScheduledCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(
+    mut admin: AdminService,
+    command: ScheduledCommand,
+    output: Output,
+) -> Result<(), CommandError> {
     match command {
         ScheduledCommand::List(args) => {
             let (filter, page) = args.split();

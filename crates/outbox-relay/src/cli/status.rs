@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::output::{Output, print};
 use crate::admin::AdminService;
 use crate::admin::escape::one_line;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::{Count, Owner, Status};
 use crate::cli::settings::{Settings, for_admin};
 use crate::problems::Code;
@@ -24,7 +24,7 @@ struct Report {
     fan_outs: Vec<String>,
 }
 
-pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), CommandError> {
     // Fail after one connection timeout, not two, if the database is unreachable.
     admin.connect().await?;
     let capture = for_admin::capture_service(settings)?.status_if_used().await;

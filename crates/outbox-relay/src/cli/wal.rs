@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::change::os_user;
 use super::output::{Output, print};
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::{CaptureService, length_warnings};
 use crate::cli::settings::parse_duration;
 
@@ -93,7 +93,7 @@ pub(crate) struct WaitArgs {
     timeout: Duration,
 }
 
-pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Output) -> Result<(), Failure> {
+pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Output) -> Result<(), CommandError> {
     match command {
         WalCommand::Sql => {
             let sql = service.setup_sql()?;
@@ -127,7 +127,7 @@ pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Ou
     }
 }
 
-async fn init(service: &CaptureService, args: InitArgs, output: Output) -> Result<(), Failure> {
+async fn init(service: &CaptureService, args: InitArgs, output: Output) -> Result<(), CommandError> {
     let start = match (args.order_by, &args.after_slot) {
         (Some(order_by), _) => Start::Backfill { order_by, since: args.since },
         (None, Some(slot)) => Start::AfterSlot(slot.clone()),

@@ -4,16 +4,16 @@ pub(crate) mod problem;
 
 use std::error::Error;
 
-use self::problem::Problem;
+use self::problem::InvalidInput;
 
 pub(crate) const EXIT_FAILED: u8 = 1;
 pub(crate) const EXIT_USAGE: u8 = 2;
 const EXIT_NOT_IDLE: u8 = 3;
 
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum CommandError {
     /// Invalid configuration.
-    Config(Vec<Problem>),
+    Config(Vec<InvalidInput>),
     /// Invalid arguments or input.
     Usage(String),
     /// A runtime failure with its causes, on one line.
@@ -22,7 +22,7 @@ pub(crate) enum Failure {
     NotIdle(String),
 }
 
-impl Failure {
+impl CommandError {
     pub(crate) fn failed(error: &(dyn Error + 'static)) -> Self {
         Self::Failed(with_causes(error))
     }

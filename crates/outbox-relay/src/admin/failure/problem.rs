@@ -42,7 +42,7 @@ impl Serialize for Origin {
 
 /// One validation error. Never contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Problem {
+pub(crate) struct InvalidInput {
     pub(crate) key: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) origin: Option<Origin>,
@@ -51,7 +51,7 @@ pub(crate) struct Problem {
     pub(crate) remedy: Option<String>,
 }
 
-impl Problem {
+impl InvalidInput {
     pub(crate) fn new(key: impl Into<String>, problem: impl Into<String>) -> Self {
         Self { key: key.into(), origin: None, problem: problem.into(), remedy: None }
     }
@@ -75,7 +75,7 @@ impl Problem {
     }
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for InvalidInput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.key)?;
         if let Some(origin) = &self.origin {

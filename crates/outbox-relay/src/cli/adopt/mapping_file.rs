@@ -6,13 +6,13 @@ use outbox_pg::wal::TableMapping;
 use serde_json::Value;
 
 use crate::admin::escape::one_line;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::settings::text_file;
 
-pub(super) fn read(path: &Path) -> Result<Vec<TableMapping>, Failure> {
+pub(super) fn read(path: &Path) -> Result<Vec<TableMapping>, CommandError> {
     let text = std::fs::File::open(path).and_then(text_file::read);
     let mappings = text.map_err(|error| error.to_string()).and_then(|text| parse(&text));
-    mappings.map_err(|problem| Failure::Usage(one_line(&format!("--mapping {}: {problem}", path.display()))))
+    mappings.map_err(|problem| CommandError::Usage(one_line(&format!("--mapping {}: {problem}", path.display()))))
 }
 
 /// Ignores other sections, so that a whole configuration file also works.

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::output::{Output, print};
 use crate::admin::escape::one_line;
-use crate::admin::failure::{Failure, with_causes};
+use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::Settings;
 
 pub(super) const EXAMPLES: &str = "\
@@ -92,15 +92,16 @@ fn parse_pending(text: &str) -> Result<(String, Option<String>), Infallible> {
     Ok(parse_published(text).map_or_else(|_| (text.to_owned(), None), |(column, value)| (column, Some(value))))
 }
 
-pub(super) async fn run(settings: &Settings, args: &AdoptArgs, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(settings: &Settings, args: &AdoptArgs, output: Output) -> Result<(), CommandError> {
     let from_file = args.mapping.as_deref().map(mapping_file::read).transpose()?;
     let database =
-        settings.database.pg.as_ref().ok_or_else(|| Failure::Usage("database.url: is missing".to_owned()))?;
-    let mut connection = database.connect().await.map_err(|error| Failure::failed(&error))?;
+        settings.database.pg.as_ref().ok_or_else(|| CommandError::Usage("database.url: is missing".to_owned()))?;
+    let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
     let table = SourceTable::inspect(&mut connection, &args.table).await.map_err(failure)?;
     let name = table.name();
     let given = if let Some(mappings) = from_file {
-        let missing = || Failure::Usage(format!("--mapping: the file has no `[[capture.table]]` with name = {name:?}"));
+        let missing =
+            || CommandError::Usage(format!("--mapping: the file has no `[[capture.table]]` with name = {name:?}"));
         Some(("file", mappings.into_iter().find(|mapping| mapping.name == name).ok_or_else(missing)?))
     } else {
         let mut mappings = settings.capture.iter().flat_map(|capture| &capture.tables);
@@ -128,9 +129,9 @@ fn sql(
     table: &SourceTable,
     proposal: &Proposal,
     part: Part,
-) -> Result<String, Failure> {
+) -> Result<String, CommandError> {
     if !proposal.unresolved.is_empty() {
-        return Err(Failure::Usage(format!(
+        return Err(CommandError::Usage(format!(
             "--sql: could not infer {}; save the output of `adopt` without --sql, complete it, and pass it as --mapping",
             proposal.unresolved.join(", ")
         )));
@@ -152,14 +153,14 @@ fn sql(
         Part::Cutover => cutover.script,
         Part::Drain => cutover.drain,
         Part::Requeue => cutover.requeue.ok_or_else(|| {
-            Failure::Usage("--sql=requeue: this kind of cut-over has no requeue step; see --published".to_owned())
+            CommandError::Usage("--sql=requeue: this kind of cut-over has no requeue step; see --published".to_owned())
         })?,
         Part::Rollback => cutover.rollback,
         Part::Cleanup => cutover.cleanup,
     })
 }
 
-fn old_relay(args: &AdoptArgs, table: &SourceTable, proposal: &Proposal) -> Result<OldRelay, Failure> {
+fn old_relay(args: &AdoptArgs, table: &SourceTable, proposal: &Proposal) -> Result<OldRelay, CommandError> {
     if let Some(slot) = &args.old_slot {
         return Ok(OldRelay::Slot(slot.clone()));
     }
@@ -169,7 +170,7 @@ fn old_relay(args: &AdoptArgs, table: &SourceTable, proposal: &Proposal) -> Resu
     if args.published.is_empty() {
         let options =
             proposal.old_relays.iter().fold(NEEDS_OLD_RELAY.to_owned(), |text, option| text + "; possible: " + option);
-        return table.old_relay().ok_or_else(|| Failure::Usage(one_line(&options)));
+        return table.old_relay().ok_or_else(|| CommandError::Usage(one_line(&options)));
     }
     let mut pending = args.pending.clone();
     // An option such as `--pending attempts=0` only adds a reset, so the marker's own value is still needed.
@@ -181,9 +182,9 @@ fn old_relay(args: &AdoptArgs, table: &SourceTable, proposal: &Proposal) -> Resu
     Ok(OldRelay::Marks { published: args.published.clone(), pending })
 }
 
-fn failure(error: AdoptError) -> Failure {
+fn failure(error: AdoptError) -> CommandError {
     match error {
-        AdoptError::Invalid(problem) => Failure::Usage(one_line(&problem)),
-        other => Failure::Failed(one_line(&with_causes(&other))),
+        AdoptError::Invalid(problem) => CommandError::Usage(one_line(&problem)),
+        other => CommandError::Failed(one_line(&with_causes(&other))),
     }
 }

@@ -222,9 +222,9 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_kafka::{ConfigError, KafkaConfig, KafkaPublisher};
 
-    use crate::admin::failure::Failure;
+    use crate::admin::failure::CommandError;
     use crate::cli::settings::table::Diagnostics;
-    use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
+    use crate::cli::settings::{DestinationSettings, InvalidInput, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
@@ -241,7 +241,10 @@ mod publisher {
         )]
     }
 
-    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+    pub(super) fn connect(
+        table: &Table,
+        destination: &DestinationSettings,
+    ) -> Result<Arc<dyn Publisher>, CommandError> {
         Ok(Arc::new(build_publisher(table, destination)?))
     }
 
@@ -255,12 +258,13 @@ mod publisher {
         })
     }
 
-    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<KafkaPublisher, Failure> {
+    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<KafkaPublisher, CommandError> {
         let mut config: KafkaConfig = table.config()?;
         config.format = destination.format.clone();
-        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let problem =
+            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
         let credentials = crate::url::aws::msk(&config);
         let publisher = KafkaPublisher::connect_with(config, credentials);
-        publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
+        publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))
     }
 }

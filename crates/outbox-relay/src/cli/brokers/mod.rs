@@ -21,7 +21,7 @@ use outbox_core::Publisher;
 
 pub(crate) use self::transforms::Transforms;
 use crate::FanOut;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::settings::table::{Broker, State};
 use crate::cli::settings::{DestinationSettings, RouteSettings, Settings};
 
@@ -41,22 +41,22 @@ pub(crate) const ALL: &[Broker] = &[
 ///
 /// # Errors
 /// All configuration problems, or the first other failure.
-pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
+pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, CommandError> {
     let (mut publishers, mut problems) = (Vec::new(), Vec::new());
     for destination in settings.destinations() {
         let built = match destination.broker.state() {
             State::Enabled { connect, .. } => reloading::connect(destination, connect),
             State::Custom(factory) => reloading::connect(destination, move |table, _| factory.build(table)),
             // Configuration loading has already rejected this case.
-            State::Disabled => Err(Failure::Failed(format!("{} is not compiled in", destination.broker.path()))),
+            State::Disabled => Err(CommandError::Failed(format!("{} is not compiled in", destination.broker.path()))),
         };
         match built {
             Ok(publisher) => publishers.push(publisher),
-            Err(Failure::Config(own)) => problems.extend(own),
+            Err(CommandError::Config(own)) => problems.extend(own),
             Err(other) => return Err(other),
         }
     }
-    if problems.is_empty() { Ok(publishers) } else { Err(Failure::Config(problems)) }
+    if problems.is_empty() { Ok(publishers) } else { Err(CommandError::Config(problems)) }
 }
 
 /// Builds one publisher per route, in order, passing the publisher of each destination through `wrap`.
@@ -66,7 +66,7 @@ pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, Fa
 pub(crate) fn connect_routes(
     settings: &Settings,
     wrap: impl Fn(Arc<dyn Publisher>, &DestinationSettings) -> Arc<dyn Publisher>,
-) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
+) -> Result<Vec<Arc<dyn Publisher>>, CommandError> {
     let built = connect(settings)?.into_iter().zip(settings.destinations());
     let mut publishers = built.map(|(publisher, destination)| wrap(publisher, destination));
     let of_route = |route: &RouteSettings| combine(route, publishers.by_ref().take(route.destinations.len()).collect());
@@ -74,14 +74,14 @@ pub(crate) fn connect_routes(
 }
 
 /// Returns the publisher of a route's own broker table, or a fan-out to its named destinations.
-fn combine(route: &RouteSettings, mut publishers: Vec<Arc<dyn Publisher>>) -> Result<Arc<dyn Publisher>, Failure> {
+fn combine(route: &RouteSettings, mut publishers: Vec<Arc<dyn Publisher>>) -> Result<Arc<dyn Publisher>, CommandError> {
     let names: Vec<&str> = route.destinations.iter().filter_map(|destination| destination.name.as_deref()).collect();
     if names.is_empty()
         && let Some(only) = publishers.pop()
     {
         return Ok(only);
     }
-    let fan_out = FanOut::new(names.into_iter().zip(publishers)).map_err(|error| Failure::failed(&error))?;
+    let fan_out = FanOut::new(names.into_iter().zip(publishers)).map_err(|error| CommandError::failed(&error))?;
     Ok(Arc::new(fan_out.with_publish_timeout(route.config.publish_timeout)))
 }
 

@@ -143,8 +143,8 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_rabbitmq::{ConfigError, RabbitMqConfig, RabbitMqPublisher};
 
-    use crate::admin::failure::Failure;
-    use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
+    use crate::admin::failure::CommandError;
+    use crate::cli::settings::{DestinationSettings, InvalidInput, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
@@ -161,12 +161,16 @@ mod publisher {
         )]
     }
 
-    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+    pub(super) fn connect(
+        table: &Table,
+        destination: &DestinationSettings,
+    ) -> Result<Arc<dyn Publisher>, CommandError> {
         let mut config: RabbitMqConfig = table.config()?;
         config.format = destination.format.clone();
-        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let problem =
+            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
         let publisher = RabbitMqPublisher::connect(config);
-        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        let publisher = publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))?;
         Ok(Arc::new(publisher))
     }
 }

@@ -88,15 +88,19 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_sns::{ConfigError, SnsConfig};
 
-    use crate::admin::failure::Failure;
-    use crate::cli::settings::{DestinationSettings, Problem, Table};
+    use crate::admin::failure::CommandError;
+    use crate::cli::settings::{DestinationSettings, InvalidInput, Table};
 
-    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+    pub(super) fn connect(
+        table: &Table,
+        destination: &DestinationSettings,
+    ) -> Result<Arc<dyn Publisher>, CommandError> {
         let mut config: SnsConfig = table.config()?;
         config.format = destination.format.clone();
-        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let problem =
+            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
         let publisher = crate::url::aws::sns_publisher(config);
-        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        let publisher = publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))?;
         Ok(Arc::new(publisher))
     }
 }

@@ -7,7 +7,7 @@ use outbox_core::Publisher;
 
 use super::{Broker, State};
 use crate::StdoutPublisher;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::settings::{DestinationSettings, Table};
 
 pub(super) const BROKER: Broker = Broker {
@@ -33,13 +33,13 @@ fn check(_table: &Table, _destination: &DestinationSettings) -> Vec<(&'static st
     Vec::new()
 }
 
-fn connect(table: &Table, _destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+fn connect(table: &Table, _destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, CommandError> {
     let path = table.path();
     if stdout_was_closed() {
         let problem = "stdout is closed, so every event would be lost; redirect it to a file or a pipe";
-        return Err(Failure::Failed(format!("{path}: {problem}")));
+        return Err(CommandError::Failed(format!("{path}: {problem}")));
     }
-    let closed = |error| Failure::Failed(format!("{path}: stdout can't be used: {error}"));
+    let closed = |error| CommandError::Failed(format!("{path}: stdout can't be used: {error}"));
     let publisher = StdoutPublisher::new().map_err(closed)?;
     Ok(Arc::new(match reopen_for_reading() {
         Some(file) => publisher.with_written(file),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use outbox_core::Publisher;
 
 use crate::Transform;
-use crate::admin::failure::Failure;
-use crate::cli::settings::{Problem, Settings};
+use crate::admin::failure::CommandError;
+use crate::cli::settings::{InvalidInput, Settings};
 
 type Wrap = Box<dyn FnOnce(Arc<dyn Publisher>) -> Transform + Send>;
 
@@ -25,11 +25,12 @@ impl Transforms {
     }
 
     /// Fails if a transform's route is missing. Renaming a route would otherwise publish its events unchanged.
-    pub(crate) fn check(&self, settings: &Settings) -> Result<(), Failure> {
+    pub(crate) fn check(&self, settings: &Settings) -> Result<(), CommandError> {
         let is_missing = |name: &&String| settings.routes.iter().all(|route| route.config.name != **name);
         let Some(name) = self.0.iter().map(|(name, _)| name).find(is_missing) else { return Ok(()) };
-        let problem = Problem::new("route", format!("this binary transforms route `{name}`, which is not configured"));
-        Err(Failure::Config(vec![problem.remedy(format!("set `name = {name:?}` on a route"))]))
+        let problem =
+            InvalidInput::new("route", format!("this binary transforms route `{name}`, which is not configured"));
+        Err(CommandError::Config(vec![problem.remedy(format!("set `name = {name:?}` on a route"))]))
     }
 
     pub(crate) fn apply(&mut self, route: &str, publisher: Arc<dyn Publisher>) -> Arc<dyn Publisher> {

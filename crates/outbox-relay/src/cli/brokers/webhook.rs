@@ -184,9 +184,9 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_webhook::{ConfigError, TURN_PATIENCE, WebhookConfig, WebhookPublisher};
 
-    use crate::admin::failure::Failure;
+    use crate::admin::failure::CommandError;
     use crate::cli::settings::table::Diagnostics;
-    use crate::cli::settings::{DestinationSettings, Problem, Table, format_duration};
+    use crate::cli::settings::{DestinationSettings, InvalidInput, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
@@ -205,7 +205,10 @@ mod publisher {
         )]
     }
 
-    pub(super) fn connect(table: &Table, destination: &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> {
+    pub(super) fn connect(
+        table: &Table,
+        destination: &DestinationSettings,
+    ) -> Result<Arc<dyn Publisher>, CommandError> {
         Ok(Arc::new(build_publisher(table, destination)?))
     }
 
@@ -219,11 +222,12 @@ mod publisher {
         })
     }
 
-    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<WebhookPublisher, Failure> {
+    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<WebhookPublisher, CommandError> {
         let mut config: WebhookConfig = table.config()?;
         config.format = destination.format.clone();
-        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let problem =
+            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
         let publisher = WebhookPublisher::connect(config);
-        publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
+        publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))
     }
 }

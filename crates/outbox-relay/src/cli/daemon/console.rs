@@ -4,29 +4,35 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::server::Server;
 use super::{outboxes, signals};
-use crate::admin::failure::{Failure, with_causes};
-use crate::cli::settings::{Problem, Settings};
+use crate::admin::failure::{CommandError, with_causes};
+use crate::cli::settings::{InvalidInput, Settings};
 use crate::http::AdminRouter;
 
 /// Runs until a signal. The database may be unavailable at startup.
-pub(crate) async fn run(settings: &Settings) -> Result<(), Failure> {
+pub(crate) async fn run(settings: &Settings) -> Result<(), CommandError> {
     let shutdown = signals::shutdown_token()?;
-    let invalid = |problem| Failure::Config(vec![problem]);
-    let off = Problem::new("admin.listen", "is off").remedy("the console needs an address, such as 127.0.0.1:9464");
+    let invalid = |problem| CommandError::Config(vec![problem]);
+    let off =
+        InvalidInput::new("admin.listen", "is off").remedy("the console needs an address, such as 127.0.0.1:9464");
     let address = settings.admin.listen.ok_or_else(|| invalid(off))?;
     let server = Server::bind(address, " with --set admin.listen=127.0.0.1:9465").await?;
     let (router, _observer) = match &settings.outboxes {
         Some(many) => {
             let observer = outboxes::builder(settings, many).build_observer();
-            let observer = observer.map_err(|error| invalid(Problem::new(error.field.into_owned(), error.problem)))?;
+            let observer =
+                observer.map_err(|error| invalid(InvalidInput::new(error.field.into_owned(), error.problem)))?;
             let router = outboxes::router(&observer, server.auth(settings), settings);
             (router, Some(AbortOnDropHandle::new(tokio::spawn(observer.run(std::future::pending::<()>())))))
         }
         None => {
             let database =
-                settings.admin.pg.clone().ok_or_else(|| invalid(Problem::new("database.url", "is missing")))?;
+                settings.admin.pg.clone().ok_or_else(|| invalid(InvalidInput::new("database.url", "is missing")))?;
             let router = AdminRouter::without_relay(database, server.auth(settings));
-            (router.map_err(|error| invalid(Problem::new(format!("database.{}", error.field), error.problem)))?, None)
+            (
+                router
+                    .map_err(|error| invalid(InvalidInput::new(format!("database.{}", error.field), error.problem)))?,
+                None,
+            )
         }
     };
     let (admin, console) = (server.address.to_string(), server.console_url());
@@ -35,7 +41,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), Failure> {
         tracing::warn!("admin.listen is not a loopback address, so every request is refused until admin.token is set");
     }
     match shutdown.run_until_cancelled(server.serve(router, settings)).await {
-        Some(Err(error)) => Err(Failure::Failed(format!("admin server failed: {}", with_causes(&error)))),
+        Some(Err(error)) => Err(CommandError::Failed(format!("admin server failed: {}", with_causes(&error)))),
         _ => Ok(()),
     }
 }

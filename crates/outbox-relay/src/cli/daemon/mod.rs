@@ -15,15 +15,15 @@ use tokio_util::sync::CancellationToken;
 
 use self::server::Server;
 use self::traces::Tracer;
-use crate::admin::failure::{Failure, with_causes};
+use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::brokers::{self, Transforms};
-use crate::cli::settings::{Problem, Settings, Wakeup};
+use crate::cli::settings::{InvalidInput, Settings, Wakeup};
 use crate::http::AdminRouter;
 use crate::outboxes::PgOutboxes;
 use crate::{ConfigError, Errors, PgRelay, RunError};
 
 /// Runs until a signal. The database and brokers may be unavailable at startup.
-pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<(), Failure> {
+pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<(), CommandError> {
     let shutdown = signals::shutdown_token()?;
     let server = match settings.admin.listen {
         Some(address) => Some(Server::bind(address, ", or \"off\" for no probes").await?),
@@ -67,7 +67,7 @@ pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<()
             if let Ok(Err(error)) = running.await {
                 tracing::error!(error = %error, "route failed during shutdown");
             }
-            return Err(Failure::Failed(format!("admin server failed: {why}")));
+            return Err(CommandError::Failed(format!("admin server failed: {why}")));
         }
     };
     traces.finish().await;
@@ -76,8 +76,8 @@ pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<()
             tracing::info!("the relay has stopped");
             Ok(())
         }
-        Ok(Err(error)) => Err(Failure::failed(&error)),
-        Err(panicked) => Err(Failure::Failed(format!("the relay panicked: {panicked}"))),
+        Ok(Err(error)) => Err(CommandError::failed(&error)),
+        Err(panicked) => Err(CommandError::Failed(format!("the relay panicked: {panicked}"))),
     }
 }
 
@@ -87,7 +87,7 @@ enum AnyRelay {
 }
 
 impl AnyRelay {
-    fn build(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<Self, Failure> {
+    fn build(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<Self, CommandError> {
         let Some(many) = &settings.outboxes else { return Ok(Self::One(Box::new(build_relay(settings, publishers)?))) };
         let mut relay = outboxes::builder(settings, many);
         for (route, publisher) in settings.routes.iter().zip(publishers) {
@@ -111,7 +111,7 @@ fn publishers(
     settings: &Settings,
     traces: &Tracer,
     mut transforms: Transforms,
-) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
+) -> Result<Vec<Arc<dyn Publisher>>, CommandError> {
     let publishers = brokers::connect_routes(settings, |publisher, destination| traces.wrap(publisher, destination))?;
     Ok(settings
         .routes
@@ -121,13 +121,15 @@ fn publishers(
         .collect())
 }
 
-fn invalid(errors: Errors<ConfigError>) -> Failure {
-    Failure::Config(errors.into_iter().map(|error| Problem::new(error.field.into_owned(), error.problem)).collect())
+fn invalid(errors: Errors<ConfigError>) -> CommandError {
+    CommandError::Config(
+        errors.into_iter().map(|error| InvalidInput::new(error.field.into_owned(), error.problem)).collect(),
+    )
 }
 
 /// Maps the settings onto the library's builder.
-fn build_relay(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<PgRelay, Failure> {
-    let missing = || Failure::Config(vec![Problem::new("database.url", "is missing")]);
+fn build_relay(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<PgRelay, CommandError> {
+    let missing = || CommandError::Config(vec![InvalidInput::new("database.url", "is missing")]);
     let mut relay = PgRelay::builder(settings.database.pg.clone().ok_or_else(missing)?)
         .with_name(&settings.name)
         .with_crash_detection(settings.crash_detection)

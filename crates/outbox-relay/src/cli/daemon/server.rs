@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tokio::net::TcpListener;
 
 use super::listener::BoundedListener;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::settings::{Settings, for_admin};
 use crate::http::{AdminRouter, Auth, Deadline};
 
@@ -16,13 +16,13 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) async fn bind(address: SocketAddr, alternative: &str) -> Result<Self, Failure> {
+    pub(super) async fn bind(address: SocketAddr, alternative: &str) -> Result<Self, CommandError> {
         let bound = async {
             let listener = TcpListener::bind(address).await?;
             Ok(Self { address: listener.local_addr()?, listener })
         };
         bound.await.map_err(|error: std::io::Error| {
-            Failure::Failed(format!(
+            CommandError::Failed(format!(
                 "admin.listen: cannot listen on {address}: {error}; choose another port{alternative}"
             ))
         })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::failure::{EXIT_FAILED, Failure, with_causes};
+use crate::admin::failure::{CommandError, EXIT_FAILED, with_causes};
 
 /// Further signals within this time of the first are ignored, because the `timeout` command signals both the process
 /// and its process group.
@@ -95,10 +95,10 @@ impl Signals {
 
 #[cfg(unix)]
 /// Returns a token that the first signal cancels.
-pub(super) fn shutdown_token() -> Result<CancellationToken, Failure> {
+pub(super) fn shutdown_token() -> Result<CancellationToken, CommandError> {
     let shutdown = CancellationToken::new();
     watch(shutdown.clone())
-        .map_err(|error| Failure::Failed(format!("cannot install signal handlers: {}", with_causes(&error))))?;
+        .map_err(|error| CommandError::Failed(format!("cannot install signal handlers: {}", with_causes(&error))))?;
     Ok(shutdown)
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use outbox_core::Publisher;
 
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::settings::{DestinationSettings, traces};
 
 pub(super) struct Tracer {
@@ -15,12 +15,12 @@ pub(super) struct Tracer {
 }
 
 impl Tracer {
-    pub(super) fn start(config: Option<&traces::Config>) -> Result<Self, Failure> {
+    pub(super) fn start(config: Option<&traces::Config>) -> Result<Self, CommandError> {
         #[cfg(feature = "traces")]
         let started = config.map(crate::traces::Traces::start).transpose().map_err(traces::problems);
         Ok(Self {
             #[cfg(feature = "traces")]
-            traces: started.map_err(Failure::Config)?,
+            traces: started.map_err(CommandError::Config)?,
         })
     }
 

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::traces::Tracer;
 use super::{build_relay, publishers, signals};
 use crate::admin::escape::one_line;
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::admin::response::Status;
 use crate::admin::routes::RouteList;
 use crate::admin::{AdminService, Limits};
@@ -34,9 +34,9 @@ struct Interruption {
 }
 
 /// Runs the relay without the admin server, whose port another run or a permanent relay may hold.
-pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout: Duration) -> Result<(), Failure> {
+pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout: Duration) -> Result<(), CommandError> {
     if settings.outboxes.is_some() {
-        return Err(Failure::Usage(
+        return Err(CommandError::Usage(
             "--until-idle: serves one outbox, so it cannot be used with `[outboxes]`".to_owned(),
         ));
     }
@@ -64,11 +64,11 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
     let captured = async { capture = catch_up(&settings).await };
     let rest = Box::pin(relay.run_until_idle(captured, shutdown)).await;
     traces.finish().await;
-    let rest = rest.map_err(|error| Failure::failed(&error))?;
+    let rest = rest.map_err(|error| CommandError::failed(&error))?;
     let interruption = interruption.filter(|_| rest == Rest::Stopped);
     let not_idle = |reason: &str| match &interruption {
-        Some(Interruption { cause, .. }) => Failure::NotIdle(one_line(&format!("{cause}: {reason}"))),
-        None => Failure::NotIdle(one_line(reason)),
+        Some(Interruption { cause, .. }) => CommandError::NotIdle(one_line(&format!("{cause}: {reason}"))),
+        None => CommandError::NotIdle(one_line(reason)),
     };
     if let Some(Interruption { obstacles, .. }) = &interruption
         && !obstacles.is_empty()

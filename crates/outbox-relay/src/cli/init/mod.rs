@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use super::output::{Output, print};
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::brokers::custom;
 use crate::cli::settings::compiled_in;
 use crate::cli::settings::table::{Broker, State};
@@ -16,12 +16,12 @@ pub(super) fn init(
     route: Option<&str>,
     path: Option<&Path>,
     output: Output,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let path = path.unwrap_or(Path::new("outbox.toml"));
     let name = format!("name = {:?}", route.unwrap_or("events"));
     let text = render(brokers, broker, &compiled_in(brokers))?.replacen(r#"name = "events""#, &name, 1);
     create(path, &text).map_err(|error| {
-        Failure::Failed(match error.kind() {
+        CommandError::Failed(match error.kind() {
             io::ErrorKind::AlreadyExists => format!("{path:?} already exists; choose another file with --config"),
             _ => format!("cannot create {path:?}: {error}"),
         })
@@ -30,12 +30,14 @@ pub(super) fn init(
     print(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": broker }))
 }
 
-fn render(brokers: &[Broker], broker: &str, available: &[&str]) -> Result<String, Failure> {
+fn render(brokers: &[Broker], broker: &str, available: &[&str]) -> Result<String, CommandError> {
     let Some(entry) = brokers.iter().find(|entry| entry.name == broker) else {
-        return Err(Failure::Usage(format!("unknown broker {broker:?}; available: {}", available.join(", "))));
+        return Err(CommandError::Usage(format!("unknown broker {broker:?}; available: {}", available.join(", "))));
     };
     if !available.contains(&broker) {
-        return Err(Failure::Usage(format!("this binary lacks {broker}; reinstall it with --features cli,{broker}")));
+        return Err(CommandError::Usage(format!(
+            "this binary lacks {broker}; reinstall it with --features cli,{broker}"
+        )));
     }
     let table = if let State::Custom(_) = entry.state { custom::template(entry) } else { (entry.init_template)() };
     Ok(format!("{}{table}", include_str!("header.toml")))
@@ -61,7 +63,7 @@ mod tests {
         for name in ALL.iter().map(|broker| broker.name) {
             assert!(render(ALL, name, &[name]).unwrap().contains(&format!("[route.{name}]")));
             assert!(
-                matches!(render(ALL, name, &[]), Err(Failure::Usage(text)) if text.ends_with(&format!("cli,{name}")))
+                matches!(render(ALL, name, &[]), Err(CommandError::Usage(text)) if text.ends_with(&format!("cli,{name}")))
             );
         }
     }

@@ -11,8 +11,8 @@ use super::path::{Path, Scope};
 use super::resolve::Values;
 use super::table::{State, Table};
 use super::{DestinationSettings, RouteSettings};
-use crate::admin::failure::Failure;
-use crate::admin::failure::problem::{Origin, Problem, joined, list};
+use crate::admin::failure::CommandError;
+use crate::admin::failure::problem::{InvalidInput, Origin, joined, list};
 use crate::publishers::fan_out::check_name;
 use crate::{FanOut, RouteConfig};
 
@@ -36,7 +36,7 @@ pub(super) fn read(
     lookup: &Lookup<'_>,
     index: usize,
     route: &RouteConfig,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<InvalidInput>,
 ) -> Option<Vec<DestinationSettings>> {
     let own = Scope::of_route(index);
     let mut scopes: Vec<Scope> = lookup.layers.destinations_of(index).collect();
@@ -65,36 +65,36 @@ pub(super) fn read(
 }
 
 /// Reports destinations that share a stream of lines with an earlier one.
-pub(super) fn check_line_streams(routes: &[RouteSettings], problems: &mut Vec<Problem>) {
+pub(super) fn check_line_streams(routes: &[RouteSettings], problems: &mut Vec<InvalidInput>) {
     let tables = routes.iter().flat_map(|route| &route.destinations).map(|destination| &destination.broker);
     let streams: Vec<&Table> = tables.filter(|table| table.entry().is_line_stream).collect();
     for (index, table) in streams.iter().enumerate() {
         if let Some(first) = streams[..index].iter().find(|other| other.name() == table.name()) {
             let problem =
                 format!("{} also writes to {}, and their lines would interleave", first.owner(), table.name());
-            problems.push(Problem::new(table.path(), problem).remedy("keep one of them"));
+            problems.push(InvalidInput::new(table.path(), problem).remedy("keep one of them"));
         }
     }
 }
 
 /// Validates a route's `[[route.destination]]` tables as a list.
-fn check_list(layers: &Layers, route: Scope, destinations: &[Scope]) -> Option<Problem> {
+fn check_list(layers: &Layers, route: Scope, destinations: &[Scope]) -> Option<InvalidInput> {
     if let Some((name, origin)) = layers.brokers_of(route).next() {
-        let problem = Problem::new(route.path(name).to_string(), "can't be combined with `[[route.destination]]`");
+        let problem = InvalidInput::new(route.path(name).to_string(), "can't be combined with `[[route.destination]]`");
         let remedy = format!("move it into a destination of its own, as `[route.destination.{name}]`");
         return Some(problem.at(origin).remedy(remedy));
     }
     if destinations.len() > FanOut::MAX_DESTINATIONS {
         let problem = format!("too many destinations: {}, at most {}", destinations.len(), FanOut::MAX_DESTINATIONS);
-        return Some(Problem::new(route.path("destination").to_string(), problem));
+        return Some(InvalidInput::new(route.path("destination").to_string(), problem));
     }
     let (missing, next) = destinations.iter().enumerate().find(|(index, scope)| scope.destination != Some(*index))?;
-    let problem = Problem::new(next.to_string(), format!("is set, but there is no destination[{missing}]"));
+    let problem = InvalidInput::new(next.to_string(), format!("is set, but there is no destination[{missing}]"));
     let remedy = "destinations are numbered from 0, without gaps, starting with those in the file";
     Some(problem.at(layers.destinations.get(next)?).remedy(remedy))
 }
 
-fn name(lookup: &Lookup<'_>, scope: Scope, earlier: &[String], problems: &mut Vec<Problem>) -> String {
+fn name(lookup: &Lookup<'_>, scope: Scope, earlier: &[String], problems: &mut Vec<InvalidInput>) -> String {
     let path = scope.path("name");
     // The key's default applies only to routes.
     let Some((Value::Text(name), _)) = lookup.values.get(&path) else {
@@ -115,7 +115,7 @@ fn inherited(layers: &Layers, scope: Scope, name: &str) -> Path {
     if layers.values.contains_key(&own) { own } else { Path::of_route(scope.route, name) }
 }
 
-fn format(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<Problem>) -> Format {
+fn format(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<InvalidInput>) -> Format {
     let path = |name: &str| inherited(lookup.layers, scope, name);
     // An unknown format has already been reported.
     let format: Format = lookup.text(&path("format")).and_then(|text| text.parse().ok()).unwrap_or_default();
@@ -134,27 +134,27 @@ fn format(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<Problem>) -> For
 }
 
 /// The problem to report if `cloudevents_source` is set where no CloudEvents format uses it.
-fn unused_source(lookup: &Lookup<'_>, scope: Scope) -> Option<Problem> {
+fn unused_source(lookup: &Lookup<'_>, scope: Scope) -> Option<InvalidInput> {
     let path = scope.path("cloudevents_source");
     let problem = lookup.is_set(&path).then(|| lookup.problem(&path, "requires a CloudEvents format"))?;
     Some(problem.remedy("set `format = \"cloudevents\"`, or leave it out"))
 }
 
-fn broker(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<Problem>) -> Option<Table> {
+fn broker(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<InvalidInput>) -> Option<Table> {
     let registry = &lookup.layers.registry;
     let named: Vec<&str> = lookup.layers.brokers_of(scope).map(|(name, _)| name).collect();
     let name = match named.as_slice() {
         [] => {
             let tables: Vec<String> =
                 registry.compiled_in.iter().map(|name| format!("`[{}.{name}]`", scope.header())).collect();
-            let problem = Problem::new(scope.to_string(), "names no broker");
+            let problem = InvalidInput::new(scope.to_string(), "names no broker");
             problems.push(problem.remedy(format!("add one of the tables {}", joined(&tables))));
             return None;
         }
         [name] => *name,
         several => {
             let problem = format!("names several brokers: {}", list(several));
-            problems.push(Problem::new(scope.to_string(), problem).remedy("keep exactly one of these tables"));
+            problems.push(InvalidInput::new(scope.to_string(), problem).remedy("keep exactly one of these tables"));
             return None;
         }
     };
@@ -173,7 +173,7 @@ fn broker(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<Problem>) -> Opt
     complete.then(|| Table::new(broker, scope.path(name), values))
 }
 
-fn validate(lookup: &Lookup<'_>, scope: Scope, destination: &DestinationSettings, problems: &mut Vec<Problem>) {
+fn validate(lookup: &Lookup<'_>, scope: Scope, destination: &DestinationSettings, problems: &mut Vec<InvalidInput>) {
     let table = &destination.broker;
     let is_custom = matches!(table.state(), State::Custom(_));
     if (table.entry().is_line_stream || is_custom) && destination.format != Format::Plain {
@@ -192,7 +192,7 @@ fn validate(lookup: &Lookup<'_>, scope: Scope, destination: &DestinationSettings
         State::Disabled => Ok(()),
     };
     // Ignore failures other than configuration errors, because startup builds the publisher again and reports them.
-    if let Err(Failure::Config(own)) = validated {
+    if let Err(CommandError::Config(own)) = validated {
         problems.extend(own.into_iter().map(|problem| lookup.with_origin(problem)));
     }
 }

@@ -10,7 +10,7 @@ use super::keys::{Key, Kind, Place, reserved_key};
 use super::path::{DESTINATION_KEYS, Path, Scope, parse_index};
 use super::registry::Registry;
 use super::secret_file;
-use crate::admin::failure::problem::{MAX_PROBLEMS, Origin, Problem};
+use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin};
 
 /// The prefix of the relay's environment variables.
 pub(crate) const ENV_PREFIX: &str = "OUTBOX__";
@@ -57,7 +57,7 @@ pub(crate) struct Layers {
     pub(crate) routes: BTreeSet<usize>,
     /// The file could not be parsed, so missing keys are not reported.
     pub(crate) is_unreadable: bool,
-    pub(crate) problems: Vec<Problem>,
+    pub(crate) problems: Vec<InvalidInput>,
 }
 
 impl Layers {
@@ -81,7 +81,8 @@ impl Layers {
             let origin = Origin::File(path.to_owned(), error.span().map_or(1, |span| line(span.start)));
             let key = error.span().and_then(|span| text.get(span)).filter(|_| error.message() == "duplicate key");
             let key = key.map(|key| format!(" `{}`", key.escape_debug())).unwrap_or_default();
-            self.problems.push(Problem::new("syntax", format!("invalid TOML: {}{key}", error.message())).at(&origin));
+            self.problems
+                .push(InvalidInput::new("syntax", format!("invalid TOML: {}{key}", error.message())).at(&origin));
         }
         if !errors.is_empty() {
             self.is_unreadable = true;
@@ -98,7 +99,7 @@ impl Layers {
                     self.unknown_table(name, content.get_ref(), &at)
                 }
                 DeValue::Table(_) if name == "route" => {
-                    self.problems.push(Problem::new("route", "is a list").at(&at).remedy("write `[[route]]`"));
+                    self.problems.push(InvalidInput::new("route", "is a list").at(&at).remedy("write `[[route]]`"));
                 }
                 DeValue::Table(entries) => self.add_table(&Path::new(None, name), entries, &origin),
                 DeValue::Array(routes) if name == "route" => {
@@ -109,11 +110,11 @@ impl Layers {
                                 self.routes.insert(index);
                                 self.add_table(&path, entries, &origin);
                             }
-                            _ => self.problems.push(Problem::new(path.to_string(), "is not a table").at(&at)),
+                            _ => self.problems.push(InvalidInput::new(path.to_string(), "is not a table").at(&at)),
                         }
                     }
                 }
-                _ => self.problems.push(Problem::new(name, "is a table, not a value").at(&at)),
+                _ => self.problems.push(InvalidInput::new(name, "is a table, not a value").at(&at)),
             }
         }
     }
@@ -136,11 +137,11 @@ impl Layers {
             };
             match value.into_string().map(|text| secret_file::trim(&text).to_owned()) {
                 Ok(text) if text.trim().is_empty() => {
-                    let problem = Problem::new(name, "is set but empty");
+                    let problem = InvalidInput::new(name, "is set but empty");
                     self.problems.push(problem.remedy("give it a value or unset it"));
                 }
                 Ok(text) => layer.push((path, Found { raw: bare(text), origin })),
-                Err(_) => self.problems.push(Problem::new(name, "is not valid UTF-8")),
+                Err(_) => self.problems.push(InvalidInput::new(name, "is not valid UTF-8")),
             }
         }
         self.add_layer(layer);
@@ -151,14 +152,15 @@ impl Layers {
         let mut layer = Vec::new();
         for flag in flags {
             let Some((path, value)) = flag.split_once('=') else {
-                self.problems.push(Problem::new("--set", "needs KEY=VALUE").remedy("for example relay.window=500"));
+                self.problems
+                    .push(InvalidInput::new("--set", "needs KEY=VALUE").remedy("for example relay.window=500"));
                 continue;
             };
             let mut path = Path::parse(path);
             if path.route.is_none() && path.key.starts_with("route.") {
                 // `route.KEY` without an index is accepted only if there is at most one route.
                 if self.routes.len() > 1 {
-                    let problem = Problem::new(path.to_string(), "needs a route index").at(&Origin::Flag);
+                    let problem = InvalidInput::new(path.to_string(), "needs a route index").at(&Origin::Flag);
                     let below = path.key.trim_start_matches("route");
                     self.problems.push(problem.remedy(format!("write `route[0]{below}`, counted from 0")));
                     continue;
@@ -167,7 +169,7 @@ impl Layers {
             }
             if matches!(self.registry.find(&path.key), Some((key, false)) if key.is_secret()) {
                 let problem =
-                    Problem::new(path.to_string(), "may contain a secret, and other users can see command lines");
+                    InvalidInput::new(path.to_string(), "may contain a secret, and other users can see command lines");
                 self.problems.push(problem.at(&Origin::Flag).remedy(format!("set `{path}_file` or a variable")));
                 continue;
             }
@@ -184,7 +186,8 @@ impl Layers {
             let origin = self.values.iter().find(|(path, _)| set(path)).map(|(_, found)| &found.origin);
             let origin =
                 origin.or_else(|| self.brokers.iter().find(|((scope, _), _)| scope.route == next).map(|(_, at)| at));
-            let problem = Problem::new(format!("route[{next}]"), format!("is set, but there is no route[{missing}]"));
+            let problem =
+                InvalidInput::new(format!("route[{next}]"), format!("is set, but there is no route[{missing}]"));
             let problem = origin.map_or(problem.clone(), |origin| problem.at(origin));
             self.problems
                 .push(problem.remedy("routes are numbered from 0, without gaps, starting with those in the file"));
@@ -222,7 +225,7 @@ impl Layers {
                     self.values.remove(&counterpart);
                 } else if is_file {
                     let problem = format!("contradicts `{counterpart}`, which is set in the same place");
-                    let problem = Problem::new(path.to_string(), problem).at(&found.origin);
+                    let problem = InvalidInput::new(path.to_string(), problem).at(&found.origin);
                     self.problems.push(problem.remedy("keep one of them"));
                 }
             }
@@ -281,17 +284,17 @@ impl Layers {
                     self.destinations.insert(scope, at);
                     self.add_table(&table, entries, origin);
                 }
-                _ => self.problems.push(Problem::new(table.to_string(), "is not a table").at(&at)),
+                _ => self.problems.push(InvalidInput::new(table.to_string(), "is not a table").at(&at)),
             }
         }
     }
 
     fn unknown_table(&mut self, name: &str, content: &DeValue<'_>, at: &Origin) {
         if matches!(content, DeValue::Table(_) | DeValue::Array(_)) {
-            self.problems.push(Problem::new(name, "unknown table").at(at).nearest(name, tables(&self.registry)));
+            self.problems.push(InvalidInput::new(name, "unknown table").at(at).nearest(name, tables(&self.registry)));
             return;
         }
-        let problem = Problem::new(name, "is outside any table").at(at);
+        let problem = InvalidInput::new(name, "is outside any table").at(at);
         self.problems.push(match self.registry.keys().find(|key| key.name == name) {
             Some(key) => problem.remedy(format!("did you mean `{}`?", key.paths().swap_remove(0))),
             None => problem.nearest(name, self.registry.keys().map(|key| key.name)),
@@ -333,9 +336,9 @@ fn string_array(values: &DeArray<'_>) -> Raw {
 }
 
 /// Reports a destination without an index, or a key of the route that is set in a destination.
-fn misplaced(registry: &Registry, path: &Path, origin: &Origin) -> Option<Problem> {
+fn misplaced(registry: &Registry, path: &Path, origin: &Origin) -> Option<InvalidInput> {
     let name = path.key.strip_prefix("route.")?.split(['.', '[']).next()?;
-    let problem = |text: &str| Problem::new(path.to_string(), text).at(origin);
+    let problem = |text: &str| InvalidInput::new(path.to_string(), text).at(origin);
     if path.destination.is_some() {
         let is_refused = is_route_key(registry, name) && !DESTINATION_KEYS.contains(&name);
         let remedy = "set it in `[[route]]`, above the first `[[route.destination]]`";
@@ -369,7 +372,7 @@ fn broker_of<'a>(registry: &Registry, key: &'a str, raw: &Raw) -> Option<&'a str
 }
 
 /// The path of a variable without its prefix: `RELAY__WINDOW` is `relay.window`, `ROUTE__0__NAME` is `route[0].name`.
-fn env_path(registry: &Registry, rest: &str) -> Result<Path, Problem> {
+fn env_path(registry: &Registry, rest: &str) -> Result<Path, InvalidInput> {
     let parts: Vec<&str> = rest.split("__").collect();
     let plain = !rest.contains(|c: char| c.is_lowercase()) && parts.iter().all(|part| !part.is_empty());
     let number = |text: &str| parse_index(text).filter(|number| *number < MAX_PARSED_ROUTES);
@@ -383,13 +386,13 @@ fn env_path(registry: &Registry, rest: &str) -> Result<Path, Problem> {
 }
 
 /// Reports a variable that has the relay's prefix but matches no key.
-pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> Problem {
+pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> InvalidInput {
     // Suggest a variable with the same indexes.
     let route = name.strip_prefix(ENV_PREFIX).and_then(|rest| rest.strip_prefix("ROUTE__"));
     let number = |part: usize| route?.split("__").nth(part)?.parse::<usize>().ok();
     let variable = |key: &String| Path { route: number(0), destination: number(2), key: key.clone() }.variable();
     let known: Vec<String> = known_keys(registry).iter().map(variable).collect();
-    Problem::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
+    InvalidInput::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
 }
 
 /// The valid top-level table names, with duplicates.

@@ -7,7 +7,7 @@ use super::keys::Value;
 use super::layers::Layers;
 use super::path::Path;
 use super::resolve::Values;
-use crate::admin::failure::problem::{Origin, Problem};
+use crate::admin::failure::problem::{InvalidInput, Origin};
 
 pub(super) struct Lookup<'a> {
     pub(super) values: &'a Values,
@@ -16,8 +16,8 @@ pub(super) struct Lookup<'a> {
 }
 
 impl Lookup<'_> {
-    pub(super) fn missing(&self, path: &Path, example: &str) -> Problem {
-        let problem = Problem::new(path.to_string(), "is missing");
+    pub(super) fn missing(&self, path: &Path, example: &str) -> InvalidInput {
+        let problem = InvalidInput::new(path.to_string(), "is missing");
         let variable = if path.key == "route" { "OUTBOX__ROUTE__0__STDOUT={}".to_owned() } else { path.variable() };
         match self.has_file {
             true => problem.remedy(format!("for example {example}")),
@@ -34,7 +34,7 @@ impl Lookup<'_> {
     }
 
     /// Adds the origin of the problem's key: a file line, a variable or `--set`.
-    pub(super) fn with_origin(&self, problem: Problem) -> Problem {
+    pub(super) fn with_origin(&self, problem: InvalidInput) -> InvalidInput {
         let path = Path::parse(&problem.key);
         let table = path.key.rsplit_once('.').map(|(table, _)| path.sibling(table));
         let file = path.sibling(format!("{}_file", path.key));
@@ -45,9 +45,9 @@ impl Lookup<'_> {
         set.map_or(problem.clone(), |origin| problem.at(origin))
     }
 
-    pub(super) fn problem(&self, path: &Path, problem: impl Into<String>) -> Problem {
+    pub(super) fn problem(&self, path: &Path, problem: impl Into<String>) -> InvalidInput {
         let origin = self.values.get(path).map_or(&Origin::Default, |(_, origin)| origin);
-        Problem::new(path.to_string(), problem).at(origin)
+        InvalidInput::new(path.to_string(), problem).at(origin)
     }
 
     pub(super) fn value(&self, path: &Path) -> Option<Value> {

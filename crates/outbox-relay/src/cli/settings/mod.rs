@@ -39,7 +39,7 @@ pub(crate) use self::outboxes::Outboxes;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;
-pub(crate) use crate::admin::failure::problem::{Problem, joined};
+pub(crate) use crate::admin::failure::problem::{InvalidInput, joined};
 use crate::admin::token::Token;
 
 use self::layers::Layers;
@@ -210,11 +210,11 @@ pub(crate) fn is_route_key(name: &str) -> bool {
 ///
 /// # Errors
 /// Every problem found.
-pub(crate) fn load(inputs: &Inputs, needs: Needs, brokers: &'static [Broker]) -> Result<Settings, Vec<Problem>> {
+pub(crate) fn load(inputs: &Inputs, needs: Needs, brokers: &'static [Broker]) -> Result<Settings, Vec<InvalidInput>> {
     load_with(inputs, needs, Registry::new(brokers, &compiled_in(brokers)))
 }
 
-fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settings, Vec<Problem>> {
+fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settings, Vec<InvalidInput>> {
     let mut layers = Layers { registry, ..Layers::default() };
     let has_file = match read_file(inputs.file.as_deref()) {
         Ok(Some((path, text))) => {
@@ -237,10 +237,10 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     let mut otel = traces::otel::OtelVariables::new(&inputs.env);
     #[cfg(feature = "traces")]
     otel.add_endpoint(&mut values);
-    let mut problems: Vec<Problem> = layers.problems.iter().cloned().chain(problems).collect();
+    let mut problems: Vec<InvalidInput> = layers.problems.iter().cloned().chain(problems).collect();
     if problems.len() > problem::MAX_PROBLEMS {
         problems.truncate(problem::MAX_PROBLEMS);
-        problems.push(Problem::new("config", "has more problems").remedy("fix these first"));
+        problems.push(InvalidInput::new("config", "has more problems").remedy("fix these first"));
         return Err(problems);
     }
     if layers.is_unreadable {
@@ -259,11 +259,11 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     }
 }
 
-fn read_file(explicit: Option<&std::path::Path>) -> Result<Option<(String, String)>, Problem> {
+fn read_file(explicit: Option<&std::path::Path>) -> Result<Option<(String, String)>, InvalidInput> {
     let path = explicit.unwrap_or(std::path::Path::new(DEFAULT_FILE));
     let name = path.display().to_string();
     let unreadable =
-        |error: &dyn std::fmt::Display| Problem::new("--config", format!("`{name}` can't be read: {error}"));
+        |error: &dyn std::fmt::Display| InvalidInput::new("--config", format!("`{name}` can't be read: {error}"));
     let file = match std::fs::File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && explicit.is_none() => return Ok(None),

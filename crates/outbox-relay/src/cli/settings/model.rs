@@ -14,7 +14,7 @@ use super::lookup::Lookup;
 use super::path::Path;
 use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
 use super::{destinations, outboxes, traces};
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 use crate::admin::token::Token;
 use crate::cli::credentials;
 use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
@@ -34,7 +34,7 @@ impl<'a> std::ops::Deref for Reader<'a> {
 impl Reader<'_> {
     /// Builds the settings and adds every error to `problems`. Invalid values fall back to their defaults, so that
     /// validation can continue.
-    pub(super) fn build(&self, needs: Needs, problems: &mut Vec<Problem>) -> Option<Settings> {
+    pub(super) fn build(&self, needs: Needs, problems: &mut Vec<InvalidInput>) -> Option<Settings> {
         let routes = self.routes(needs.route, problems);
         let all = self.all_routes(&routes, problems);
         let pg = self.database(needs.database && !outboxes::has_own_urls(self), all.as_ref(), problems);
@@ -78,7 +78,7 @@ impl Reader<'_> {
         })
     }
 
-    fn admin(&self, database: Option<&Database>, problems: &mut Vec<Problem>) -> Option<Admin> {
+    fn admin(&self, database: Option<&Database>, problems: &mut Vec<InvalidInput>) -> Option<Admin> {
         let path = |name: &str| Path::new(None, format!("admin.{name}"));
         let [token, read_token] = ["token", "read_token"].map(path).map(|path| match Token::new(self.text(&path)?) {
             Ok(token) => Some(token.with_source(self.source(&path))),
@@ -103,7 +103,7 @@ impl Reader<'_> {
         Some(Admin { listen, token, read_token, pg })
     }
 
-    fn history(&self, problems: &mut Vec<Problem>) -> Option<History> {
+    fn history(&self, problems: &mut Vec<InvalidInput>) -> Option<History> {
         let path = |name: &str| Path::new(None, format!("history.{name}"));
         let partition = match self.text(&path("partition"))?.as_str() {
             "month" => Partition::Month,
@@ -112,7 +112,7 @@ impl Reader<'_> {
         Some(History { keep: self.retention("history.keep", problems)?, partition })
     }
 
-    fn retention(&self, key: &str, problems: &mut Vec<Problem>) -> Option<Duration> {
+    fn retention(&self, key: &str, problems: &mut Vec<InvalidInput>) -> Option<Duration> {
         let path = Path::new(None, key.to_owned());
         let Value::OptionalDuration(Some(keep)) = self.value(&path)? else { return None };
         if !RETENTION_PERIODS.contains(&keep) {
@@ -122,14 +122,14 @@ impl Reader<'_> {
         Some(keep)
     }
 
-    fn wal_url(&self, problems: &mut Vec<Problem>) -> Option<SecretSource> {
+    fn wal_url(&self, problems: &mut Vec<InvalidInput>) -> Option<SecretSource> {
         let path = Path::new(None, "wal.url");
         let url = self.text(&path)?;
         problems.extend(PgConfig::new(&url).connect_options().err().map(|error| self.problem(&path, error.problem)));
         Some(self.source(&path).unwrap_or_else(|| SecretSource::new(move || url.clone())))
     }
 
-    fn capture(&self, url: Option<SecretSource>, problems: &mut Vec<Problem>) -> Option<CaptureConfig> {
+    fn capture(&self, url: Option<SecretSource>, problems: &mut Vec<InvalidInput>) -> Option<CaptureConfig> {
         let path = |name: &str| Path::new(None, format!("capture.{name}"));
         if !self.is_set(&path("slot")) && self.values.keys().any(|path| path.key.starts_with("capture.")) {
             problems.push(self.missing(&path("slot"), "app_outbox"));
@@ -159,7 +159,7 @@ impl Reader<'_> {
         Some(config)
     }
 
-    fn traces(&self, problems: &mut Vec<Problem>) -> Option<traces::Config> {
+    fn traces(&self, problems: &mut Vec<InvalidInput>) -> Option<traces::Config> {
         let path = |name: &str| Path::new(None, format!("traces.{name}"));
         let (endpoint, login) = (self.text(&path("endpoint")), self.text(&path("authorization")));
         let Some(endpoint) = endpoint else {
@@ -174,7 +174,7 @@ impl Reader<'_> {
     }
 
     /// Reads `[database]`. Without a URL, the result has a placeholder.
-    fn database(&self, needed: bool, routes: Option<&Routes>, problems: &mut Vec<Problem>) -> Option<PgConfig> {
+    fn database(&self, needed: bool, routes: Option<&Routes>, problems: &mut Vec<InvalidInput>) -> Option<PgConfig> {
         let path = |name: &str| Path::new(None, format!("database.{name}"));
         let url = self.text(&path("url"));
         if needed && url.is_none() && !self.is_set(&path("url")) {
@@ -211,7 +211,7 @@ impl Reader<'_> {
         Some(pg)
     }
 
-    fn password_source(&self, problems: &mut Vec<Problem>) -> Option<PasswordSource> {
+    fn password_source(&self, problems: &mut Vec<InvalidInput>) -> Option<PasswordSource> {
         let (command, iam) = (Path::new(None, "database.password_command"), Path::new(None, "database.rds_iam_region"));
         match (self.value(&command), self.text(&iam)) {
             (Some(Value::List(words)), None) => Some(credentials::password_command(words)),
@@ -226,7 +226,7 @@ impl Reader<'_> {
         }
     }
 
-    fn routes(&self, needed: bool, problems: &mut Vec<Problem>) -> Vec<RouteSettings> {
+    fn routes(&self, needed: bool, problems: &mut Vec<InvalidInput>) -> Vec<RouteSettings> {
         if self.layers.routes.is_empty() {
             // Validate `[relay]` even without routes.
             self.config(None, problems);
@@ -260,7 +260,7 @@ impl Reader<'_> {
     }
 
     /// Validates the route filters as a set. Returns `None` if any route is invalid.
-    fn all_routes(&self, routes: &[RouteSettings], problems: &mut Vec<Problem>) -> Option<Routes> {
+    fn all_routes(&self, routes: &[RouteSettings], problems: &mut Vec<InvalidInput>) -> Option<Routes> {
         // Skip the check if a filter or route is invalid, because it would report misleading follow-up errors.
         let unread = |path: &Path| path.key.starts_with("route.match.") && !self.values.contains_key(path);
         if self.layers.routes.is_empty()
@@ -300,7 +300,7 @@ impl Reader<'_> {
     }
 
     /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
-    fn config(&self, index: Option<usize>, problems: &mut Vec<Problem>) -> RouteConfig {
+    fn config(&self, index: Option<usize>, problems: &mut Vec<InvalidInput>) -> RouteConfig {
         let name = self.text(&Path::new(index, "route.name")).unwrap_or_default();
         let mut config = RouteConfig::new(name);
         config.filter = self.filter(index);

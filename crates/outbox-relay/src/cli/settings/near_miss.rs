@@ -8,18 +8,21 @@ use super::layers::{ENV_PREFIX, known_keys};
 use super::path::Path;
 use super::registry::{Registry, compiled_in};
 use super::table::Broker;
-use crate::admin::failure::problem::{MAX_PROBLEMS, Problem};
+use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS};
 
 /// Returns a hint for each variable that resembles a setting, unless the correct variable is set too. Values are never
 /// read.
-pub(crate) fn variables(env: &[(OsString, OsString)], brokers: &'static [Broker]) -> Vec<Problem> {
+pub(crate) fn variables(env: &[(OsString, OsString)], brokers: &'static [Broker]) -> Vec<InvalidInput> {
     let registry = Registry::new(brokers, &compiled_in(brokers));
     let mut keys = known_keys(&registry);
     keys.extend(registry.compiled_in.iter().map(|broker| format!("route.{broker}")));
     let names: Vec<&str> = env.iter().filter_map(|(name, _)| name.to_str()).collect();
     let hint = |name: &str| {
         let intended = intended(name, &keys).filter(|intended| !names.contains(&intended.as_str()))?;
-        Some(Problem::new(name.escape_debug().to_string(), "is ignored").remedy(format!("did you mean `{intended}`?")))
+        Some(
+            InvalidInput::new(name.escape_debug().to_string(), "is ignored")
+                .remedy(format!("did you mean `{intended}`?")),
+        )
     };
     names.iter().copied().filter_map(hint).take(MAX_PROBLEMS).collect()
 }

@@ -9,7 +9,7 @@ use outbox_pg::{PgConfig, SchemaName};
 use super::keys::{Value, parse_table};
 use super::lookup::Lookup;
 use super::path::Path;
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 use crate::outboxes::{DISCOVERY_INTERVAL, Discovery, MAX_CONNECTIONS, POLL_INTERVAL, SLEEP_AFTER};
 
 #[derive(Debug)]
@@ -33,10 +33,11 @@ pub(super) fn has_own_urls(reader: &Lookup<'_>) -> bool {
 }
 
 /// Reads the section, if it is present. `database` holds the settings of `[database]`.
-pub(super) fn read(reader: &Lookup<'_>, database: &PgConfig, problems: &mut Vec<Problem>) -> Option<Outboxes> {
+pub(super) fn read(reader: &Lookup<'_>, database: &PgConfig, problems: &mut Vec<InvalidInput>) -> Option<Outboxes> {
     reader.layers.values.keys().find(|path| path.key.starts_with("outboxes."))?;
     if ["schemas", "databases", "query"].iter().all(|source| !reader.is_set(&path(source))) {
-        problems.push(Problem::new("outboxes", "names no outboxes").remedy("set `schemas`, `databases` or `query`"));
+        problems
+            .push(InvalidInput::new("outboxes", "names no outboxes").remedy("set `schemas`, `databases` or `query`"));
     }
     for (key, problem) in [
         (

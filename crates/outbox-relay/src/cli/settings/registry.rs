@@ -6,7 +6,7 @@ use super::key_table::KEYS;
 use super::keys::Key;
 use super::path::Path;
 use super::table::{Broker, State};
-use crate::admin::failure::problem::{Problem, list, nearest};
+use crate::admin::failure::problem::{InvalidInput, list, nearest};
 
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
@@ -46,19 +46,19 @@ impl Registry {
     }
 
     /// Reports a `[route.<name>]` table whose broker is unknown or not compiled in.
-    pub(super) fn check_broker(&self, path: &Path, name: &str) -> Option<Problem> {
+    pub(super) fn check_broker(&self, path: &Path, name: &str) -> Option<InvalidInput> {
         let key = path.to_string();
         let have = list(&self.compiled_in);
         match self.broker(name) {
             Some(_) => {
-                let absent = Problem::new(key, format!("broker `{name}` is not compiled in"));
+                let absent = InvalidInput::new(key, format!("broker `{name}` is not compiled in"));
                 (!self.compiled_in.contains(&name)).then(|| absent.remedy(format!("enable feature `{name}`")))
             }
             None => {
                 let near = nearest(name, self.brokers.iter().map(|broker| broker.name).chain(["destination"]));
                 let remedy =
                     near.map_or_else(|| format!("this binary has {have}"), |near| format!("did you mean `{near}`?"));
-                Some(Problem::new(key, format!("unknown broker `{name}`")).remedy(remedy))
+                Some(InvalidInput::new(key, format!("unknown broker `{name}`")).remedy(remedy))
             }
         }
     }

@@ -7,13 +7,13 @@ use super::layers::{Layers, Raw, known_keys, unknown_variable};
 use super::path::{DESTINATION_KEYS, Path, Scope};
 use super::registry::Registry;
 use super::secret_file;
-use crate::admin::failure::problem::{MAX_PROBLEMS, Origin, Problem, list, nearest};
+use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin, list, nearest};
 
 /// The values of all keys that were set, by path.
 pub(crate) type Values = BTreeMap<Path, (Value, Origin)>;
 
 /// Parses every value and collects all problems.
-pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
+pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<InvalidInput>) {
     let registry = &layers.registry;
     let mut problems = Vec::new();
     let mut refused = Vec::new();
@@ -36,7 +36,7 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
             continue; // already reported for the whole table
         }
         if let Some(why) = reserved_key(&path.key) {
-            problems.push(Problem::new(path.to_string(), why).at(&found.origin));
+            problems.push(InvalidInput::new(path.to_string(), why).at(&found.origin));
             continue;
         }
         let Some((key, is_file)) = registry.find(&path.key) else {
@@ -70,7 +70,7 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
                 values.insert(path.sibling(own), (value, found.origin.clone()));
             }
             Err((problem, remedy)) => {
-                let problem = Problem::new(path.to_string(), problem).at(&found.origin);
+                let problem = InvalidInput::new(path.to_string(), problem).at(&found.origin);
                 problems.push(match remedy {
                     Some(remedy) => problem.remedy(remedy),
                     None => problem,
@@ -137,9 +137,9 @@ fn check_readable(path: &str) -> Result<(), ValueError> {
     }
 }
 
-fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
+fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> InvalidInput {
     let (table, name) = path.key.rsplit_once('.').unwrap_or(("", &path.key));
-    let problem = |text: &str| Problem::new(path.to_string(), text).at(origin);
+    let problem = |text: &str| InvalidInput::new(path.to_string(), text).at(origin);
     let header = path.scope().map_or("route", Scope::header);
     if table == "route" && (name == "match" || registry.broker(name).is_some()) {
         return problem("is a table, not a value").remedy(match origin {

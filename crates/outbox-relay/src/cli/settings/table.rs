@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 
 use super::keys::{Key, Kind, parse_table};
 use super::path::Path;
-use super::{DestinationSettings, Problem, Value, secret_file};
-use crate::admin::failure::{Failure, with_causes};
+use super::{DestinationSettings, InvalidInput, Value, secret_file};
+use crate::admin::failure::{CommandError, with_causes};
 
 /// An entry of the publisher registry: everything that the binary needs to know about one broker.
 #[derive(Debug, Clone)]
@@ -46,7 +46,7 @@ pub(crate) struct Broker {
     pub(crate) state: State,
 }
 
-pub(crate) type BuildResult = Result<Arc<dyn Publisher>, Failure>;
+pub(crate) type BuildResult = Result<Arc<dyn Publisher>, CommandError>;
 
 /// Warnings about a destination, or the reason why it is unusable.
 pub(crate) type Diagnostics = Pin<Box<dyn Future<Output = Result<Vec<String>, PublishError>> + Send>>;
@@ -54,7 +54,7 @@ pub(crate) type Diagnostics = Pin<Box<dyn Future<Output = Result<Vec<String>, Pu
 /// Builds a publisher that a custom binary has registered.
 pub(crate) trait Factory: fmt::Debug + Sync {
     /// Validates the table without building the publisher, which only `run` and `check` do.
-    fn validate(&self, table: &Table) -> Result<(), Failure>;
+    fn validate(&self, table: &Table) -> Result<(), CommandError>;
 
     fn build(&self, table: &Table) -> BuildResult;
 }
@@ -166,7 +166,7 @@ impl Table {
     /// # Errors
     /// Fails only if the broker's key list does not match its config type.
     #[allow(dead_code, reason = "unused if only stdout is compiled in")]
-    pub(crate) fn config<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+    pub(crate) fn config<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
         let present = self.broker.keys.iter().filter_map(|key| Some((key, self.values.get(key.name)?)));
         let written = present.map(|(key, value)| match (key.kind, written(value)?) {
             (Kind::SecretTable, serde_json::Value::String(json)) => {
@@ -178,7 +178,7 @@ impl Table {
         let config = map.map_err(str::to_owned).and_then(|map| {
             serde_json::from_value(serde_json::Value::Object(map)).map_err(|error| with_causes(&error))
         });
-        config.map_err(|problem| Failure::Config(vec![Problem::new(self.path(), problem)]))
+        config.map_err(|problem| CommandError::Config(vec![InvalidInput::new(self.path(), problem)]))
     }
 
     /// The value of a duration key, or zero if it is unset.

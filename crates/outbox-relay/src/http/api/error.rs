@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 use crate::admin::{AdminError, ErrorCode};
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -35,8 +35,8 @@ impl ApiError {
     }
 }
 
-impl From<Problem> for ApiError {
-    fn from(problem: Problem) -> Self {
+impl From<InvalidInput> for ApiError {
+    fn from(problem: InvalidInput) -> Self {
         Self::new(StatusCode::BAD_REQUEST, problem.to_string())
     }
 }

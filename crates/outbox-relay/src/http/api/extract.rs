@@ -12,7 +12,7 @@ use utoipa::PartialSchema;
 use super::body;
 use super::error::ApiError;
 use crate::admin::escape::excerpt;
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 
 pub(super) struct Query<T>(pub(super) T);
 pub(super) struct Body<T>(pub(super) T);
@@ -31,18 +31,18 @@ impl<S: Sync, T: DeserializeOwned + PartialSchema> FromRequest<S> for Body<T> {
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         body::require_json(request.headers())?;
         if request.uri().query().is_some() {
-            return Err(Problem::new("query", "not allowed on POST requests; send the fields in the body").into());
+            return Err(InvalidInput::new("query", "not allowed on POST requests; send the fields in the body").into());
         }
         Ok(Self(from_json(&body::read(request.into_body()).await?)?))
     }
 }
 
 /// Parses a query string into `T`. Only array parameters may be repeated.
-pub(super) fn from_query<T: DeserializeOwned + PartialSchema>(query: &str) -> Result<T, Problem> {
+pub(super) fn from_query<T: DeserializeOwned + PartialSchema>(query: &str) -> Result<T, InvalidInput> {
     let pairs = form_urlencoded::parse(query.as_bytes());
     // The parser substitutes U+FFFD for invalid UTF-8.
     if !is_percent_encoded(query) || { pairs }.any(|(name, text)| (name + text).contains('\u{fffd}')) {
-        return Err(Problem::new("query", "invalid percent-encoded UTF-8; write `%` as `%25`"));
+        return Err(InvalidInput::new("query", "invalid percent-encoded UTF-8; write `%` as `%25`"));
     }
     let (schema, mut fields) = (json!(T::schema()), Map::new());
     for (name, text) in pairs {
@@ -51,7 +51,7 @@ pub(super) fn from_query<T: DeserializeOwned + PartialSchema>(query: &str) -> Re
                 values.push(text.into());
                 continue;
             }
-            (Some(_), _) => return Err(Problem::new(excerpt(&name), "duplicate parameter; specify it once")),
+            (Some(_), _) => return Err(InvalidInput::new(excerpt(&name), "duplicate parameter; specify it once")),
             (None, "array") => Some(json!([text])),
             (None, "integer") => text.parse::<i64>().ok().map(Value::from),
             (None, "boolean") => text.parse::<bool>().ok().map(Value::from),
@@ -62,28 +62,31 @@ pub(super) fn from_query<T: DeserializeOwned + PartialSchema>(query: &str) -> Re
     decode(&schema, fields)
 }
 
-pub(super) fn from_json<T: DeserializeOwned + PartialSchema>(body: &[u8]) -> Result<T, Problem> {
+pub(super) fn from_json<T: DeserializeOwned + PartialSchema>(body: &[u8]) -> Result<T, InvalidInput> {
     let mut json = serde_json::Deserializer::from_slice(body);
     let fields =
         json.deserialize_map(UniqueFields).and_then(|fields| json.end().map(|()| fields)).map_err(|error| {
             let problem = if error.is_data() { "must be a JSON object with unique fields" } else { "invalid JSON" };
-            Problem::new("body", format!("{problem}: {}", excerpt(&error.to_string())))
+            InvalidInput::new("body", format!("{problem}: {}", excerpt(&error.to_string())))
         })?;
     decode(&json!(T::schema()), fields)
 }
 
 /// Rejects unknown fields, nulls and empty lists: ignoring them would select more events than intended.
-fn decode<T: DeserializeOwned>(schema: &Value, fields: Map<String, Value>) -> Result<T, Problem> {
+fn decode<T: DeserializeOwned>(schema: &Value, fields: Map<String, Value>) -> Result<T, InvalidInput> {
     let properties = &schema["properties"];
     let mismatch = |name: &str| {
         let value = excerpt(&fields.get(name).map_or_else(|| "nothing".to_owned(), Value::to_string));
-        Problem::new(name, format!("must be {}, got {value}; see /api/v1/openapi.json", expected(&properties[name])))
+        InvalidInput::new(
+            name,
+            format!("must be {}, got {value}; see /api/v1/openapi.json", expected(&properties[name])),
+        )
     };
     for (name, value) in &fields {
         let Some(property) = properties.get(name) else {
             let known: Vec<&str> = properties.as_object().into_iter().flatten().map(|(name, _)| &**name).collect();
             let valid = format!("valid fields: {}", if known.is_empty() { "none".into() } else { known.join(", ") });
-            return Err(Problem::new(excerpt(name), "unknown field").remedy(valid).nearest(name, known));
+            return Err(InvalidInput::new(excerpt(name), "unknown field").remedy(valid).nearest(name, known));
         };
         let size = value.as_i64().or_else(|| value.as_array()?.len().try_into().ok());
         let (min, max) = bounds(property);
@@ -92,12 +95,12 @@ fn decode<T: DeserializeOwned>(schema: &Value, fields: Map<String, Value>) -> Re
         }
         // PostgreSQL text cannot contain NUL.
         if value.as_str().is_some_and(|text| text.contains('\0')) {
-            return Err(Problem::new(name, "contains a NUL character; remove the character"));
+            return Err(InvalidInput::new(name, "contains a NUL character; remove the character"));
         }
     }
     serde_path_to_error::deserialize(&fields).map_err(|error| match error.path().iter().next() {
         Some(field) => mismatch(&field.to_string()),
-        None => Problem::new("request", excerpt(&error.inner().to_string())),
+        None => InvalidInput::new("request", excerpt(&error.inner().to_string())),
     })
 }
 

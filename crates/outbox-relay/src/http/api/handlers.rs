@@ -20,7 +20,7 @@ use super::request::{
 use crate::admin::Action;
 use crate::admin::escape::excerpt;
 use crate::admin::events::{EventDetail, EventList};
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 use crate::admin::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Reasons, ScheduledEvent, Status, WaitingEvent, WholeDeadLetter,
 };
@@ -251,7 +251,8 @@ async fn purge_history(call: Call, Body(body): Body<Purge>) -> Reply<Changed> {
 }
 
 /// Parses the last path segment as an event ID.
-fn event_id(uri: &Uri) -> Result<EventId, Problem> {
+fn event_id(uri: &Uri) -> Result<EventId, InvalidInput> {
     let id = uri.path().rsplit('/').next().unwrap_or_default();
-    id.parse().map_err(|_| Problem::new("event_id", format!("`{}` is not a valid event id; send a UUID", excerpt(id))))
+    id.parse()
+        .map_err(|_| InvalidInput::new("event_id", format!("`{}` is not a valid event id; send a UUID", excerpt(id))))
 }

@@ -11,7 +11,7 @@ use super::layout::{Page, Reply};
 use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
 use super::widgets::{Icon, Tone, notice, outcome, reason_field, text};
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 use crate::admin::response::Count;
 use crate::admin::{Action, Change};
 use crate::http::api::Call;
@@ -98,7 +98,7 @@ impl Operation {
         let found = OPERATIONS
             .iter()
             .find(|operation| params.get("action") == Some(operation.name) && operation.accepts(params));
-        found.ok_or_else(|| Problem::new("action", "is missing or unknown").into())
+        found.ok_or_else(|| InvalidInput::new("action", "is missing or unknown").into())
     }
 
     /// Whether the operation may be applied to the selection. Pending events can be discarded only if they are

@@ -10,7 +10,7 @@ use maud::{DOCTYPE, Markup, html};
 use super::session::User;
 use super::widgets::{Icon, Tone, badge, outcome, text};
 use crate::admin::ErrorCode;
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 use crate::http::api::ApiError;
 
 /// A page refreshes after this multiple of its own response time, so that it keeps the database busy for about 1% of the time.
@@ -172,8 +172,8 @@ impl From<ApiError> for Page {
     }
 }
 
-impl From<Problem> for Page {
-    fn from(problem: Problem) -> Self {
+impl From<InvalidInput> for Page {
+    fn from(problem: InvalidInput) -> Self {
         ApiError::from(problem).into()
     }
 }

@@ -8,7 +8,7 @@ use axum::extract::{FromRequest, Request};
 
 use super::layout::Page;
 use crate::admin::escape::excerpt;
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 use crate::admin::{EventQuery, Filter};
 use crate::http::api::read_body;
 
@@ -67,10 +67,10 @@ impl<S: Sync> FromRequest<S> for Params {
             [head.uri.query().unwrap_or_default().as_bytes(), &body].into_iter().flat_map(form_urlencoded::parse)
         {
             // Ignoring a misspelled filter would select more events than intended.
-            let unknown = || Problem::new(excerpt(&name), "unknown parameter");
+            let unknown = || InvalidInput::new(excerpt(&name), "unknown parameter");
             let key = known.clone().find(|key| *key == name).ok_or_else(unknown)?;
             if value.contains('\0') {
-                return Err(Problem::new(key, "contains a NUL character").into());
+                return Err(InvalidInput::new(key, "contains a NUL character").into());
             }
             if key == SELECTED {
                 let list = params.0.entry(key).or_default();
@@ -80,7 +80,7 @@ impl<S: Sync> FromRequest<S> for Params {
             // Ignore empty values, because forms submit their blank fields. The `error` filters are the exception: they
             // come only from links, and can select events whose error text is empty.
             if (!value.is_empty() || key.starts_with("error")) && params.0.insert(key, value.into_owned()).is_some() {
-                return Err(Problem::new(key, "duplicate parameter").into());
+                return Err(InvalidInput::new(key, "duplicate parameter").into());
             }
         }
         Ok(params)
@@ -122,11 +122,14 @@ impl Params {
     }
 
     pub(super) fn parse<T: FromStr<Err: Display>>(&self, key: &str) -> Result<Option<T>, Page> {
-        self.get(key).map(str::parse).transpose().map_err(|error: T::Err| Problem::new(key, error.to_string()).into())
+        self.get(key)
+            .map(str::parse)
+            .transpose()
+            .map_err(|error: T::Err| InvalidInput::new(key, error.to_string()).into())
     }
 
     pub(super) fn require<T: FromStr<Err: Display>>(&self, key: &str) -> Result<T, Page> {
-        self.parse(key)?.ok_or_else(|| Problem::new(key, "is missing").into())
+        self.parse(key)?.ok_or_else(|| InvalidInput::new(key, "is missing").into())
     }
 
     pub(super) fn url(&self, page: &str) -> String {
@@ -137,7 +140,7 @@ impl Params {
     pub(super) fn filter(&self) -> Result<Filter, Page> {
         let event_ids = match self.get(SELECTED) {
             // An empty selection must not fall back to the other filters, which may match everything.
-            Some("") => return Err(Problem::new(SELECTED, "no event is selected; check at least one row").into()),
+            Some("") => return Err(InvalidInput::new(SELECTED, "no event is selected; check at least one row").into()),
             Some(list) => {
                 list.split(',').map(|id| Self::of(SELECTED, id).require(SELECTED)).collect::<Result<_, _>>()?
             }

@@ -10,7 +10,7 @@ use super::params::Params;
 use super::session::User;
 use super::widgets::{Icon, Tone, badge, card, empty, heading, notice, reason_field, table, text, time};
 use super::{change, format};
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 use crate::admin::response::Count;
 use crate::admin::routes::{Route, RouteList};
 use crate::admin::{Cause, RouteChange};
@@ -126,7 +126,7 @@ fn change(params: &Params, user: &User) -> Result<RouteChange, Page> {
     let paused = match params.get("action") {
         Some("pause") => true,
         Some("resume") => false,
-        _ => return Err(Problem::new("action", "must be pause or resume").into()),
+        _ => return Err(InvalidInput::new("action", "must be pause or resume").into()),
     };
     Ok(RouteChange {
         route: params.require("route")?,

@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 
 pub use self::secret::Secret;
 use crate::HandlerError;
-use crate::admin::failure::{Failure, with_causes};
+use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::keys::{Default, Kind, Place, key};
 use crate::cli::settings::table::{Broker, BuildResult, Factory, State};
-use crate::cli::settings::{self, Problem, Table};
+use crate::cli::settings::{self, InvalidInput, Table};
 use crate::url::options;
 
 type Constructor<C> = Box<dyn Fn(C) -> Result<Arc<dyn Publisher>, HandlerError> + Sync>;
@@ -65,14 +65,14 @@ pub(crate) fn template(broker: &Broker) -> String {
 struct Custom<C>(Constructor<C>);
 
 impl<C: DeserializeOwned> Factory for Custom<C> {
-    fn validate(&self, table: &Table) -> Result<(), Failure> {
+    fn validate(&self, table: &Table) -> Result<(), CommandError> {
         config::<C>(table).map(drop)
     }
 
     fn build(&self, table: &Table) -> BuildResult {
         let failed =
             |error: HandlerError| format!("{}: {}", table.path(), table.redactor().redact(&with_causes(&*error)));
-        (self.0)(config(table)?).map_err(|error| Failure::Failed(failed(error)))
+        (self.0)(config(table)?).map_err(|error| CommandError::Failed(failed(error)))
     }
 }
 
@@ -82,10 +82,10 @@ impl<C> fmt::Debug for Custom<C> {
     }
 }
 
-fn config<C: DeserializeOwned>(table: &Table) -> Result<C, Failure> {
+fn config<C: DeserializeOwned>(table: &Table) -> Result<C, CommandError> {
     let values: Vec<_> = table.entry().keys.iter().filter_map(|key| Some((key.name, table.text(key.name)?))).collect();
     options::parse(values.iter().map(|(name, text)| (*name, text.as_str())), &[]).map_err(|error| {
-        Failure::Config(vec![Problem::new(
+        CommandError::Config(vec![InvalidInput::new(
             format!("{}.{}", table.path(), error.field),
             table.redactor().redact(&error.problem),
         )])

@@ -14,7 +14,7 @@ use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, Publ
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::admin::failure::Failure;
+use crate::admin::failure::CommandError;
 use crate::cli::settings::{DestinationSettings, Table};
 
 /// How often the credential files are read, and new credentials that the broker refused are checked again. Equal to the
@@ -24,8 +24,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Builds a publisher that is rebuilt when its credential files change. Must be called within a Tokio runtime.
 pub(super) fn connect(
     settings: &DestinationSettings,
-    connect: impl Fn(&Table, &DestinationSettings) -> Result<Arc<dyn Publisher>, Failure> + Send + 'static,
-) -> Result<Arc<dyn Publisher>, Failure> {
+    connect: impl Fn(&Table, &DestinationSettings) -> Result<Arc<dyn Publisher>, CommandError> + Send + 'static,
+) -> Result<Arc<dyn Publisher>, CommandError> {
     let build = move |settings: &DestinationSettings| {
         connect(&settings.broker, settings).map(|publisher| Client { publisher, redactor: settings.broker.redactor() })
     };

@@ -6,7 +6,7 @@ const ALL: &[&str] = &["stdout", "rabbitmq"];
 const RUN: Needs = Needs { database: true, route: true };
 const VALID: &str = "[database]\nurl = 'postgres://relay:geheim@localhost/app'\n[[route]]\n[route.stdout]\n";
 
-fn load_with(inputs: &Inputs, needs: Needs, compiled_in: &[&'static str]) -> Result<Settings, Vec<Problem>> {
+fn load_with(inputs: &Inputs, needs: Needs, compiled_in: &[&'static str]) -> Result<Settings, Vec<InvalidInput>> {
     super::load_with(inputs, needs, Registry::new(crate::cli::brokers::ALL, compiled_in))
 }
 
@@ -29,7 +29,7 @@ fn load_text_for(
         flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
     };
     let name = file.display().to_string();
-    let text = |problem: &Problem| problem.to_string().replace(&name, "outbox.toml");
+    let text = |problem: &InvalidInput| problem.to_string().replace(&name, "outbox.toml");
     load_with(&inputs, RUN, compiled_in).map_err(|problems| problems.iter().map(text).collect())
 }
 

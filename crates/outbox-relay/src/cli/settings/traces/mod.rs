@@ -5,14 +5,14 @@ pub(super) mod otel;
 
 use outbox_core::SecretSource;
 
-use crate::admin::failure::problem::Problem;
+use crate::admin::failure::problem::InvalidInput;
 
 #[cfg(feature = "traces")]
 pub(crate) type Config = crate::traces::TracesConfig;
 #[cfg(not(feature = "traces"))]
 pub(crate) type Config = std::convert::Infallible;
 
-type Checked = Result<Config, Vec<Problem>>;
+type Checked = Result<Config, Vec<InvalidInput>>;
 
 #[cfg(feature = "traces")]
 pub(super) fn config(endpoint: String, login: Option<String>, source: Option<SecretSource>, name: String) -> Checked {
@@ -28,13 +28,13 @@ pub(super) fn config(_: String, _: Option<String>, _: Option<SecretSource>, _: S
 }
 
 #[cfg(feature = "traces")]
-pub(crate) fn problems(errors: outbox_core::Errors<outbox_core::ConfigError>) -> Vec<Problem> {
-    errors.into_iter().map(|error| Problem::new(format!("traces.{}", error.field), error.problem)).collect()
+pub(crate) fn problems(errors: outbox_core::Errors<outbox_core::ConfigError>) -> Vec<InvalidInput> {
+    errors.into_iter().map(|error| InvalidInput::new(format!("traces.{}", error.field), error.problem)).collect()
 }
 
 #[cfg(any(test, not(feature = "traces")))]
-fn absent() -> Problem {
-    let problem = Problem::new("traces.endpoint", "traces are not compiled in");
+fn absent() -> InvalidInput {
+    let problem = InvalidInput::new("traces.endpoint", "traces are not compiled in");
     problem.remedy("enable feature `traces`")
 }
 
