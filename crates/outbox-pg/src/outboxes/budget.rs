@@ -39,6 +39,7 @@ pub struct Budget {
 
 /// One of a limited number of relays, for a caller that rations them. [`Database::shared_store`](super::Database::shared_store)
 /// needs none.
+#[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
 #[derive(Debug)]
 pub struct Turn(pub(super) OwnedSemaphorePermit);
 
@@ -63,13 +64,22 @@ impl Budget {
             return Err(ConfigError::new("max_connections", problem));
         }
         let size = max_connections as usize;
-        let (short, spare) = ((size / 5).max(2), (size / 6).max(2));
-        let max_turns = size - short - spare;
-        let [short, failing, spare, work, extra, listeners, turns] =
-            [short, short / 2, spare, max_turns, max_turns - max_turns / 4, max_turns / 2, max_turns]
-                .map(|permits| Arc::new(Semaphore::new(permits)));
-        let (cache, lender) = (Cache::new(size), Arc::new(Lender { work, extra, spare }));
-        Ok(Self { size, max_turns, cache, short, failing, listeners, turns, lender, pollers: Arc::default() })
+        let short = (size / 5).max(2);
+        let spare = (size / 6).max(2);
+        let work = size - short - spare;
+        let semaphore = |permits| Arc::new(Semaphore::new(permits));
+        let lender = Lender { work: semaphore(work), extra: semaphore(work - work / 4), spare: semaphore(spare) };
+        Ok(Self {
+            size,
+            max_turns: work,
+            cache: Cache::new(size),
+            short: semaphore(short),
+            failing: semaphore(short / 2),
+            listeners: semaphore(work / 2),
+            turns: semaphore(work),
+            lender: Arc::new(lender),
+            pollers: Arc::default(),
+        })
     }
 
     /// Returns the limit.
@@ -85,12 +95,15 @@ impl Budget {
     }
 
     /// Returns how many [`Turn`]s can exist at once: one per work connection.
+    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
     #[must_use]
     pub const fn max_turns(&self) -> usize {
         self.max_turns
     }
 
     /// Takes a turn if one is free.
+    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
+    #[allow(deprecated, reason = "returns a turn")]
     #[must_use]
     pub fn try_turn(&self) -> Option<Turn> {
         Some(Turn(Arc::clone(&self.turns).try_acquire_owned().ok()?))
@@ -134,6 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[allow(deprecated, reason = "turns must keep working")]
     fn parts_add_up_to_the_limit_and_listeners_leave_half_of_the_work_connections() {
         for size in SIZES {
             let budget = Budget::new(size).unwrap();

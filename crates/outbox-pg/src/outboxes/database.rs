@@ -7,7 +7,7 @@ use outbox_core::{ConfigError, SecretSource, StoreError, StoreErrorKind};
 use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::time::timeout;
 
-use super::budget::{Budget, Turn};
+use super::budget::Budget;
 use crate::admin::operator;
 use crate::admin::routes::{self, Routing};
 use crate::db::allowance::{Allowance, DatabaseShare};
@@ -68,8 +68,10 @@ impl Database {
     }
 
     /// Like [`shared_store`](Self::shared_store), and holds a turn until the store and its lanes are dropped.
+    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
+    #[allow(deprecated, reason = "takes a turn")]
     #[must_use]
-    pub fn store(&self, schema: &SchemaName, turn: Turn, relay_name: &str) -> PgStore {
+    pub fn store(&self, schema: &SchemaName, turn: super::budget::Turn, relay_name: &str) -> PgStore {
         self.store_with(Allowance::new(Arc::clone(&self.share)).holding(turn.0), schema, relay_name)
     }
 

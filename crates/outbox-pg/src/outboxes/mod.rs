@@ -10,7 +10,9 @@ mod discovery;
 mod probe;
 mod watcher;
 
-pub use self::budget::{Budget, Reservation, Turn};
+#[allow(deprecated, reason = "released API")]
+pub use self::budget::Turn;
+pub use self::budget::{Budget, Reservation};
 pub use self::database::Database;
 pub use self::discovery::{MAX_OUTBOXES, Row};
 pub use self::probe::Backlog;
