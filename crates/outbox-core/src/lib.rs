@@ -37,16 +37,39 @@
 //! |---|---|---|
 //! | `derive` | off | Provides `#[derive(Event)]` |
 //!
-//! # Next steps
+//! # What you need
 //!
-//! | Task | Start with |
+//! Most of this crate is for authors of adapters. A service needs only the first table.
+//!
+//! ## In a service
+//!
+//! | Task | Items |
 //! |---|---|
-//! | Define events | [`Event`](trait@Event), [`NewEvent`] |
-//! | Write events to PostgreSQL | The `outbox-pg` crate for sqlx, or `outbox-producer` for other drivers |
-//! | Publish events to a broker | The `outbox-relay` crate |
-//! | Decode messages in a consumer | [`wire::Format::read`] |
-//! | Implement a broker adapter | [`Publisher`], [`PublishReport`], [`ErrorKind`] |
-//! | Implement a store for another database | [`Store`], [`Lane`] |
+//! | Define events | [`Event`](trait@Event), or [`NewEvent`] with [`Payload`] and [`Headers`]; [`AsEvent`] accepts both |
+//! | Handle an invalid event | [`InvalidEvent`], [`PayloadError`] |
+//! | Receive events | [`Envelope`], [`EventId`], [`Decode`], [`wire::Format::read`] |
+//! | Choose a route's events | [`Filter`] |
+//!
+//! Write events with the `outbox-pg` crate for sqlx, or `outbox-producer` for other drivers. Publish them with
+//! `outbox-relay`, and handle them with `outbox-consumer`.
+//!
+//! ## In a broker adapter
+//!
+//! | Task | Items |
+//! |---|---|
+//! | Publish | [`Publisher`], [`Capabilities`], [`PublishReport`], [`Receipt`] |
+//! | Classify errors | [`PublishError`], [`ErrorKind`] |
+//! | Render topics and messages | [`TopicTemplate`], [`wire`] |
+//! | Subscribe | [`Subscriber`], [`Delivery`], [`Decoding`], [`SubscribeError`] |
+//! | Validate settings and hide secrets | [`ConfigError`], [`units`], [`SecretSource`], [`Redactor`] |
+//!
+//! ## In a store for another database
+//!
+//! | Task | Items |
+//! |---|---|
+//! | Lease buckets | [`Store`], [`Buckets`], [`Ownership`], [`Routes`] |
+//! | Read events | [`Lane`], [`ReadRequest`], [`ReadBatch`], [`Wakeup`] |
+//! | Record outcomes | [`Confirmed`], [`WriteBack`], [`StoreError`] |
 
 mod backoff;
 mod beat;
