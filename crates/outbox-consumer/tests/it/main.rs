@@ -5,4 +5,5 @@ mod connections;
 mod deploys;
 mod fixture;
 mod messages;
+mod own_parts;
 mod released;

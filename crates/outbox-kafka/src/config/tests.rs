@@ -112,3 +112,8 @@ fn listener_scheme_must_agree_with_tls_and_sasl() {
     );
     assert_eq!(problems(secured("PLAINTEXT://a:1")).len(), 2);
 }
+
+#[test]
+fn client_id_can_be_set() {
+    assert_eq!(KafkaConfig::new("localhost:9092").with_client_id("billing").client_id, "billing");
+}

@@ -107,3 +107,14 @@ impl KafkaSubscriberConfig {
         require(self.format != Format::Debezium, "format", "`debezium` cannot be decoded")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn additional_topic_keeps_the_first() {
+        let config = KafkaSubscriberConfig::new("localhost:9092", "orders", "billing").with_additional_topic("refunds");
+        assert_eq!(config.topics, ["orders", "refunds"]);
+    }
+}

@@ -120,3 +120,14 @@ impl fmt::Debug for NatsSubscriberConfig {
             .finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_subject_can_be_set() {
+        let config = NatsSubscriberConfig::new("nats://localhost", "EVENTS", "billing").with_filter_subject("order.>");
+        assert_eq!(config.filter_subject.as_deref(), Some("order.>"));
+    }
+}

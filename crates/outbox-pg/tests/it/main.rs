@@ -37,6 +37,7 @@ mod safety_checks;
 mod scheduled;
 mod schema_names;
 mod search;
+mod setters;
 mod skipping;
 mod status;
 mod store_contract;

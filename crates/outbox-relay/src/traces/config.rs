@@ -253,4 +253,10 @@ mod tests {
         assert!(!format!("{:?}", two_lines.validate()).contains("geheim"));
         assert_eq!(invalid(&two_lines), ["authorization"]);
     }
+
+    #[test]
+    fn later_resource_attribute_replaces_an_earlier_one() {
+        let config = TracesConfig::new("http://localhost:4318").with_resource_attribute("team", "a");
+        assert_eq!(config.with_resource_attribute("team", "b").resource_attributes["team"], "b");
+    }
 }
