@@ -21,6 +21,8 @@ pub(super) fn check() -> Outcome {
     for feature in brokers::names().into_iter().chain(["traces"]) {
         clippy(&["-p", "outbox-relay", "--features", &format!("cli,{feature}")])?;
     }
+    // The engine's tests, as CONTRIBUTING.md runs them.
+    clippy(&["-p", "outbox-relay", "--no-default-features", "--tests"])?;
     // What plain `cargo test` builds.
     clippy(&["--all-targets"])?;
     clippy(&["-p", "outbox-examples"])
