@@ -1,8 +1,8 @@
 //! The delivery engine: one pipeline per route.
 //!
-//! Events flow [`fetch`] → [`queue`] → [`dispatch`] → [`completion`], for the buckets that [`lease`] holds. The stages do
-//! no I/O and never import each other. [`pipeline`] connects them and produces [`command`]s, which [`route`] runs on
-//! the [`executor`].
+//! Events flow [`fetch`] → [`queue`] → [`dispatch`] → [`completion`], for the buckets that [`lease`] holds. The stages share
+//! the queue. They do no I/O and never import each other. [`pipeline`] connects them and produces [`command`]s, which
+//! [`route`] runs on the [`executor`].
 
 mod background;
 mod backoff;
