@@ -24,12 +24,12 @@ impl Severity {
 }
 
 macro_rules! codes {
-    ($($variant:ident = $name:literal, $severity:ident, $summary:literal, $remedy:literal;)*) => {
+    ($($variant:ident $(($number:literal))? = $name:literal, $severity:ident, $summary:literal, $remedy:literal;)*) => {
         /// The kind of a problem.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum Code {
-            $(#[doc = $summary] $variant,)*
+            $(#[doc = $summary] $variant $(= $number)?,)*
         }
 
         impl Code {
@@ -61,13 +61,14 @@ macro_rules! codes {
             }
 
             /// Returns the position in [`ALL`](Self::ALL).
-            pub(crate) const fn rank(self) -> usize {
-                self as usize
+            pub(crate) fn rank(self) -> usize {
+                Self::ALL.iter().take_while(|code| **code != self).count()
             }
         }
     };
 }
 
+// A cast shows a variant's number, so released numbers never change. Give one to a code that is added in between.
 codes! {
     DiscoveryFailing = "discovery_failing", Error, "Discovery is failing",
         "Fix the source of outboxes. Those that it listed before are still served.";
@@ -111,8 +112,8 @@ codes! {
         "Fix the cause and redrive them, or discard them.";
     Lagging = "lagging", Warning, "Delivery is behind",
         "Events are being published. If the backlog does not shrink, look for a slow route.";
-    ReplicationAtRisk = "replication_at_risk", Warning, "Logical replication is at risk",
+    ReplicationAtRisk(22) = "replication_at_risk", Warning, "Logical replication is at risk",
         "Pause writes, set `publish_via_partition_root` on the publication, and refresh its subscriptions.";
-    Rebalancing = "rebalancing", Info, "Rebalancing",
+    Rebalancing(21) = "rebalancing", Info, "Rebalancing",
         "A relay has left or joined. The others take its share within seconds.";
 }
