@@ -79,13 +79,15 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
     // The database decides the result. A run that was cut short, or that waited for another relay, may have left nothing.
     let local = Arc::new(for_admin::local_config(&settings));
     let mut admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, local);
+    // Measure this before the query. Afterwards, an event from just before the run could seem younger than the run.
+    let elapsed = started.elapsed();
     let (status, routes) = match admin.overview().await {
         Ok(overview) => overview,
         Err(error) if interruption.is_some() => return Err(not_idle(&error.message)),
         Err(error) => return Err(error.into()),
     };
     let mut reasons = held_events(&status, &routes);
-    let has_earlier_events = status.oldest_pending_age_seconds.is_some_and(|age| age > started.elapsed().as_secs_f64());
+    let has_earlier_events = status.oldest_pending_age_seconds.is_some_and(|age| age > elapsed.as_secs_f64());
     if reasons.is_empty() && has_earlier_events {
         match &interruption {
             Some(Interruption { activity, .. }) => {
