@@ -9,7 +9,7 @@ use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until, within};
-use crate::fixtures::doorbell::wait_asleep;
+use crate::fixtures::doorbell::{DOORBELL_LOCKS, wait_asleep};
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::pages::{below, page, shell};
 use crate::fixtures::queue::{Queue, broker};
@@ -120,7 +120,8 @@ async fn upgrade_over_logical_replication_loses_and_reorders_nothing() {
         let written: Vec<_> = written.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
         assert_eq!(consumer.events()[before..], written);
 
-        wait_asleep(&db).await;
+        // The listener checks the address every 20 s, and then reconnects within 7.5 s.
+        until(seconds(60), "the doorbell follows the address", async || db.number(DOORBELL_LOCKS).await == 1).await;
         operate("routes pause default --reason backlog");
         load::fill(&db, 501, 10).await;
         let is_counted = async || relay.scrape().await.contains("outbox_events_pending{route=\"*\"} 501\n");
