@@ -5,6 +5,8 @@ use std::fmt::Display;
 
 use outbox_core::{ErrorKind, PublishError};
 use outbox_relay::HandlerError;
+use sqlx::error::DatabaseError;
+use sqlx::postgres::PgDatabaseError;
 
 /// SQLSTATE prefixes that mean an outage: a failed connection, a full disk, too many connections, a shutdown, and a
 /// read-only server after a failover. Other codes of these classes can be caused by one statement.
@@ -19,21 +21,37 @@ fn causes(error: &HandlerError) -> impl Iterator<Item = &(dyn Error + 'static)> 
     std::iter::successors(Some(&**error as &(dyn Error + 'static)), |&error| error.source())
 }
 
-fn has_state(error: &sqlx::Error, states: &[&str]) -> bool {
-    let code = error.as_database_error().and_then(|error| error.code());
+/// Whether `cause` is a server error with one of these states. Wrappers such as `anyhow` hide a `sqlx::Error`, but not
+/// its source.
+fn has_state(cause: &(dyn Error + 'static), states: &[&str]) -> bool {
+    let server_error = match cause.downcast_ref::<sqlx::Error>() {
+        Some(error) => error.as_database_error(),
+        None => match cause.downcast_ref::<Box<dyn DatabaseError>>() {
+            Some(boxed) => Some(&**boxed),
+            None => cause.downcast_ref::<PgDatabaseError>().map(|error| error as &dyn DatabaseError),
+        },
+    };
+    let code = server_error.and_then(DatabaseError::code);
     code.is_some_and(|code| states.iter().any(|state| code.starts_with(state)))
+}
+
+/// Whether `cause` is a `sqlx::Error` that means there is no connection. Behind a wrapper such as `anyhow`, only its
+/// message is left, so that is compared with the start of the driver's own messages.
+fn is_disconnected(cause: &(dyn Error + 'static)) -> bool {
+    use sqlx::Error::{Io, PoolClosed, PoolTimedOut, Tls};
+    let message = cause.to_string();
+    let samples = [Io(std::io::Error::other("")), Tls("".into()), PoolTimedOut, PoolClosed];
+    samples.iter().any(|sample| message.starts_with(&sample.to_string()))
 }
 
 /// Whether the transaction lost to a concurrent one, and is likely to succeed if repeated.
 pub(crate) fn is_conflict(error: &HandlerError) -> bool {
-    causes(error).filter_map(|cause| cause.downcast_ref()).any(|error| has_state(error, &CONFLICT_STATES))
+    causes(error).any(|cause| has_state(cause, &CONFLICT_STATES))
 }
 
 /// Returns the cause of an error if that is a database outage.
-pub(crate) fn outage(error: &HandlerError) -> Option<&sqlx::Error> {
-    use sqlx::Error::{Io, PoolClosed, PoolTimedOut, Tls};
-    let mut errors = causes(error).filter_map(|cause| cause.downcast_ref::<sqlx::Error>());
-    errors.find(|error| has_state(error, &OUTAGE_STATES) || matches!(error, Io(_) | Tls(_) | PoolTimedOut | PoolClosed))
+pub(crate) fn outage(error: &HandlerError) -> Option<&(dyn Error + 'static)> {
+    causes(error).find(|cause| has_state(*cause, &OUTAGE_STATES) || is_disconnected(*cause))
 }
 
 /// An outage of the database uses no attempt. Any other error uses one, unless the handler classified it.
@@ -42,13 +60,17 @@ pub(crate) fn classify(error: HandlerError) -> PublishError {
         Ok(classified) => return *classified,
         Err(error) => error,
     };
-    if let Some(outage) = outage(&error) {
-        return unavailable(outage);
+    let mut detail = "the handler failed".to_owned();
+    for cause in causes(&error).map(ToString::to_string) {
+        if !detail.contains(&cause) {
+            detail = format!("{detail}: {cause}");
+        }
     }
-    let detail = causes(&error).map(ToString::to_string).fold("the handler failed".to_owned(), |text, cause| {
-        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-    });
-    PublishError::new(ErrorKind::Failed, detail)
+    match (PublishError::find_in(&*error), outage(&error)) {
+        (Some(classified), _) => classified.with_detail(detail),
+        (None, Some(outage)) => unavailable(outage),
+        (None, None) => PublishError::new(ErrorKind::Failed, detail),
+    }
 }
 
 /// Converts a failure to remove a handled event from the local queue. A missing privilege is the event's fault only if
@@ -64,4 +86,30 @@ pub(crate) fn incomplete(error: sqlx::Error) -> HandlerError {
 
 pub(crate) fn unavailable(error: impl Display) -> PublishError {
     PublishError::new(ErrorKind::Unavailable, format!("the handlers' database is unavailable: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error(transparent)]
+    struct Transparent(#[from] sqlx::Error);
+
+    #[test]
+    fn lost_connection_is_an_outage_behind_any_wrapper() {
+        let wrappers: [fn(sqlx::Error) -> HandlerError; 4] = [
+            Into::into,
+            |error| anyhow::Error::new(error).into(),
+            |error| anyhow::Error::new(error).context("billing").into(),
+            |error| Transparent(error).into(),
+        ];
+        let reset = || std::io::Error::from(std::io::ErrorKind::ConnectionReset);
+        for wrap in wrappers {
+            assert_eq!(classify(wrap(sqlx::Error::Io(reset()))).kind(), ErrorKind::Unavailable);
+            assert_eq!(classify(wrap(sqlx::Error::PoolTimedOut)).kind(), ErrorKind::Unavailable);
+            assert_eq!(classify(wrap(sqlx::Error::RowNotFound)).kind(), ErrorKind::Failed);
+        }
+        assert_eq!(classify(reset().into()).kind(), ErrorKind::Failed, "only the driver's I/O errors count");
+    }
 }

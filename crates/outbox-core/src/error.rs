@@ -1,5 +1,6 @@
 //! Publish errors and their effect on retries.
 
+use std::cell::RefCell;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
@@ -52,6 +53,11 @@ impl fmt::Display for ErrorKind {
     }
 }
 
+thread_local! {
+    /// Set during [`PublishError::find_in`]. It collects the errors that are formatted meanwhile.
+    static FORMATTED: RefCell<Option<Vec<PublishError>>> = const { RefCell::new(None) };
+}
+
 /// The reason that an event was not acknowledged.
 #[derive(Debug, Clone)]
 pub struct PublishError {
@@ -89,6 +95,20 @@ impl PublishError {
     #[must_use]
     pub fn deferred() -> Self {
         Self { is_deferred: true, ..Self::new(ErrorKind::Unavailable, "not sent behind an earlier event") }
+    }
+
+    /// Returns the outermost `PublishError` that `error` is or wraps.
+    ///
+    /// `anyhow` and `#[error(transparent)]` hide the wrapped error from both `downcast_ref` and `source`, but every
+    /// wrapper forwards `Display`. This function therefore formats each cause, and notes which errors that reaches.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn find_in(error: &(dyn Error + 'static)) -> Option<Self> {
+        FORMATTED.set(Some(Vec::new()));
+        for cause in std::iter::successors(Some(error), |&error| error.source()) {
+            drop(cause.to_string());
+        }
+        FORMATTED.take()?.into_iter().next()
     }
 
     /// Whether the error is [deferred](Self::deferred).
@@ -182,6 +202,8 @@ impl PublishError {
 
 impl fmt::Display for PublishError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // This fails only while the thread exits, when `find_in` is not running.
+        let _ = FORMATTED.try_with(|found| found.borrow_mut().as_mut().map(|found| found.push(self.clone())));
         write!(f, "{}: {}", self.kind, self.detail)
     }
 }

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 
 use crate::engine::panic_text;
 
-/// A handler failure. A [`PublishError`] is treated according to its kind; any other error uses one attempt.
+/// A handler failure. A [`PublishError`], however it is wrapped, is treated according to its kind; any other error uses
+/// one attempt.
 pub type HandlerError = Box<dyn Error + Send + Sync>;
 
 type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), HandlerError>> + Send>>;
@@ -108,12 +109,14 @@ impl HandlerPublisher {
     }
 }
 
-/// Classifies the error of a handler or transform. Anything other than a [`PublishError`] counts as a failed attempt.
+/// Classifies the error of a handler or transform. Unless it is or wraps a [`PublishError`], it counts as a failed attempt.
 pub(crate) fn classify(source: &str, error: HandlerError) -> PublishError {
-    match error.downcast::<PublishError>() {
-        Ok(error) => *error,
-        Err(error) => PublishError::new(ErrorKind::Failed, format!("the {source} failed")).with_source(Cause(error)),
-    }
+    let error = match error.downcast::<PublishError>() {
+        Ok(classified) => return *classified,
+        Err(error) => error,
+    };
+    let classified = PublishError::find_in(&*error).unwrap_or_else(|| PublishError::new(ErrorKind::Failed, ""));
+    classified.with_detail(format!("the {source} failed")).with_source(Cause(error))
 }
 
 /// Wraps a boxed error, because `Box<dyn Error>` does not implement `Error`.

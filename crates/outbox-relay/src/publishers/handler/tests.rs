@@ -128,3 +128,34 @@ fn setup() -> std::future::Ready<Option<RecordingHarness>> {
 mod handler {
     outbox_testkit::publisher_suite!(super::setup);
 }
+
+#[test]
+fn wrapped_publish_error_keeps_its_kind_and_topic() {
+    #[derive(Debug, thiserror::Error)]
+    enum Wrapper {
+        #[error(transparent)]
+        Transparent(PublishError),
+        #[error("billing failed")]
+        Source(#[source] PublishError),
+        #[error("billing failed: {0}")]
+        Quoted(PublishError),
+        #[error(transparent)]
+        Other(anyhow::Error),
+    }
+    let down = || PublishError::new(ErrorKind::Throttled, "the tax service is busy").with_topic("tax");
+    let wrapped: [HandlerError; 6] = [
+        anyhow::Error::new(down()).into(),
+        anyhow::Error::new(down()).context("billing failed").into(),
+        Wrapper::Transparent(down()).into(),
+        Wrapper::Source(down()).into(),
+        Wrapper::Quoted(down()).into(),
+        anyhow::Error::new(Wrapper::Other(down().into())).into(),
+    ];
+    for error in wrapped {
+        let classified = super::classify("handler", error);
+        assert_eq!((classified.kind(), classified.topic()), (ErrorKind::Throttled, Some("tax")), "{classified:?}");
+        assert!(classified.report().contains("the tax service is busy"), "{classified:?}");
+    }
+    let lookalike = anyhow::anyhow!("{}", down());
+    assert_eq!(super::classify("handler", lookalike.into()).kind(), ErrorKind::Failed);
+}
