@@ -3,13 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use outbox_core::{Envelope, Event, EventId, NewEvent};
+use outbox_core::{Envelope, Event, EventId};
 use outbox_pg::Outbox;
 use outbox_relay::HandlerError;
 use sqlx::{PgConnection, PgTransaction};
 
-/// The W3C headers that tie events to one trace.
-const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
+use crate::outbox::HandlerOutbox;
 
 /// An event's metadata, the open transaction that handles it, and the application's state.
 ///
@@ -21,8 +20,10 @@ const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
 /// | returns the `sqlx` error of a database outage | rolled back; retried without using an attempt |
 /// | returns a [`PublishError`](outbox_core::PublishError) | rolled back; `Rejected` dead-letters at once, and `Unavailable` pauses all events without using an attempt |
 ///
+/// Errors count the same when they are wrapped, for example by `anyhow` or `thiserror`.
+///
 /// A handler can run more than once for an event; only its transaction is exactly once. For an external call, pass the
-/// event ID as an idempotency key, or [enqueue](Self::enqueue) an event. Never send `COMMIT` or `ROLLBACK`.
+/// event ID as an idempotency key, or [enqueue](Self::outbox) an event. Never send `COMMIT` or `ROLLBACK`.
 pub struct Context<S = ()> {
     pub(crate) tx: PgTransaction<'static>,
     pub(crate) event: Envelope,
@@ -53,20 +54,22 @@ impl<S> Context<S> {
         &self.state
     }
 
-    /// Writes an event to this service's outbox, in the same transaction. Unless it has its own `traceparent`, it
-    /// continues the trace of the event being handled.
+    /// Returns [`db`](Self::db) and [`state`](Self::state) together, for a query that borrows from the state.
+    pub fn db_and_state(&mut self) -> (&mut PgConnection, &Arc<S>) {
+        (&mut self.tx, &self.state)
+    }
+
+    /// Returns this service's outbox, to write, schedule or cancel events in the handler's transaction.
+    pub fn outbox(&mut self) -> HandlerOutbox<'_> {
+        HandlerOutbox { writer: self.outbox.in_transaction(&mut self.tx), cause: &self.event }
+    }
+
+    /// Like `self.outbox().enqueue(event)`, with the error type of a [`HandlerResult`](crate::HandlerResult).
     ///
     /// # Errors
     /// Fails if the event is invalid, the outbox is not migrated or the database fails.
     pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, HandlerError> {
-        let is_traced = event.headers().keys().any(|name| name.eq_ignore_ascii_case(TRACE_HEADERS[0]));
-        let mut copy = NewEvent::copy_of(event)?;
-        for name in TRACE_HEADERS.into_iter().filter(|_| !is_traced) {
-            if let Some(value) = self.event.header(name) {
-                copy = copy.with_header(name, value);
-            }
-        }
-        Ok(self.outbox.in_transaction(&mut self.tx).enqueue(&copy).await?)
+        Ok(self.outbox().enqueue(event).await?)
     }
 }
 

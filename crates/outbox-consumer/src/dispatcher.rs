@@ -21,7 +21,7 @@ use tracing::Instrument as _;
 use crate::admission::Admission;
 use crate::context::Context;
 use crate::failure::{classify, incomplete, is_conflict, outage, unavailable};
-use crate::handler::{Erased, Handlers};
+use crate::handler::{Erased, HandlerResult, Handlers};
 
 /// How often a transaction is repeated after a conflict before that uses an attempt.
 const CONFLICT_RETRIES: u32 = 5;
@@ -50,7 +50,7 @@ pub(crate) struct Dispatcher<S> {
 
 impl<S: Send + Sync + 'static> Dispatcher<S> {
     async fn handle(&self, event: &Envelope) -> Outcome {
-        let Some(handler) = self.handlers.get(&event.aggregate_type, &event.event_type) else {
+        let Some(handlers) = self.handlers.get(&event.aggregate_type, &event.event_type) else {
             return if LocalQueue::is_redriven_message(event) {
                 Box::pin(self.decode_again(event)).await
             } else {
@@ -61,7 +61,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         loop {
             let (tx, host) = self.pool.begin().await.map_err(unavailable)?;
             let statements = if host.is_pooled() { &self.unnamed } else { &self.named };
-            let error = match self.call(handler, event, tx, statements).await {
+            let error = match self.call(handlers, event, tx, statements).await {
                 Ok(receipt) => return Ok(receipt),
                 Err(error) => error,
             };
@@ -78,7 +78,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
 
     async fn call(
         &self,
-        handler: &Erased<S>,
+        handlers: &[Box<Erased<S>>],
         event: &Envelope,
         tx: PgTransaction<'static>,
         Statements { queue, outbox }: &Statements,
@@ -86,7 +86,10 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         let failed = |detail: String| Err(PublishError::new(ErrorKind::Failed, detail).into());
         let mut cx = Context { tx, event: event.clone(), outbox: Arc::clone(outbox), state: Arc::clone(&self.state) };
         let call = async {
-            handler(&mut cx).map_err(|error| PublishError::new(ErrorKind::Rejected, error.to_string()))?.await
+            for handler in handlers {
+                handler(&mut cx).map_err(|error| PublishError::new(ErrorKind::Rejected, error.to_string()))?.await?;
+            }
+            HandlerResult::Ok(())
         };
         match timeout(self.timeout, AssertUnwindSafe(call).catch_unwind()).await {
             Ok(Ok(handled)) => handled?,

@@ -52,6 +52,7 @@ mod failure;
 mod handler;
 mod health;
 mod intake;
+mod outbox;
 mod skipped;
 mod upkeep;
 
@@ -61,15 +62,16 @@ pub use consumer::builder::ConsumerBuilder;
 pub use context::Context;
 pub use decoder::MappingResult;
 pub use decoder::message::{Message, derived_id};
-pub use handler::{Handler, HandlerResult};
+pub use handler::{Handler, HandlerFn, HandlerResult};
 pub use health::{ConsumerCounters, ConsumerHealth};
+pub use outbox::HandlerOutbox;
 pub use outbox_core::wire::{Format, Unreadable};
 pub use outbox_core::{
     self, ConfigError, Decode, Envelope, ErrorKind, Errors, Event, EventId, Headers, NewEvent, Payload, PublishError,
     Subscriber, TypeNames,
 };
 pub use outbox_pg::inbox::Inbox;
-pub use outbox_pg::{Outbox, PasswordSource, PgConfig, SchemaName};
+pub use outbox_pg::{EnqueueError, Outbox, PasswordSource, PgConfig, SchemaName};
 pub use outbox_relay::{HandlerError, OnDead, PgRelay, PgRelayHealth, RouteConfig, RunError};
 pub use skipped::SkippedType;
 pub use sqlx;

@@ -178,15 +178,15 @@ async fn outages_are_reported_and_nothing_is_acknowledged_before_it_is_stored() 
 }
 
 #[tokio::test]
-async fn invalid_settings_and_ambiguous_handlers_are_refused() {
+async fn invalid_settings_are_refused() {
     let builder = Consumer::builder_with_state(
         "Billing",
         PgConfig::new("postgres://localhost/a"),
         MemoryQueue::new().subscriber(),
         Fixed::default(),
     );
-    let errors = builder.on(handle).on(handle).with_concurrency(0).build().unwrap_err();
-    assert_eq!(errors.iter().map(|error| &*error.field).collect::<Vec<_>>(), ["name", "concurrency", "on"]);
+    let errors = builder.on(handle).with_concurrency(0).build().unwrap_err();
+    assert_eq!(errors.iter().map(|error| &*error.field).collect::<Vec<_>>(), ["name", "concurrency"]);
 }
 
 /// One each to store, read and settle the event, four for the handler's transaction, and one when the pool takes its

@@ -7,15 +7,16 @@ use std::time::Duration;
 use outbox_core::{ConfigError, Decode, Errors, Subscriber, TypeNames};
 use outbox_pg::inbox::{DEFAULT_RETENTION, HandledTypes, HandlerPool, Inbox, LocalQueue, MIN_RETENTION};
 use outbox_pg::{Outbox, PgConfig, SchemaName};
-use outbox_relay::{PgRelay, RouteConfig};
+use outbox_relay::{HandlerError, PgRelay, RouteConfig};
 use sqlx::PgPool;
 
 use super::Consumer;
 use crate::admission::Admission;
+use crate::context::Context;
 use crate::decoder::message::Message;
 use crate::decoder::{Decoder, Mapping, MappingResult};
 use crate::dispatcher::{Dispatcher, Statements};
-use crate::handler::{Handler, Handlers};
+use crate::handler::{Handler, HandlerFn, Handlers};
 use crate::health::{ConsumerHealth, IntakeHealth};
 use crate::intake::{Intake, Store};
 use crate::upkeep::Upkeep;
@@ -36,7 +37,6 @@ pub struct ConsumerBuilder<S = ()> {
     subscriber: Box<dyn Subscriber>,
     state: S,
     handlers: Handlers<S>,
-    repeated: Vec<TypeNames>,
     retired: Vec<TypeNames>,
     handler_wait: Duration,
     mapping: Option<Mapping>,
@@ -62,7 +62,6 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             subscriber,
             state,
             handlers: Handlers::new(),
-            repeated: Vec::new(),
             retired: Vec::new(),
             handler_wait: Duration::from_secs(300),
             mapping: None,
@@ -76,11 +75,44 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         }
     }
 
-    /// Registers `async fn(event: E, cx: &mut Context) -> HandlerResult` for the aggregate and event types of `E`. Events
-    /// that no version of the consumer has a handler for are acknowledged and [skipped](ConsumerHealth::skipped_types).
+    /// Registers an async function or closure for the aggregate and event types of `E`. Its error can be
+    /// `anyhow::Error` or any type that implements `Error`; see [`Context`] for the effects.
+    ///
+    /// Several handlers for one type run in the order of their registration, in one transaction. Events that no version
+    /// of the consumer has a handler for are acknowledged and [skipped](ConsumerHealth::skipped_types).
+    ///
+    /// A closure is cloned for each event, so put large captures in an `Arc`. It must name its result type:
+    ///
+    /// ```
+    /// # use outbox_consumer::{ConsumerBuilder, Context};
+    /// # #[derive(serde::Deserialize, outbox_core::Event)]
+    /// # #[event(aggregate_type = "order", event_type = "order.placed")]
+    /// # struct OrderPlaced { #[event(aggregate_id)] order: i64 }
+    /// # fn example(billing: ConsumerBuilder, currency: String) -> ConsumerBuilder {
+    /// billing.handle(async move |event: OrderPlaced, cx: &mut Context| -> anyhow::Result<()> {
+    ///     let insert = sqlx::query("INSERT INTO invoices (order_id, currency) VALUES ($1, $2)");
+    ///     insert.bind(event.order).bind(&currency).execute(cx.db()).await?;
+    ///     Ok(())
+    /// })
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn handle<E, Error, F>(mut self, handler: F) -> Self
+    where
+        E: Decode,
+        Error: Into<HandlerError> + 'static,
+        F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>,
+        F: for<'a> HandlerFn<'a, E, S, Error> + Clone + Send + Sync + 'static,
+    {
+        self.handlers.add(move |event, cx| HandlerFn::start(handler.clone(), event, cx));
+        self
+    }
+
+    /// Like [`handle`](Self::handle), for a handler that returns [`HandlerResult`](crate::HandlerResult) or that
+    /// implements [`Handler`] itself.
     #[must_use]
     pub fn on<E: Decode>(mut self, handler: impl for<'a> Handler<'a, E, S>) -> Self {
-        self.repeated.extend(self.handlers.add(handler));
+        self.handlers.add(move |event, cx| handler.call(event, cx));
         self
     }
 
@@ -115,7 +147,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Sets the timeout of one handler call, from 10 ms to 1 hour. Default 30 s.
+    /// Sets the timeout for all handlers of one event, from 10 ms to 1 hour. Default 30 s.
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -243,15 +275,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             (!retires_handled, "retire", "a retired type must have no handler"),
             ((1..=30 * 86_400).contains(&self.handler_wait.as_secs()), "handler_wait", "must be 1s to 30 days"),
         ];
-        let broken =
-            rules.into_iter().filter(|(holds, ..)| !holds).map(|(_, field, problem)| ConfigError::new(field, problem));
-        let repeated = self.repeated.iter().map(|(aggregate_type, event_type)| {
-            ConfigError::new(
-                "on",
-                format!("two handlers have the event `{event_type}` of aggregate type `{aggregate_type}`"),
-            )
-        });
-        broken.chain(repeated).collect()
+        let broken = rules.into_iter().filter(|(holds, ..)| !holds);
+        broken.map(|(_, field, problem)| ConfigError::new(field, problem)).collect()
     }
 }
 

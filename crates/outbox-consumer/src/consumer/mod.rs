@@ -26,7 +26,7 @@ impl Consumer {
     ///
     /// `name` has 1 to 50 lowercase letters, digits, `_` or `-`. Events are deduplicated per name, and queued in the
     /// schema `consumer_<name>`. The schema of `database` is the service's own outbox, to which
-    /// [`Context::enqueue`](crate::Context::enqueue) writes; it need not exist otherwise.
+    /// [`Context::outbox`](crate::Context::outbox) writes; it need not exist otherwise.
     pub fn builder(name: impl Into<String>, database: PgConfig, subscriber: impl Subscriber) -> ConsumerBuilder {
         Self::builder_with_state(name, database, subscriber, ())
     }

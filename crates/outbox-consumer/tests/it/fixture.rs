@@ -87,7 +87,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn start(builder: ConsumerBuilder) -> Self {
+    pub(crate) fn start<S: Send + Sync + 'static>(builder: ConsumerBuilder<S>) -> Self {
         let consumer =
             builder.with_route(|route| route.with_max_attempts(1).with_lease(RouteConfig::MIN_LEASE)).build().unwrap();
         let (health, stop) = (consumer.health(), CancellationToken::new());

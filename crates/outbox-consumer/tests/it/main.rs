@@ -4,6 +4,7 @@
 mod connections;
 mod deploys;
 mod fixture;
+mod handlers;
 mod messages;
 mod own_parts;
 mod released;

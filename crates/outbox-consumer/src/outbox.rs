@@ -1,0 +1,96 @@
+//! Writes events in a handler's transaction.
+
+use std::borrow::Cow;
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{Envelope, Event, EventId, Headers, Payload, PayloadError};
+use outbox_pg::{Cancellation, EnqueueError, Writer};
+
+/// The W3C headers that tie events to one trace.
+const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
+
+/// The service's own outbox, in a handler's transaction. Created by [`Context::outbox`](crate::Context::outbox).
+///
+/// Its methods are those of [`Writer`]. An event without its own `traceparent` continues the trace of the event that is
+/// being handled.
+#[derive(Debug)]
+pub struct HandlerOutbox<'a> {
+    pub(crate) writer: Writer<'a>,
+    pub(crate) cause: &'a Envelope,
+}
+
+impl HandlerOutbox<'_> {
+    /// Writes an event and returns its ID.
+    ///
+    /// # Errors
+    /// Fails if the event is invalid, the outbox is not migrated or the database fails.
+    pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, EnqueueError> {
+        self.writer.enqueue(&Traced { event, cause: self.cause }).await
+    }
+
+    /// Schedules an event for `delay` after the current database time.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue_in`].
+    pub async fn enqueue_in<E: Event + ?Sized>(&mut self, delay: Duration, event: &E) -> Result<EventId, EnqueueError> {
+        self.writer.enqueue_in(delay, &Traced { event, cause: self.cause }).await
+    }
+
+    /// Schedules an event for `due`.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue_at`].
+    pub async fn enqueue_at<E: Event + ?Sized>(&mut self, due: SystemTime, event: &E) -> Result<EventId, EnqueueError> {
+        self.writer.enqueue_at(due, &Traced { event, cause: self.cause }).await
+    }
+
+    /// Cancels a scheduled event.
+    ///
+    /// # Errors
+    /// See [`Writer::cancel`].
+    pub async fn cancel(&mut self, event_id: EventId) -> Result<Cancellation, EnqueueError> {
+        self.writer.cancel(event_id).await
+    }
+}
+
+/// An event with the trace headers of its cause.
+struct Traced<'a, E: ?Sized> {
+    event: &'a E,
+    cause: &'a Envelope,
+}
+
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner event's")]
+impl<E: Event + ?Sized> Event for Traced<'_, E> {
+    fn aggregate_type(&self) -> Cow<'_, str> {
+        self.event.aggregate_type()
+    }
+
+    fn aggregate_id(&self) -> Cow<'_, str> {
+        self.event.aggregate_id()
+    }
+
+    fn event_type(&self) -> Cow<'_, str> {
+        self.event.event_type()
+    }
+
+    fn payload(&self) -> Result<Payload, PayloadError> {
+        self.event.payload()
+    }
+
+    fn headers(&self) -> Headers {
+        let mut headers = self.event.headers();
+        if headers.keys().any(|name| name.eq_ignore_ascii_case(TRACE_HEADERS[0])) {
+            return headers;
+        }
+        for name in TRACE_HEADERS {
+            if let Some(value) = self.cause.header(name) {
+                headers.insert(name.to_owned(), value.to_owned());
+            }
+        }
+        headers
+    }
+
+    fn event_id(&self) -> Option<EventId> {
+        self.event.event_id()
+    }
+}

@@ -1,0 +1,95 @@
+//! The ways to write a handler.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use outbox_consumer::{Consumer, Context, EnqueueError, ErrorKind, PublishError, SchemaName};
+use sqlx::{Executor as _, PgConnection};
+
+use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, placed};
+
+#[derive(Debug, thiserror::Error)]
+enum BillingError {
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
+    #[error(transparent)]
+    Enqueue(#[from] EnqueueError),
+}
+
+async fn write(db: &mut PgConnection, entry: &str) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO ledger (entry) VALUES ($1)").bind(entry).execute(db).await.map(drop)
+}
+
+async fn with_anyhow(_: Placed, cx: &mut Context) -> anyhow::Result<()> {
+    write(cx.db(), "anyhow").await.context("writing the ledger")
+}
+
+async fn with_own_error(_: Placed, cx: &mut Context) -> Result<(), BillingError> {
+    Ok(write(cx.db(), "own").await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn handlers_of_every_form_run_in_registration_order_in_one_transaction() {
+    let case = Case::new();
+    let captured = "captured".to_owned();
+    let builder = case
+        .builder()
+        .handle(with_anyhow)
+        .handle(with_own_error)
+        .handle(placed)
+        .handle(async move |_: Placed, cx| write(cx.db(), &captured).await)
+        .on(async |_: Placed, cx: &mut Context| {
+            write(cx.db(), "inferred").await?;
+            Ok(())
+        })
+        .handle(async |event: Placed, _: &mut Context| -> anyhow::Result<()> {
+            anyhow::ensure!(event.0 != 1, "the last handler fails");
+            Ok(())
+        });
+    let _replica = Replica::start(builder);
+    case.queue.send(&event("placed", 1));
+    case.queue.send(&event("placed", 2));
+    case.wait_for(ENTRIES, "anyhow own 2 captured inferred");
+    case.wait_for(DEAD, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn handler_uses_its_state_in_a_query_and_schedules_an_event_in_the_same_trace() {
+    async fn remind(_: Placed, cx: &mut Context<String>) -> Result<(), BillingError> {
+        let (db, state) = cx.db_and_state();
+        write(db, state).await?;
+        let cancelled = cx.outbox().enqueue_in(Duration::from_secs(60), &event("cancelled", 0)).await?;
+        cx.outbox().cancel(cancelled).await?;
+        cx.outbox().enqueue_in(Duration::from_secs(3_600), &event("reminded", 0)).await?;
+        Ok(())
+    }
+    const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let case = Case::new();
+    outbox_pg::migrate::up(&mut case.database().connect().await.unwrap(), &SchemaName::default()).await.unwrap();
+    let builder = Consumer::builder_with_state("test", case.database(), case.queue.subscriber(), "state".to_owned());
+    let _replica = Replica::start(builder.handle(remind));
+    case.queue.send(&event("placed", 1).with_header("traceparent", TRACE));
+    case.wait_for(ENTRIES, "state");
+    case.wait_for("SELECT event_type, headers->>'traceparent' FROM outbox.scheduled", &format!("reminded|{TRACE}"));
+}
+
+/// One failed attempt would make a dead letter.
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_and_deadlock_behind_anyhow_use_no_attempt() {
+    let case = Case::new();
+    let calls = Arc::new(AtomicU32::new(0));
+    let flaky = async move |_: Placed, cx: &mut Context| -> anyhow::Result<()> {
+        match calls.fetch_add(1, SeqCst) {
+            0 => Err(PublishError::new(ErrorKind::Unavailable, "the tax service is down"))?,
+            1 => _ = cx.db().execute("DO $$ BEGIN RAISE deadlock_detected; END $$").await?,
+            2 => _ = cx.db().execute("SELECT pg_terminate_backend(pg_backend_pid())").await?,
+            _ => write(cx.db(), "billed").await?,
+        }
+        Ok(())
+    };
+    let _replica = Replica::start(case.builder().handle(flaky));
+    case.queue.send(&event("placed", 1));
+    case.wait_for(ENTRIES, "billed");
+}
