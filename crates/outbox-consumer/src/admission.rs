@@ -1,51 +1,70 @@
-//! Decides which messages enter the local queue: those that any version of the consumer handles, and undecodable ones.
-//!
-//! A replica records its types before it receives. Another replica skips an event only if the record, read after it
-//! received the event, lacks the type.
+//! The event types that this and other versions of the consumer handle, and the counts of received messages.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
-use outbox_core::{Delivery, StoreError, TypeNames};
+use async_trait::async_trait;
+use outbox_core::wire::Received;
+use outbox_core::{StoreError, TypeNames};
+use outbox_pg::SchemaName;
 use outbox_pg::inbox::{HandledType, HandledTypes};
+use outbox_relay::source::{Admission, Counts};
 use sqlx::PgConnection;
 
-use crate::decoder::Decoder;
+use crate::health::ConsumerCounters;
 use crate::skipped::SkippedTypes;
 
 #[derive(Debug)]
-pub(crate) struct Admission {
+pub(crate) struct TypeRecord {
     handled: Vec<TypeNames>,
     retired: Vec<TypeNames>,
-    record: HandledTypes,
+    table: HandledTypes,
+    handler_wait: Duration,
     /// Whether this replica's types have been recorded. Until then, it relies on them alone.
     is_recorded: AtomicBool,
-    decoder: Decoder,
     pub(crate) skipped: SkippedTypes,
+    pub(crate) counters: Arc<ConsumerCounters>,
 }
 
-impl Admission {
+impl TypeRecord {
     pub(crate) fn new(
         handled: Vec<TypeNames>,
         retired: Vec<TypeNames>,
-        record: HandledTypes,
-        decoder: Decoder,
+        schema: SchemaName,
+        handler_wait: Duration,
     ) -> Self {
         Self {
             handled,
             retired,
-            record,
+            table: HandledTypes::new(schema, handler_wait),
+            handler_wait,
             is_recorded: AtomicBool::new(false),
-            decoder,
             skipped: SkippedTypes::default(),
+            counters: Arc::default(),
         }
     }
 
-    /// Records that a replica with these handlers is running, or warns that it cannot.
-    pub(crate) async fn announce(&self, conn: &mut PgConnection, may_create: bool) -> Result<(), StoreError> {
+    pub(crate) fn is_retired(&self, names: (&str, &str)) -> bool {
+        self.retired.contains(&names)
+    }
+}
+
+#[async_trait]
+impl Admission for TypeRecord {
+    fn handled(&self) -> &[TypeNames] {
+        &self.handled
+    }
+
+    async fn recorded(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError> {
+        if self.is_recorded.load(Relaxed) { self.table.list(conn).await } else { Ok(Vec::new()) }
+    }
+
+    async fn announce(&self, conn: &mut PgConnection, may_create: bool) -> Result<(), StoreError> {
         if may_create {
-            self.record.create(conn).await?;
+            self.table.create(conn).await?;
         }
-        if self.record.record(conn, &self.handled, &self.retired).await? {
+        if self.table.record(conn, &self.handled, &self.retired).await? {
             self.is_recorded.store(true, Relaxed);
         } else {
             tracing::warn!(
@@ -56,41 +75,17 @@ impl Admission {
         Ok(())
     }
 
-    /// Returns the types of all versions.
-    pub(crate) async fn recorded(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError> {
-        if self.is_recorded.load(Relaxed) { self.record.list(conn).await } else { Ok(Vec::new()) }
+    fn announce_interval(&self) -> Duration {
+        self.handler_wait / 4
     }
 
-    /// Whether this replica has a handler for a message, which is then admitted whatever is recorded.
-    pub(crate) fn handles(&self, delivery: &Delivery) -> bool {
-        matches!(delivery, Delivery::Event(event) if self.handled.contains(&(&event.aggregate_type, &event.event_type)))
+    fn on_skipped(&self, event: &Received) {
+        self.skipped.add(&event.aggregate_type, &event.event_type, &self.handled);
     }
 
-    pub(crate) fn is_retired(&self, names: (&str, &str)) -> bool {
-        self.retired.contains(&names)
+    fn on_stored(&self, counts: Counts) {
+        self.counters.duplicates.fetch_add(counts.duplicates, Relaxed);
+        self.counters.unhandled.fetch_add(counts.skipped, Relaxed);
+        self.counters.received.fetch_add(counts.received, Relaxed);
     }
-
-    /// Returns what to store for a message, or `None` to skip it.
-    pub(crate) fn admit(&self, delivery: Delivery, recorded: &[HandledType]) -> Option<Delivery> {
-        let recorded = || recorded.iter().map(|known| (&*known.aggregate_type, &*known.event_type));
-        let delivery = match delivery {
-            Delivery::Undecodable(message) => self.decoder.decode(message, |event_type| {
-                let own = aggregate_types(self.handled.iter().copied(), event_type);
-                if own.is_empty() { aggregate_types(recorded(), event_type) } else { own }
-            })?,
-            event => event,
-        };
-        if let Delivery::Event(event) = &delivery
-            && !self.handles(&delivery)
-            && !recorded().any(|names| names == (&event.aggregate_type, &event.event_type))
-        {
-            self.skipped.add(&event.aggregate_type, &event.event_type, &self.handled);
-            return None;
-        }
-        Some(delivery)
-    }
-}
-
-fn aggregate_types<'a>(handled: impl Iterator<Item = (&'a str, &'a str)>, event_type: &str) -> Vec<&'a str> {
-    handled.filter(|names| names.1 == event_type).map(|names| names.0).collect()
 }

@@ -9,16 +9,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use outbox_core::{
-    Backoff, Capabilities, Delivery, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
+    Backoff, Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
 use outbox_pg::Outbox;
 use outbox_pg::inbox::{HandlerPool, LocalQueue};
 use outbox_relay::HandlerError;
+use outbox_relay::source::Admission as _;
 use sqlx::PgTransaction;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 
-use crate::admission::Admission;
+use crate::admission::TypeRecord;
 use crate::context::Context;
 use crate::failure::{classify, incomplete, is_conflict, outage, unavailable};
 use crate::handler::{Erased, HandlerResult, Handlers};
@@ -39,8 +40,8 @@ pub(crate) struct Statements {
 pub(crate) struct Dispatcher<S> {
     pub(crate) handlers: Handlers<S>,
     pub(crate) state: Arc<S>,
-    pub(crate) pool: Arc<HandlerPool>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) pool: HandlerPool,
+    pub(crate) types: Arc<TypeRecord>,
     pub(crate) named: Statements,
     /// For connections through a transaction pooler.
     pub(crate) unnamed: Statements,
@@ -51,11 +52,7 @@ pub(crate) struct Dispatcher<S> {
 impl<S: Send + Sync + 'static> Dispatcher<S> {
     async fn handle(&self, event: &Envelope) -> Outcome {
         let Some(handlers) = self.handlers.get(&event.aggregate_type, &event.event_type) else {
-            return if LocalQueue::is_redriven_message(event) {
-                Box::pin(self.decode_again(event)).await
-            } else {
-                Box::pin(self.wait_for_handler(event)).await
-            };
+            return Box::pin(self.wait_for_handler(event)).await;
         };
         let (started, mut conflicts) = (Instant::now(), 0);
         loop {
@@ -111,10 +108,10 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
     /// Holds an event that only another version handles, for as long as that version may still take it over.
     async fn wait_for_handler(&self, event: &Envelope) -> Outcome {
         let mut conn = self.pool.acquire().await.map_err(unavailable)?;
-        let recorded = self.admission.recorded(&mut conn).await.map_err(unavailable)?;
+        let recorded = self.types.recorded(&mut conn).await.map_err(unavailable)?;
         let names = (&*event.aggregate_type, &*event.event_type);
         let (kind, detail) = match recorded.iter().find(|known| (&*known.aggregate_type, &*known.event_type) == names) {
-            _ if self.admission.is_retired(names) => (ErrorKind::Rejected, "the event's handler is retired"),
+            _ if self.types.is_retired(names) => (ErrorKind::Rejected, "the event's handler is retired"),
             Some(known) if known.is_live => (
                 ErrorKind::Misconfigured,
                 "waiting for a version of the consumer that has the handler; finish the deploy, or after a \
@@ -127,19 +124,6 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             None => (ErrorKind::Failed, "this version of the consumer has no handler for the event"),
         };
         Err(PublishError::new(kind, detail).with_topic(self.topic(event)))
-    }
-
-    /// Decodes a redriven message. Its aggregate is unknown until then, so all earlier ones are decoded first.
-    async fn decode_again(&self, event: &Envelope) -> Outcome {
-        loop {
-            let mut conn = self.pool.acquire().await.map_err(unavailable)?;
-            let recorded = self.admission.recorded(&mut conn).await.map_err(unavailable)?;
-            let decode = |message| self.admission.admit(Delivery::Undecodable(message), &recorded);
-            let has_more = self.unnamed.queue.decode_redriven(&mut conn, event, decode).await.map_err(unavailable)?;
-            if !has_more {
-                return Ok(Receipt::confirmed());
-            }
-        }
     }
 }
 

@@ -46,24 +46,21 @@
 mod admission;
 mod consumer;
 mod context;
-mod decoder;
 mod dispatcher;
 mod failure;
 mod handler;
 mod health;
-mod intake;
+mod message;
 mod outbox;
 mod skipped;
-mod upkeep;
 
 pub use bytes::Bytes;
 pub use consumer::Consumer;
 pub use consumer::builder::ConsumerBuilder;
 pub use context::Context;
-pub use decoder::MappingResult;
-pub use decoder::message::{Message, derived_id};
 pub use handler::{Handler, HandlerFn, HandlerResult};
 pub use health::{ConsumerCounters, ConsumerHealth};
+pub use message::{MappingResult, Message, derived_id};
 pub use outbox::HandlerOutbox;
 pub use outbox_core::wire::{Format, Unreadable};
 pub use outbox_core::{

@@ -50,9 +50,10 @@
 //! | `redis` | The Redis Streams publisher, as [`redis`] | no |
 //! | `webhook` | The HTTP webhook publisher, as [`webhook`] | no |
 //! | `subscriber` | The subscriber of each enabled broker, and [`url::subscriber`] | no |
+//! | `source` | Receiving from a broker into an outbox, for `outbox-consumer`; implies `postgres` and `subscriber` | no |
 //! | `traces` | Span export to an OpenTelemetry collector ([`traces`]) | no |
 //! | `admin` | Probes, metrics, the HTTP API and the web console as an axum router ([`http`]); implies `wal` | no |
-//! | `cli` | The binary and its commands ([`cli`]); implies `admin` | no |
+//! | `cli` | The binary and its commands ([`cli`]); implies `admin` and `source` | no |
 //!
 //! Without any feature, the crate has no database driver or broker client.
 //!
@@ -88,6 +89,9 @@ mod pg_relay;
 #[cfg(feature = "postgres")]
 pub mod problems;
 mod publishers;
+#[cfg(feature = "source")]
+#[doc(hidden)]
+pub mod source;
 mod telemetry;
 #[cfg(feature = "traces")]
 pub mod traces;

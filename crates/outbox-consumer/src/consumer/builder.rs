@@ -5,24 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ConfigError, Decode, Errors, Subscriber, TypeNames};
-use outbox_pg::inbox::{DEFAULT_RETENTION, HandledTypes, HandlerPool, Inbox, LocalQueue, MIN_RETENTION};
+use outbox_pg::inbox::{HandlerPool, Inbox, LocalQueue};
 use outbox_pg::{Outbox, PgConfig, SchemaName};
-use outbox_relay::{HandlerError, PgRelay, RouteConfig};
+use outbox_relay::source::{IntakeHealth, Source, SourceConfig};
+use outbox_relay::{HandlerError, PgRelay, PgRelayBuilder, RouteConfig};
 use sqlx::PgPool;
 
 use super::Consumer;
-use crate::admission::Admission;
+use crate::admission::TypeRecord;
 use crate::context::Context;
-use crate::decoder::message::Message;
-use crate::decoder::{Decoder, Mapping, MappingResult};
 use crate::dispatcher::{Dispatcher, Statements};
 use crate::handler::{Handler, HandlerFn, Handlers};
-use crate::health::{ConsumerHealth, IntakeHealth};
-use crate::intake::{Intake, Store};
-use crate::upkeep::Upkeep;
-
-/// Leaves room for `consumer_` in a schema name.
-const MAX_NAME_BYTES: usize = 50;
+use crate::health::ConsumerHealth;
+use crate::message::{MappingResult, Message};
 
 /// The limit on the events that are read ahead and on those in flight. Handlers need far fewer than a broker does.
 const BUFFER_BYTES: usize = 16 * 1024 * 1024;
@@ -32,22 +27,23 @@ const TRANSACTION_MARGIN: Duration = Duration::from_secs(40);
 
 /// Builds a [`Consumer`]. `S` is the type of the handlers' state.
 pub struct ConsumerBuilder<S = ()> {
-    name: String,
+    source: SourceConfig,
     database: PgConfig,
-    subscriber: Box<dyn Subscriber>,
     state: S,
     handlers: Handlers<S>,
     retired: Vec<TypeNames>,
     handler_wait: Duration,
-    mapping: Option<Mapping>,
     route: RouteConfig,
     pool: Option<PgPool>,
-    inbox: Inbox,
     concurrency: u32,
     timeout: Duration,
-    max_backlog: u64,
-    retention: Option<Duration>,
-    migrates: bool,
+}
+
+/// A consumer whose relay is not built yet.
+struct Parts {
+    relay: PgRelayBuilder,
+    intake: Arc<IntakeHealth>,
+    types: Arc<TypeRecord>,
 }
 
 impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
@@ -57,21 +53,15 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
                 .with_queue_bytes(BUFFER_BYTES)
                 .with_window_bytes(BUFFER_BYTES)
                 .with_max_batch_bytes(BUFFER_BYTES / 4),
-            name,
+            source: SourceConfig::new(name, subscriber),
             database,
-            subscriber,
             state,
             handlers: Handlers::new(),
             retired: Vec::new(),
             handler_wait: Duration::from_secs(300),
-            mapping: None,
             pool: None,
-            inbox: Inbox::default(),
             concurrency: 8,
             timeout: Duration::from_secs(30),
-            max_backlog: 50_000,
-            retention: Some(DEFAULT_RETENTION),
-            migrates: true,
         }
     }
 
@@ -136,7 +126,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// without an ID gets one from the message's position in the broker; see also [`derived_id`](crate::derived_id).
     #[must_use]
     pub fn with_mapping(mut self, mapping: impl Fn(&Message) -> MappingResult + Send + Sync + 'static) -> Self {
-        self.mapping = Some(Box::new(mapping));
+        self.source.mapping = Some(Box::new(move |message| mapping(&Message::new(message))));
         self
     }
 
@@ -158,7 +148,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// checks for itself. Default 50,000.
     #[must_use]
     pub const fn with_max_backlog(mut self, events: u64) -> Self {
-        self.max_backlog = events;
+        self.source.max_backlog = events;
         self
     }
 
@@ -181,21 +171,21 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// Sets the inbox that records received event IDs. Default: the schema `inbox`.
     #[must_use]
     pub fn with_inbox(mut self, inbox: Inbox) -> Self {
-        self.inbox = inbox;
+        self.source.inbox = inbox;
         self
     }
 
     /// Sets how long event IDs are kept to detect duplicates: at least 14 days, or `None` to never purge. Default 30 days.
     #[must_use]
     pub const fn with_inbox_retention(mut self, retention: Option<Duration>) -> Self {
-        self.retention = retention;
+        self.source.retention = retention;
         self
     }
 
     /// Does not create or upgrade the local queue and the inbox at startup, for a role that may not.
     #[must_use]
     pub const fn without_migrations(mut self) -> Self {
-        self.migrates = false;
+        self.source.migrates = false;
         self
     }
 
@@ -204,28 +194,34 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// # Errors
     /// Names every invalid setting.
     pub fn build(self) -> Result<Consumer, Errors<ConfigError>> {
+        let Parts { relay, intake, types } = self.assemble()?;
+        let relay = relay.build()?;
+        let counters = Arc::clone(&types.counters);
+        let health = ConsumerHealth { relay: relay.health(), intake, counters, skipped: types.skipped.clone() };
+        Ok(Consumer { relay, health })
+    }
+
+    fn assemble(mut self) -> Result<Parts, Vec<ConfigError>> {
         let problems = self.problems();
         if !problems.is_empty() {
-            return Err(problems.into());
+            return Err(problems);
         }
-        let schema = SchemaName::new(format!("consumer_{}", self.name));
+        let name = self.source.name.clone();
+        let schema = SchemaName::new(format!("consumer_{name}"));
         let schema = schema.map_err(|error| vec![ConfigError::new("name", error.to_string())])?;
         let outbox = Outbox::new(self.database.schema.clone());
         let database = self.database.with_schema(schema.clone());
         let pool = HandlerPool::new(&database, self.pool, self.concurrency, 2 * self.timeout);
-        let pool = Arc::new(pool.map_err(|error| vec![error])?);
-        let queue = LocalQueue::new(&self.inbox, &self.name, schema.clone());
-        let decoder = Decoder { decoding: self.subscriber.decoding(), mapping: self.mapping };
-        let record = HandledTypes::new(schema.clone(), self.handler_wait);
-        let admission = Arc::new(Admission::new(self.handlers.names(), self.retired, record, decoder));
+        let queue = LocalQueue::new(&self.source.inbox, &name, schema.clone());
+        let types = Arc::new(TypeRecord::new(self.handlers.names(), self.retired, schema, self.handler_wait));
         let dispatcher = Dispatcher {
             handlers: self.handlers,
             state: Arc::new(self.state),
-            pool: Arc::clone(&pool),
-            admission: Arc::clone(&admission),
+            pool: pool.map_err(|error| vec![error])?,
+            types: Arc::clone(&types),
             named: Statements { queue: queue.clone(), outbox: Arc::new(outbox.clone()) },
             unnamed: Statements {
-                queue: queue.clone().without_named_statements(),
+                queue: queue.without_named_statements(),
                 outbox: Arc::new(outbox.without_named_statements()),
             },
             concurrency: self.concurrency as usize,
@@ -235,34 +231,16 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             .route
             .with_filter(outbox_core::Filter::default())
             .with_publish_timeout(self.timeout + TRANSACTION_MARGIN);
-        let receiving = Arc::new(IntakeHealth::new(&self.name));
-        let relay = PgRelay::builder(database)
-            .with_name(&self.name)
-            .with_component(Arc::<IntakeHealth>::clone(&receiving))
-            .route(route, Arc::new(dispatcher))
-            .build()?;
-        let health = ConsumerHealth::new(relay.health(), receiving, admission.skipped.clone());
-        let store = Store::new(Arc::clone(&pool), queue);
-        let intake = Intake::new(self.subscriber, Arc::clone(&admission), self.max_backlog, store, health.clone());
-        let upkeep = Upkeep {
-            name: self.name,
-            pool,
-            schema,
-            admission,
-            handler_wait: self.handler_wait,
-            inbox: self.inbox,
-            migrates: self.migrates,
-            retention: self.retention,
-        };
-        Ok(Consumer { relay, intake, upkeep, health })
+        self.source.admission = Some(Arc::<TypeRecord>::clone(&types));
+        let source = Source::new(&database, self.source).map_err(|error| vec![error])?;
+        let intake = source.health();
+        let relay = PgRelay::builder(database).with_name(name).with_source(source).route(route, Arc::new(dispatcher));
+        Ok(Parts { relay, intake, types })
     }
 
     fn problems(&self) -> Vec<ConfigError> {
-        let is_name = (1..=MAX_NAME_BYTES).contains(&self.name.len())
-            && self.name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
         let retires_handled = self.retired.iter().any(|names| self.handlers.get(names.0, names.1).is_some());
         let rules = [
-            (is_name, "name", "must have 1 to 50 lowercase letters, digits, `_` or `-`"),
             (!self.handlers.names().is_empty(), "on", "register at least one handler"),
             ((1..=1_000).contains(&self.concurrency), "concurrency", "must be 1 to 1,000"),
             (
@@ -270,18 +248,18 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
                 "timeout",
                 "must be 10ms to 1h",
             ),
-            (self.max_backlog > 0, "max_backlog", "must be at least 1"),
-            (self.retention.is_none_or(|keep| keep >= MIN_RETENTION), "inbox_retention", "must be at least 14 days"),
             (!retires_handled, "retire", "a retired type must have no handler"),
             ((1..=30 * 86_400).contains(&self.handler_wait.as_secs()), "handler_wait", "must be 1s to 30 days"),
         ];
         let broken = rules.into_iter().filter(|(holds, ..)| !holds);
-        broken.map(|(_, field, problem)| ConfigError::new(field, problem)).collect()
+        let mut problems = self.source.problems();
+        problems.extend(broken.map(|(_, field, problem)| ConfigError::new(field, problem)));
+        problems
     }
 }
 
 impl<S> fmt::Debug for ConsumerBuilder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConsumerBuilder").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("ConsumerBuilder").field("name", &self.source.name).finish_non_exhaustive()
     }
 }

@@ -1,23 +1,18 @@
-//! Runs the intake and the relay that calls the handlers.
+//! A relay that receives events into its outbox, and whose publisher calls the handlers.
 
 pub(crate) mod builder;
 
 use outbox_core::Subscriber;
 use outbox_pg::PgConfig;
 use outbox_relay::{PgRelay, RunError};
-use tokio_util::sync::CancellationToken;
 
 use self::builder::ConsumerBuilder;
 use crate::health::ConsumerHealth;
-use crate::intake::Intake;
-use crate::upkeep::Upkeep;
 
 /// Receives events from one subscription and calls their handlers. Replicas with the same name share the work.
 #[derive(Debug)]
 pub struct Consumer {
     relay: PgRelay,
-    intake: Intake,
-    upkeep: Upkeep,
     health: ConsumerHealth,
 }
 
@@ -62,34 +57,6 @@ impl Consumer {
     /// # Cancel safety
     /// Dropping the future is like a crash: open transactions roll back, and nothing is lost or applied twice.
     pub fn run<T>(self, shutdown: impl IntoFuture<Output = T>) -> impl Future<Output = Result<T, RunError>> {
-        // Boxed to keep the caller's future small.
-        Box::pin(self.run_until(shutdown.into_future()))
-    }
-
-    async fn run_until<T>(self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
-        let Self { relay, intake, upkeep, health } = self;
-        let (mut shutdown, stop) = (std::pin::pin!(shutdown), CancellationToken::new());
-        tokio::select! {
-            output = &mut shutdown => return Ok(output),
-            () = upkeep.prepare(&health) => {}
-        }
-        let handling = async {
-            // The guard also stops the intake if the relay fails.
-            let stopping = stop.clone().drop_guard();
-            relay
-                .run(async {
-                    let output = shutdown.await;
-                    drop(stopping);
-                    output
-                })
-                .await
-        };
-        tokio::join!(
-            handling,
-            intake.run(&stop),
-            stop.run_until_cancelled(upkeep.purge()),
-            stop.run_until_cancelled(upkeep.announce())
-        )
-        .0
+        self.relay.run(shutdown)
     }
 }

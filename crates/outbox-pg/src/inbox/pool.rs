@@ -151,7 +151,8 @@ impl HandlerPool {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn acquire(&self) -> Result<PoolConnection<Postgres>, StoreError> {
-        self.host().await?.pool.acquire().await.map_err(failed)
+        let host = self.host().await?;
+        host.pool.acquire().await.inspect_err(|_| host.report_outage()).map_err(failed)
     }
 
     async fn host(&self) -> Result<Arc<HandlerHost>, StoreError> {

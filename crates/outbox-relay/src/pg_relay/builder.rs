@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 use super::PgRelay;
 use super::health::PgRelayHealth;
 use crate::problems::{Component, Components};
+#[cfg(feature = "source")]
+use crate::source::Source;
 use crate::{Relay, RouteConfig, RouteError};
 
 /// The default polling interval while the doorbell is listening. Polling is then a fallback for missed notifications.
@@ -39,6 +41,8 @@ pub struct PgRelayBuilder {
     components: Components,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
+    #[cfg(feature = "source")]
+    source: Option<Source>,
 }
 
 impl PgRelayBuilder {
@@ -56,6 +60,8 @@ impl PgRelayBuilder {
             components: Components::default(),
             #[cfg(feature = "wal")]
             capture: None,
+            #[cfg(feature = "source")]
+            source: None,
         }
     }
 
@@ -132,6 +138,16 @@ impl PgRelayBuilder {
         self
     }
 
+    /// Also receives events from a broker into the outbox.
+    #[cfg(feature = "source")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_source(mut self, source: Source) -> Self {
+        self.components.add(source.health());
+        self.source = Some(source);
+        self
+    }
+
     /// Includes another task in the relay's readiness, problems and metrics.
     #[must_use]
     pub fn with_component(mut self, component: Arc<dyn Component>) -> Self {
@@ -156,6 +172,12 @@ impl PgRelayBuilder {
         let mut relay = Relay::builder(Arc::<PgStore>::clone(&store));
         if let Some(interval) = self.doorbell_fallback.or(self.routes.first().map(|(route, _)| route.poll_interval)) {
             relay = relay.promoting_every(interval);
+        }
+        #[cfg(feature = "source")]
+        if let Some(source) = &self.source {
+            for (_, publisher) in &mut self.routes {
+                *publisher = source.guard(Arc::clone(publisher));
+            }
         }
         for (config, publisher) in self.routes {
             relay = match &doorbell {
@@ -190,6 +212,8 @@ impl PgRelayBuilder {
             retention,
             #[cfg(feature = "wal")]
             capture,
+            #[cfg(feature = "source")]
+            source: self.source,
             health,
             #[cfg(feature = "admin")]
             database: self.database,

@@ -45,6 +45,8 @@ pub struct PgRelay {
     retention: Option<Retention>,
     #[cfg(feature = "wal")]
     capture: Option<outbox_pg::wal::Capture>,
+    #[cfg(feature = "source")]
+    source: Option<crate::source::Source>,
     health: PgRelayHealth,
     #[cfg(feature = "admin")]
     pub(crate) database: PgConfig,
@@ -84,7 +86,27 @@ impl PgRelay {
         Box::pin(self.run_until(shutdown.into_future()))
     }
 
-    async fn run_until<T>(self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
+    #[cfg_attr(not(feature = "source"), expect(unused_mut, reason = "only a source is taken out"))]
+    async fn run_until<T>(mut self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
+        #[cfg(feature = "source")]
+        if let Some(source) = self.source.take() {
+            let mut shutdown = pin!(shutdown);
+            tokio::select! {
+                output = &mut shutdown => return Ok(output),
+                () = source.prepare() => {}
+            }
+            let stop = self.health.shutdown.child_token();
+            let deliver = async {
+                // This also stops the intake if the relay fails.
+                let _stopping = stop.drop_guard_ref();
+                Box::pin(self.deliver(shutdown)).await
+            };
+            return tokio::join!(deliver, Box::pin(source.run(&stop))).0;
+        }
+        self.deliver(shutdown).await
+    }
+
+    async fn deliver<T>(self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
         let mut jobs = JoinSet::new();
         if let Some(doorbell) = self.doorbell {
             jobs.spawn(supervised(doorbell.run(), "the doorbell panicked; idle routes poll until a restart"));

@@ -3,18 +3,25 @@
 use std::fmt;
 
 use bytes::Bytes;
-use outbox_core::{EventId, Headers, Origin};
-use sha2::{Digest as _, Sha256};
-use uuid::{Builder, Uuid};
+use outbox_core::{EventId, Headers, NewEvent, Origin, Undecodable};
+use outbox_relay::HandlerError;
+
+/// The result of a [mapping](crate::ConsumerBuilder::with_mapping): an event, `None` to skip the message, or an error
+/// to dead-letter it.
+pub type MappingResult = Result<Option<NewEvent>, HandlerError>;
 
 /// The argument of a [mapping](crate::ConsumerBuilder::with_mapping).
 pub struct Message {
-    pub(super) headers: Headers,
-    pub(super) body: Bytes,
-    pub(super) origin: Origin,
+    headers: Headers,
+    body: Bytes,
+    origin: Origin,
 }
 
 impl Message {
+    pub(crate) fn new(message: &Undecodable) -> Self {
+        Self { headers: message.headers.clone(), body: message.body.clone(), origin: message.origin.clone() }
+    }
+
     /// Returns the body, which is empty for a Kafka tombstone.
     #[must_use]
     pub const fn body(&self) -> &Bytes {
@@ -44,14 +51,6 @@ impl Message {
     pub fn key(&self) -> Option<&[u8]> {
         self.origin.key.as_deref()
     }
-
-    /// Identifies the message by its position. The body is included because a recreated topic repeats positions.
-    pub(super) fn id(&self) -> EventId {
-        match &self.origin.position {
-            Some(position) => hashed(&[self.topic().unwrap_or_default().as_bytes(), position.as_bytes(), &self.body]),
-            None => EventId::from_uuid(Uuid::now_v7()),
-        }
-    }
 }
 
 /// Shows the length of the body, never its content.
@@ -64,11 +63,5 @@ impl fmt::Debug for Message {
 /// Derives an event ID from an ID of any form that is unique within `source`. The result is the same in every release.
 #[must_use]
 pub fn derived_id(source: &str, id: &str) -> EventId {
-    hashed(&[source.as_bytes(), id.as_bytes()])
-}
-
-fn hashed(parts: &[&[u8]]) -> EventId {
-    let add = |hash: Sha256, part: &&[u8]| hash.chain_update((part.len() as u64).to_be_bytes()).chain_update(part);
-    let digest = parts.iter().fold(Sha256::new(), add).finalize();
-    EventId::from_uuid(Builder::from_custom_bytes(std::array::from_fn(|at| digest[at])).into_uuid())
+    outbox_relay::source::derived_id(source, id)
 }

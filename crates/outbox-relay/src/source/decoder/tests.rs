@@ -89,10 +89,15 @@ fn reason_names_the_likely_format() {
 
 #[test]
 fn mapping_identifies_equal_bodies_by_position_and_keeps_what_it_cannot_map() {
-    let mapping = |message: &Message| match str::from_utf8(message.body())? {
+    let mapping = |message: &Undecodable| match str::from_utf8(&message.body)? {
         "skip" => Ok(None),
         "panic" => panic!("a defect"),
-        id => Ok(Some(NewEvent::new("order", id, message.topic().ok_or("no topic")?, Payload::raw_json("1")))),
+        id => Ok(Some(NewEvent::new(
+            "order",
+            id,
+            message.origin.topic.clone().ok_or("no topic")?,
+            Payload::raw_json("1"),
+        ))),
     };
     let decoder = decoder("debezium", Some(Box::new(mapping)));
     let at = |position: &str, body: &str| {

@@ -1,23 +1,18 @@
 //! Moves messages from the broker to the local queue: receive, store, acknowledge.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use outbox_core::{Backoff, Delivery, StoreError, Subscriber};
-use outbox_pg::inbox::{HandledType, HandlerPool, LocalQueue};
-use sqlx::PgConnection;
+use outbox_core::{Backoff, Delivery, Subscriber};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::Admission;
-use crate::health::ConsumerHealth;
+use super::admission::{Counts, Gate};
+use super::health::IntakeHealth;
+use super::store::Store;
 
 const BATCH: u64 = 500;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
-
-/// The timeout for a database call. It exceeds the 20 s for which storing may wait for another replica.
-const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a full queue is counted again.
 const FULL_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,39 +24,29 @@ const FULL_TOO_LONG: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(crate) struct Intake {
+pub(super) struct Intake {
     subscriber: Box<dyn Subscriber>,
-    admission: Arc<Admission>,
+    gate: Arc<Gate>,
     max_backlog: u64,
     /// How many more events fit, as of the last count. Handling only ever adds to it.
     room: u64,
     store: Store,
-    health: ConsumerHealth,
-}
-
-/// The local queue and a connection to it.
-#[derive(Debug)]
-pub(crate) struct Store {
-    pool: Arc<HandlerPool>,
-    queue: LocalQueue,
-    connection: Option<PgConnection>,
-    /// Nothing has been inserted through `connection` yet.
-    is_new: bool,
+    health: Arc<IntakeHealth>,
 }
 
 impl Intake {
-    pub(crate) fn new(
+    pub(super) fn new(
         subscriber: Box<dyn Subscriber>,
-        admission: Arc<Admission>,
+        gate: Arc<Gate>,
         max_backlog: u64,
         store: Store,
-        health: ConsumerHealth,
+        health: Arc<IntakeHealth>,
     ) -> Self {
-        Self { subscriber, admission, max_backlog, room: 0, store, health }
+        Self { subscriber, gate, max_backlog, room: 0, store, health }
     }
 
     /// Runs until `stop`. Whatever was not acknowledged by then is delivered again.
-    pub(crate) async fn run(mut self, stop: &CancellationToken) {
+    pub(super) async fn run(mut self, stop: &CancellationToken) {
         let mut failures = 0;
         while let Some(received) = stop.run_until_cancelled(self.receive()).await {
             let result = match received {
@@ -106,16 +91,15 @@ impl Intake {
         let received = batch.len() as u64;
         let mut failures = 0;
         let mut recorded = Vec::new();
-        if !batch.iter().all(|delivery| self.admission.handles(delivery)) {
+        if batch.iter().any(|delivery| self.gate.needs_record(delivery)) {
             recorded = loop {
-                match self.store.recorded(&self.admission).await {
+                match self.store.recorded(&self.gate).await {
                     Ok(types) => break types,
                     Err(problem) => back_off(&self.health, &mut failures, problem).await,
                 }
             };
         }
-        let batch: Vec<_> =
-            batch.into_iter().filter_map(|delivery| self.admission.admit(delivery, &recorded)).collect();
+        let batch: Vec<_> = batch.into_iter().filter_map(|delivery| self.gate.admit(delivery, &recorded)).collect();
         let mut stored = 0;
         if !batch.is_empty() {
             stored = loop {
@@ -125,70 +109,22 @@ impl Intake {
                 }
             };
         }
-        let counters = self.health.counters();
-        self.room = self.room.saturating_sub(batch.len() as u64);
-        counters.duplicates.fetch_add(batch.len() as u64 - stored, Relaxed);
-        counters.unhandled.fetch_add(received - batch.len() as u64, Relaxed);
-        counters.received.fetch_add(received, Relaxed);
+        let admitted = batch.len() as u64;
+        self.room = self.room.saturating_sub(admitted);
+        let counts = Counts { received, duplicates: admitted - stored, skipped: received - admitted };
+        if let Some(admission) = &self.gate.admission {
+            admission.on_stored(counts);
+        }
+        self.health.count(counts);
         self.subscriber.acknowledge().await.map_err(|error| format!("broker: {error}"))
     }
 }
 
-async fn back_off(health: &ConsumerHealth, failures: &mut u32, problem: String) {
+async fn back_off(health: &IntakeHealth, failures: &mut u32, problem: String) {
     // The first failure is usually a connection that was closed while idle.
     if *failures > 0 {
         health.report(Some(problem));
     }
     *failures += 1;
     sleep(RETRY_BACKOFF.jittered(*failures, fastrand::f64())).await;
-}
-
-/// Each call keeps the connection only if it succeeds.
-impl Store {
-    pub(crate) const fn new(pool: Arc<HandlerPool>, queue: LocalQueue) -> Self {
-        Self { pool, queue, connection: None, is_new: true }
-    }
-
-    async fn count(&mut self, limit: u64) -> Result<u64, String> {
-        let mut connection = self.take_connection().await?;
-        let count = bounded(self.queue.count(&mut connection, limit)).await?;
-        self.connection = Some(connection);
-        Ok(count)
-    }
-
-    async fn recorded(&mut self, admission: &Admission) -> Result<Vec<HandledType>, String> {
-        let mut connection = self.take_connection().await?;
-        let types = bounded(admission.recorded(&mut connection)).await?;
-        self.connection = Some(connection);
-        Ok(types)
-    }
-
-    async fn insert(&mut self, batch: &[Delivery]) -> Result<u64, String> {
-        let mut connection = self.take_connection().await?;
-        let stored = bounded(self.queue.store(&mut connection, batch)).await?;
-        // The first insert of a connection has a lock timeout, so that retries cannot pile up behind a locked table.
-        if std::mem::take(&mut self.is_new) {
-            let Ok(is_direct) = bounded(self.pool.is_direct(&mut connection)).await else { return Ok(stored) };
-            self.queue.set_direct(is_direct);
-        }
-        self.connection = Some(connection);
-        Ok(stored)
-    }
-
-    async fn take_connection(&mut self) -> Result<PgConnection, String> {
-        if let Some(mut connection) = self.connection.take()
-            && !self.pool.is_outdated(&mut connection).await
-        {
-            return Ok(connection);
-        }
-        self.is_new = true;
-        self.queue.set_direct(false);
-        bounded(self.pool.connect()).await
-    }
-}
-
-async fn bounded<T>(call: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
-    let result = timeout(DATABASE_TIMEOUT, Box::pin(call)).await;
-    let result = result.map_err(|_| format!("database: no response within {DATABASE_TIMEOUT:?}"))?;
-    result.map_err(|error| format!("database: {error}"))
 }

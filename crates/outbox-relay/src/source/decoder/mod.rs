@@ -1,7 +1,7 @@
 //! Decodes the messages that a subscriber could not: other producers' messages, and redriven ones.
 
 mod cloudevent;
-pub(crate) mod message;
+pub(super) mod id;
 #[cfg(test)]
 mod tests;
 
@@ -10,31 +10,28 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use outbox_core::wire::{Format, Received};
 use outbox_core::{Decoding, Delivery, Event as _, InvalidEvent, NewEvent, Payload, Undecodable};
-use outbox_relay::HandlerError;
 
 use self::cloudevent::CloudEvent;
-use self::message::Message;
+use crate::HandlerError;
 
 const NEEDS_MAPPING: &str = "; other producers' messages need `with_mapping`";
 
 /// Stands for the aggregate type of a CloudEvent that has none and that no handler matches.
 const ANY_AGGREGATE: &str = "*";
 
-/// The result of a [mapping](crate::ConsumerBuilder::with_mapping): an event, `None` to skip the message, or an error
-/// to dead-letter it.
-pub type MappingResult = Result<Option<NewEvent>, HandlerError>;
+/// Turns another producer's message, without its protocol's own encoding, into an event. `None` skips the message, and
+/// an error dead-letters it.
+pub type Mapping = Box<dyn Fn(&Undecodable) -> Result<Option<NewEvent>, HandlerError> + Send + Sync>;
 
-pub(crate) type Mapping = Box<dyn Fn(&Message) -> MappingResult + Send + Sync>;
-
-pub(crate) struct Decoder {
-    pub(crate) decoding: Option<Decoding>,
-    pub(crate) mapping: Option<Mapping>,
+pub(super) struct Decoder {
+    pub(super) decoding: Option<Decoding>,
+    pub(super) mapping: Option<Mapping>,
 }
 
 impl Decoder {
     /// Returns the event, the message with the reason that it is undecodable, or `None` if the mapping skips it.
     /// `aggregate_types` returns those for which an event type has a handler.
-    pub(crate) fn decode<'a>(
+    pub(super) fn decode<'a>(
         &self,
         mut raw: Undecodable,
         aggregate_types: impl Fn(&str) -> Vec<&'a str>,
@@ -53,7 +50,7 @@ impl Decoder {
         raw: &Undecodable,
         aggregate_types: impl Fn(&str) -> Vec<&'a str>,
     ) -> Result<Option<Received>, String> {
-        let mut message = Message { headers: raw.headers.clone(), body: raw.body.clone(), origin: raw.origin.clone() };
+        let mut message = raw.clone();
         // A redriven message has no reason from the subscriber.
         let or_known = |reason: String| if raw.reason.is_empty() { reason } else { raw.reason.clone() };
         let reason = match &self.decoding {
@@ -73,14 +70,14 @@ impl Decoder {
         let mapped = catch_unwind(AssertUnwindSafe(|| mapping(&message))).unwrap_or_else(|_| Err("it panicked".into()));
         let reason = reason.trim_end_matches(NEEDS_MAPPING);
         let mapped = mapped.map_err(|error| format!("the mapping failed: {error} (without it, {reason})"))?;
-        Ok(mapped.map(|event| Received::new(event.event_id().unwrap_or_else(|| message.id()), event)))
+        Ok(mapped.map(|event| Received::new(event.event_id().unwrap_or_else(|| id::of_position(&message)), event)))
     }
 }
 
 /// Reads another producer's CloudEvent. For any other message, adds its likely format to `reason`.
 fn foreign<'a>(
     format: &Format,
-    message: &Message,
+    message: &Undecodable,
     reason: &str,
     aggregate_types: impl Fn(&str) -> Vec<&'a str>,
 ) -> Result<Received, String> {
@@ -99,10 +96,14 @@ fn foreign<'a>(
             event.read(format, candidates.first().unwrap_or(&ANY_AGGREGATE)).map_err(|error| error.to_string())
         }
         (Some(_), _) => Err(likely("cloudevents")),
-        (None, _) if message.header("event-id").is_none() => Err(format!("{reason}{NEEDS_MAPPING}")),
+        (None, _) if header(message, "event-id").is_none() => Err(format!("{reason}{NEEDS_MAPPING}")),
         (None, Format::Plain) => Err(reason.to_owned()),
         (None, _) => Err(likely("plain")),
     }
+}
+
+fn header<'a>(message: &'a Undecodable, name: &str) -> Option<&'a str> {
+    message.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
 }
 
 /// Refuses an event that the table would reject, so that the dead letter keeps the original message.

@@ -10,8 +10,8 @@ use outbox_pg::{SchemaName, migrate};
 use sqlx::Connection as _;
 use tokio::time::{sleep, timeout};
 
-use crate::admission::Admission;
-use crate::health::ConsumerHealth;
+use super::admission::Admission;
+use super::health::IntakeHealth;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
@@ -23,20 +23,20 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 type UpkeepError = Box<dyn Error + Send + Sync>;
 
 #[derive(Debug)]
-pub(crate) struct Upkeep {
-    pub(crate) name: String,
-    pub(crate) pool: Arc<HandlerPool>,
-    pub(crate) schema: SchemaName,
-    pub(crate) admission: Arc<Admission>,
-    pub(crate) handler_wait: Duration,
-    pub(crate) inbox: Inbox,
-    pub(crate) migrates: bool,
-    pub(crate) retention: Option<Duration>,
+pub(super) struct Upkeep {
+    pub(super) name: String,
+    pub(super) pool: Arc<HandlerPool>,
+    pub(super) schema: SchemaName,
+    pub(super) admission: Option<Arc<dyn Admission>>,
+    pub(super) inbox: Inbox,
+    pub(super) migrates: bool,
+    pub(super) retention: Option<Duration>,
+    pub(super) health: Arc<IntakeHealth>,
 }
 
 impl Upkeep {
     /// Returns once the tables exist and the handled types are recorded, retrying through outages.
-    pub(crate) async fn prepare(&self, health: &ConsumerHealth) {
+    pub(super) async fn prepare(&self) {
         let prepare = || async {
             let mut connection = self.pool.connect().await?;
             if self.migrates {
@@ -46,21 +46,25 @@ impl Upkeep {
                 }
                 self.inbox.create(&mut connection).await?;
             }
-            Ok(self.admission.announce(&mut connection, self.migrates).await?)
+            if let Some(admission) = &self.admission {
+                admission.announce(&mut connection, self.migrates).await?;
+            }
+            Ok(connection.close().await?)
         };
         while let Err(error) = attempt(prepare()).await {
-            health.report(Some(format!("creating the consumer's tables: {error}")));
+            self.health.report(Some(format!("creating the consumer's tables: {error}")));
             sleep(RETRY_DELAY).await;
         }
     }
 
     /// Tells the other replicas that these handlers are still running.
-    pub(crate) async fn announce(&self) -> Infallible {
+    pub(super) async fn announce(&self) -> Infallible {
+        let Some(admission) = &self.admission else { return std::future::pending().await };
         loop {
-            sleep((self.handler_wait / 4).min(ANNOUNCE_INTERVAL)).await;
+            sleep(admission.announce_interval().min(ANNOUNCE_INTERVAL)).await;
             let announce = async {
                 let mut connection = self.pool.connect().await?;
-                self.admission.announce(&mut connection, false).await?;
+                admission.announce(&mut connection, false).await?;
                 Ok(connection.close().await?)
             };
             if let Err(error) = attempt(announce).await {
@@ -70,7 +74,7 @@ impl Upkeep {
     }
 
     /// Purges the inbox at startup and then hourly.
-    pub(crate) async fn purge(&self) -> Infallible {
+    pub(super) async fn purge(&self) -> Infallible {
         loop {
             if let Some(retention) = self.retention {
                 let purge = async {

@@ -5,22 +5,23 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use outbox_core::wire::{Format, Received, Unreadable};
-use outbox_core::{Headers, MAX_NAME_BYTES};
+use outbox_core::{Headers, MAX_NAME_BYTES, Undecodable};
 use serde_json::value::RawValue;
 
-use super::message::{Message, derived_id};
+use super::header;
+use super::id::derived_id;
 
 /// The header prefixes of the HTTP and NATS, Kafka and AMQP bindings.
 const PREFIXES: [&str; 4] = ["ce-", "ce_", "cloudEvents:", "cloudEvents_"];
 
 /// Returns the prefix of a binary-mode CloudEvent's attributes.
-pub(super) fn prefix(message: &Message) -> Option<&'static str> {
-    PREFIXES.into_iter().find(|prefix| message.header(&format!("{prefix}specversion")).is_some())
+pub(super) fn prefix(message: &Undecodable) -> Option<&'static str> {
+    PREFIXES.into_iter().find(|prefix| header(message, &format!("{prefix}specversion")).is_some())
 }
 
 /// A message that claims to be a CloudEvent.
 pub(super) struct CloudEvent<'a> {
-    message: &'a Message,
+    message: &'a Undecodable,
     /// All attributes as text.
     attributes: Headers,
     /// The members of the body, in structured mode.
@@ -29,9 +30,9 @@ pub(super) struct CloudEvent<'a> {
 
 impl<'a> CloudEvent<'a> {
     /// Structured mode is recognized by its body, because NATS and SQS producers often send no content type.
-    pub(super) fn detect(message: &'a Message) -> Option<Self> {
+    pub(super) fn detect(message: &'a Undecodable) -> Option<Self> {
         let is_structured =
-            message.header("content-type").is_some_and(|kind| kind.starts_with("application/cloudevents"));
+            header(message, "content-type").is_some_and(|kind| kind.starts_with("application/cloudevents"));
         if let Some(prefix) = prefix(message).filter(|_| !is_structured).map(str::to_ascii_lowercase) {
             let attribute = |name: &String| Some(name.to_ascii_lowercase().strip_prefix(&prefix)?.to_owned());
             let attributes = message.headers.iter().filter_map(|(name, value)| Some((attribute(name)?, value.clone())));
@@ -55,7 +56,8 @@ impl<'a> CloudEvent<'a> {
     pub(super) fn read(&self, format: &Format, aggregate_type: &str) -> Result<Received, Unreadable> {
         let required =
             |name| self.attribute(name).ok_or_else(|| Unreadable::new(format!("the attribute `{name}`"), "is missing"));
-        let (source, key) = (required("source")?, self.message.key().and_then(|key| str::from_utf8(key).ok()));
+        let (source, key) =
+            (required("source")?, self.message.origin.key.as_deref().and_then(|key| str::from_utf8(key).ok()));
         let subject = self.attribute("subject").or_else(|| self.attribute("partitionkey"));
         let subject = subject.or(key.filter(|key| !key.is_empty() && !key.contains('\0'))).unwrap_or(source);
         let added = [

@@ -1,0 +1,25 @@
+//! Event IDs for other producers' messages. They are stored, so the algorithm must not change.
+
+use outbox_core::{EventId, Undecodable};
+use sha2::{Digest as _, Sha256};
+use uuid::{Builder, Uuid};
+
+/// Identifies a message by its position. The body is included because a recreated topic repeats positions.
+pub(super) fn of_position(Undecodable { origin, body, .. }: &Undecodable) -> EventId {
+    match &origin.position {
+        Some(position) => hashed(&[origin.topic.as_deref().unwrap_or_default().as_bytes(), position.as_bytes(), body]),
+        None => EventId::from_uuid(Uuid::now_v7()),
+    }
+}
+
+/// Derives an event ID from an ID of any form that is unique within `source`. The result is the same in every release.
+#[must_use]
+pub fn derived_id(source: &str, id: &str) -> EventId {
+    hashed(&[source.as_bytes(), id.as_bytes()])
+}
+
+fn hashed(parts: &[&[u8]]) -> EventId {
+    let add = |hash: Sha256, part: &&[u8]| hash.chain_update((part.len() as u64).to_be_bytes()).chain_update(part);
+    let digest = parts.iter().fold(Sha256::new(), add).finalize();
+    EventId::from_uuid(Builder::from_custom_bytes(std::array::from_fn(|at| digest[at])).into_uuid())
+}

@@ -1,0 +1,79 @@
+//! The intake's part of the relay's readiness, problems and metrics.
+
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::admission::Counts;
+use crate::problems::{Code, Component, Problem};
+
+const STARTING: &str = "not receiving yet";
+
+#[derive(Debug)]
+pub struct IntakeHealth {
+    name: String,
+    received: AtomicU64,
+    duplicates: AtomicU64,
+    skipped: AtomicU64,
+    problem: Mutex<Option<String>>,
+}
+
+impl IntakeHealth {
+    pub(super) fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            received: AtomicU64::new(0),
+            duplicates: AtomicU64::new(0),
+            skipped: AtomicU64::new(0),
+            problem: Mutex::new(Some(STARTING.to_owned())),
+        }
+    }
+
+    /// Returns why no events are being received.
+    pub fn problem(&self) -> Option<String> {
+        self.lock().clone()
+    }
+
+    /// Records why no events are being received, and logs the start and the end of each problem.
+    pub(super) fn report(&self, problem: Option<String>) {
+        let previous = std::mem::replace(&mut *self.lock(), problem.clone());
+        match (previous.is_some_and(|previous| previous != STARTING), problem) {
+            (false, Some(error)) => tracing::warn!(consumer = self.name, error, "not receiving events; retrying"),
+            (true, None) => tracing::info!(consumer = self.name, "receiving events again"),
+            _ => {}
+        }
+    }
+
+    pub(super) fn count(&self, counts: Counts) {
+        self.duplicates.fetch_add(counts.duplicates, Relaxed);
+        self.skipped.fetch_add(counts.skipped, Relaxed);
+        self.received.fetch_add(counts.received, Relaxed);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<String>> {
+        // Each update is one assignment, so poisoning can be ignored.
+        self.problem.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Component for IntakeHealth {
+    fn problems(&self) -> Vec<Problem> {
+        Vec::from_iter(self.problem().map(|cause| Problem::new(Code::IntakeFailing, cause)))
+    }
+
+    fn metrics(&self) -> String {
+        let mut text = String::new();
+        let mut family = |name: &str, kind: &str, help: &str, value: u64| {
+            let family = format!("outbox_consumer_{name}");
+            let sample = format!("{family}{{route=\"{}\"}} {value}", self.name);
+            let _ = writeln!(text, "# HELP {family} {help}\n# TYPE {family} {kind}\n{sample}"); // writing to a String cannot fail
+        };
+        family("received_total", "counter", "Messages received from the broker.", self.received.load(Relaxed));
+        family("duplicates_total", "counter", "Events dropped as duplicates.", self.duplicates.load(Relaxed));
+        let skipped = self.skipped.load(Relaxed);
+        family("unhandled_total", "counter", "Events skipped because no handler has their type.", skipped);
+        let is_receiving = self.problem().is_none();
+        family("receiving", "gauge", "1 while the consumer can receive and store events.", is_receiving.into());
+        text
+    }
+}

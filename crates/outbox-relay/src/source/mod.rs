@@ -1,0 +1,172 @@
+//! Receives events from a broker into a relay's outbox, which is then a *local queue*.
+//!
+//! This is the intake of `outbox-consumer`, which is the way to use it from Rust. It is not a stable interface.
+
+mod admission;
+mod decoder;
+mod health;
+mod intake;
+mod redriven;
+mod store;
+mod upkeep;
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use outbox_core::{ConfigError, Publisher, Subscriber, TypeNames};
+use outbox_pg::PgConfig;
+use outbox_pg::inbox::{DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION};
+use tokio_util::sync::CancellationToken;
+
+use self::admission::Gate;
+pub use self::admission::{Admission, Counts};
+use self::decoder::Decoder;
+pub use self::decoder::Mapping;
+pub use self::decoder::id::derived_id;
+pub use self::health::IntakeHealth;
+use self::intake::Intake;
+use self::redriven::Redecoder;
+use self::store::Store;
+use self::upkeep::Upkeep;
+
+/// Leaves room for `consumer_` in a schema name.
+const MAX_NAME_BYTES: usize = 50;
+
+pub(crate) const DEFAULT_MAX_BACKLOG: u64 = 50_000;
+
+/// The aggregate type and event type under which an undecodable message is stored.
+const UNDECODABLE: TypeNames = ("undecodable", "undecodable");
+
+/// The timeout for the statements that decode redriven messages.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The settings of an intake.
+pub struct SourceConfig {
+    /// Events are deduplicated per name.
+    pub name: String,
+    pub subscriber: Box<dyn Subscriber>,
+    pub mapping: Option<Mapping>,
+    /// Without one, events of every type are stored.
+    pub admission: Option<Arc<dyn Admission>>,
+    pub inbox: Inbox,
+    /// How long the inbox keeps event IDs.
+    pub retention: Option<Duration>,
+    /// Receiving pauses while the queue holds this many events.
+    pub max_backlog: u64,
+    /// Whether startup creates and upgrades the tables.
+    pub migrates: bool,
+}
+
+impl SourceConfig {
+    pub fn new(name: String, subscriber: Box<dyn Subscriber>) -> Self {
+        Self {
+            name,
+            subscriber,
+            mapping: None,
+            admission: None,
+            inbox: Inbox::default(),
+            retention: Some(DEFAULT_RETENTION),
+            max_backlog: DEFAULT_MAX_BACKLOG,
+            migrates: true,
+        }
+    }
+
+    /// Returns every invalid setting.
+    #[must_use]
+    pub fn problems(&self) -> Vec<ConfigError> {
+        problems(&self.name, self.max_backlog, self.retention)
+    }
+}
+
+pub(crate) fn problems(name: &str, max_backlog: u64, retention: Option<Duration>) -> Vec<ConfigError> {
+    let is_name = (1..=MAX_NAME_BYTES).contains(&name.len())
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
+    let rules = [
+        (is_name, "name", "must have 1 to 50 lowercase letters, digits, `_` or `-`"),
+        (max_backlog > 0, "max_backlog", "must be at least 1"),
+        (retention.is_none_or(|keep| keep >= MIN_RETENTION), "inbox_retention", "must be at least 14 days"),
+    ];
+    let broken = rules.into_iter().filter(|(holds, ..)| !holds);
+    broken.map(|(_, field, problem)| ConfigError::new(field, problem)).collect()
+}
+
+impl fmt::Debug for SourceConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SourceConfig").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// An intake that is ready to run beside a relay.
+#[derive(Debug)]
+pub struct Source {
+    /// The mutex keeps a relay `Sync`, which a subscriber need not be.
+    intake: Mutex<Intake>,
+    upkeep: Upkeep,
+    gate: Arc<Gate>,
+    pool: Arc<HandlerPool>,
+    queue: LocalQueue,
+    health: Arc<IntakeHealth>,
+}
+
+impl Source {
+    /// Creates the intake of the outbox in `database`, without connecting.
+    ///
+    /// # Errors
+    /// Fails if the connection string is invalid.
+    pub fn new(database: &PgConfig, config: SourceConfig) -> Result<Self, ConfigError> {
+        let pool = Arc::new(HandlerPool::new(database, None, 1, STATEMENT_TIMEOUT)?);
+        let queue = LocalQueue::new(&config.inbox, &config.name, database.schema.clone());
+        let decoder = Decoder { decoding: config.subscriber.decoding(), mapping: config.mapping };
+        let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
+        let health = Arc::new(IntakeHealth::new(&config.name));
+        let store = Store::new(Arc::clone(&pool), queue.clone());
+        let intake = Intake::new(config.subscriber, Arc::clone(&gate), config.max_backlog, store, Arc::clone(&health));
+        let upkeep = Upkeep {
+            name: config.name,
+            pool: Arc::clone(&pool),
+            schema: database.schema.clone(),
+            admission: config.admission,
+            inbox: config.inbox,
+            migrates: config.migrates,
+            retention: config.retention,
+            health: Arc::clone(&health),
+        };
+        Ok(Self { intake: Mutex::new(intake), upkeep, gate, pool, queue, health })
+    }
+
+    #[must_use]
+    pub fn health(&self) -> Arc<IntakeHealth> {
+        Arc::clone(&self.health)
+    }
+
+    /// Wraps the publisher of a route, so that redriven undecodable messages are decoded again instead of published.
+    /// A consumer with a handler for such messages receives them as they are.
+    pub(crate) fn guard(&self, inner: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
+        if self.gate.admission.as_ref().is_some_and(|admission| admission.handled().contains(&UNDECODABLE)) {
+            return inner;
+        }
+        Arc::new(Redecoder {
+            inner,
+            gate: Arc::clone(&self.gate),
+            pool: Arc::clone(&self.pool),
+            queue: self.queue.clone().without_named_statements(),
+            turn: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Returns once the tables exist, retrying through outages.
+    pub(crate) async fn prepare(&self) {
+        self.upkeep.prepare().await;
+    }
+
+    /// Receives until `stop`, then acknowledges the current batch and leaves the subscription.
+    pub(crate) async fn run(self, stop: &CancellationToken) {
+        let intake = self.intake.into_inner().unwrap_or_else(PoisonError::into_inner);
+        tokio::join!(
+            intake.run(stop),
+            stop.run_until_cancelled(self.upkeep.purge()),
+            stop.run_until_cancelled(self.upkeep.announce())
+        );
+    }
+}
