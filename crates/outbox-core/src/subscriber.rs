@@ -182,6 +182,12 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
     fn decoding(&self) -> Option<Decoding> {
         None
     }
+
+    /// Identifies the subscription and its server, without secrets. Consumers with different names refuse to share a
+    /// subscription, because each would miss the other's events. With `None`, the default, that is not checked.
+    fn subscription(&self) -> Option<String> {
+        None
+    }
 }
 
 #[async_trait]
@@ -200,5 +206,9 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     fn decoding(&self) -> Option<Decoding> {
         S::decoding(self)
+    }
+
+    fn subscription(&self) -> Option<String> {
+        S::subscription(self)
     }
 }

@@ -87,6 +87,12 @@ impl Endpoint {
         Ok(Self { host, port: url.port().unwrap_or(DEFAULT_PORT), database, login, tls })
     }
 
+    /// Returns the host, port and database.
+    #[cfg(feature = "subscriber")]
+    pub(crate) fn address(&self) -> String {
+        format!("{}:{}/{}", self.host, self.port, self.database)
+    }
+
     /// Connects, logs in and selects the database. Reloads the TLS files.
     ///
     /// Fails as `Misconfigured` if the server refuses the login or the database, and otherwise as `Unavailable`.

@@ -7,3 +7,4 @@ mod handlers;
 mod moving;
 mod python;
 mod redis;
+mod subscriptions;

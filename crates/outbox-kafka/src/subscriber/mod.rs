@@ -120,6 +120,12 @@ impl Subscriber for KafkaSubscriber {
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.format.clone()))
     }
+
+    fn subscription(&self) -> Option<String> {
+        let KafkaSubscriberConfig { connection, topics, group, .. } = &self.config;
+        let server = connection.brokers.iter().min()?;
+        Some(format!("Kafka group `{group}` of topic `{}` at {server}", topics.join(",")))
+    }
 }
 
 impl fmt::Debug for KafkaSubscriber {

@@ -117,6 +117,14 @@ impl Subscriber for NatsSubscriber {
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.format.clone()).with_unpack(unpack))
     }
+
+    fn subscription(&self) -> Option<String> {
+        let NatsSubscriberConfig { connection, stream, consumer, .. } = &self.config;
+        // Only the text after the last `@` is free of credentials.
+        let server = connection.url.rsplit(['@', ',']).next().unwrap_or_default();
+        let server = server.split_once("://").map_or(server, |(_, address)| address).trim();
+        Some(format!("NATS consumer `{consumer}` of stream `{stream}` at {server}"))
+    }
 }
 
 impl fmt::Debug for NatsSubscriber {

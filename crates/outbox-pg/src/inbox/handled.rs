@@ -47,7 +47,7 @@ impl HandledTypes {
             tx.execute(sqlx::raw_sql(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_create.sql"))))).await?;
             tx.commit().await
         };
-        if_accessible(create.await).map(drop)
+        if_accessible("creating the table handled_types", create.await).map(drop)
     }
 
     /// Durably marks the `handled` types as live, and forgets the `retired` ones that are not. Returns `false` if the
@@ -71,7 +71,7 @@ impl HandledTypes {
             tx.execute(query.bind(self.wait.as_secs_f64()).persistent(false)).await?;
             tx.commit().await
         };
-        if_accessible(record.await)
+        Ok(if_accessible("recording the handled types", record.await)?.is_some())
     }
 
     /// Returns the recorded types.
@@ -88,11 +88,12 @@ impl HandledTypes {
     }
 }
 
-fn if_accessible(result: sqlx::Result<()>) -> Result<bool, StoreError> {
+/// Returns `None` if the statement's table is missing or the role may not use it.
+pub(super) fn if_accessible<T>(operation: &str, result: sqlx::Result<T>) -> Result<Option<T>, StoreError> {
     match result {
         Err(error) if sqlstate::MISSING_OBJECT.matches(&error) || sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => {
-            Ok(false)
+            Ok(None)
         }
-        other => other.map(|()| true).map_err(|error| store_error("recording the handled types", error)),
+        other => other.map(Some).map_err(|error| store_error(operation, error)),
     }
 }

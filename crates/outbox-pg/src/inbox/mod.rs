@@ -22,6 +22,7 @@
 mod handled;
 mod pool;
 mod queue;
+mod replicas;
 mod undecodable;
 
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use thiserror::Error;
 pub use self::handled::{HandledType, HandledTypes};
 pub use self::pool::{HandlerHost, HandlerPool};
 pub use self::queue::LocalQueue;
+pub use self::replicas::Replicas;
 use crate::SchemaName;
 use crate::db::sqlstate;
 

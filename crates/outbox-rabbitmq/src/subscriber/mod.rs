@@ -47,6 +47,7 @@ use crate::receive::{headers, receive};
 pub struct RabbitMqSubscriber {
     config: RabbitMqSubscriberConfig,
     queue: ShortString,
+    subscription: String,
     nodes: Nodes,
     /// Taken during each operation but the wait for messages, so that a cancellation closes the connection.
     session: Option<Session>,
@@ -59,7 +60,10 @@ impl RabbitMqSubscriber {
     /// Returns the first validation error, naming its field.
     pub fn connect(config: RabbitMqSubscriberConfig) -> Result<Self, ConfigError> {
         let (uris, queue) = config.check()?;
-        Ok(Self { config, queue, nodes: Nodes::new(uris), session: None })
+        let node =
+            uris.iter().map(|uri| format!("{}:{}, vhost `{}`", uri.authority.host, uri.authority.port, uri.vhost));
+        let subscription = format!("RabbitMQ queue `{}` at {}", config.queue, node.min().unwrap_or_default());
+        Ok(Self { config, queue, subscription, nodes: Nodes::new(uris), session: None })
     }
 }
 
@@ -107,6 +111,10 @@ impl Subscriber for RabbitMqSubscriber {
 
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.format.clone()))
+    }
+
+    fn subscription(&self) -> Option<String> {
+        Some(self.subscription.clone())
     }
 }
 

@@ -115,6 +115,11 @@ impl Subscriber for RedisSubscriber {
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.format.clone()))
     }
+
+    fn subscription(&self) -> Option<String> {
+        let RedisSubscriberConfig { stream, group, .. } = &self.config;
+        Some(format!("Redis group `{group}` of stream `{stream}` at {}", self.endpoint.address()))
+    }
 }
 
 impl fmt::Debug for RedisSubscriber {

@@ -16,6 +16,8 @@ pub struct IntakeHealth {
     duplicates: AtomicU64,
     skipped: AtomicU64,
     problem: Mutex<Option<String>>,
+    /// Set while another consumer has the subscription.
+    conflict: Mutex<Option<String>>,
 }
 
 impl IntakeHealth {
@@ -26,17 +28,18 @@ impl IntakeHealth {
             duplicates: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
             problem: Mutex::new(Some(STARTING.to_owned())),
+            conflict: Mutex::default(),
         }
     }
 
     /// Returns why no events are being received.
     pub fn problem(&self) -> Option<String> {
-        self.lock().clone()
+        lock(&self.problem).clone()
     }
 
     /// Records why no events are being received, and logs the start and the end of each problem.
     pub(super) fn report(&self, problem: Option<String>) {
-        let previous = std::mem::replace(&mut *self.lock(), problem.clone());
+        let previous = std::mem::replace(&mut *lock(&self.problem), problem.clone());
         match (previous.is_some_and(|previous| previous != STARTING), problem) {
             (false, Some(error)) => tracing::warn!(consumer = self.name, error, "not receiving events; retrying"),
             (true, None) => tracing::info!(consumer = self.name, "receiving events again"),
@@ -50,10 +53,18 @@ impl IntakeHealth {
         self.received.fetch_add(counts.received, Relaxed);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<String>> {
-        // Each update is one assignment, so poisoning can be ignored.
-        self.problem.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn conflict(&self) -> Option<String> {
+        lock(&self.conflict).clone()
     }
+
+    pub(super) fn set_conflict(&self, conflict: Option<String>) {
+        *lock(&self.conflict) = conflict;
+    }
+}
+
+fn lock(text: &Mutex<Option<String>>) -> MutexGuard<'_, Option<String>> {
+    // Each update is one assignment, so poisoning can be ignored.
+    text.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Component for IntakeHealth {

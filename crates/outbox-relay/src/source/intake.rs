@@ -69,6 +69,9 @@ impl Intake {
 
     /// Waits for room in the local queue, then receives a batch.
     async fn receive(&mut self) -> Result<Vec<Delivery>, String> {
+        if let Some(conflict) = self.health.conflict() {
+            return Err(conflict);
+        }
         let started = Instant::now();
         while self.room == 0 {
             let limit = self.max_backlog;

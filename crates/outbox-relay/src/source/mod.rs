@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use outbox_core::{ConfigError, Publisher, Subscriber, TypeNames};
 use outbox_pg::PgConfig;
-use outbox_pg::inbox::{DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION};
+use outbox_pg::inbox::{DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION, Replicas};
 use tokio_util::sync::CancellationToken;
 
 use self::admission::Gate;
@@ -121,12 +121,15 @@ impl Source {
         let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
         let health = Arc::new(IntakeHealth::new(&config.name));
         let store = Store::new(Arc::clone(&pool), queue.clone());
+        let subscription = config.subscriber.subscription();
         let intake = Intake::new(config.subscriber, Arc::clone(&gate), config.max_backlog, store, Arc::clone(&health));
         let upkeep = Upkeep {
             name: config.name,
             pool: Arc::clone(&pool),
             schema: database.schema.clone(),
             admission: config.admission,
+            replicas: Replicas::new(&config.inbox),
+            subscription,
             inbox: config.inbox,
             migrates: config.migrates,
             retention: config.retention,
@@ -168,5 +171,6 @@ impl Source {
             stop.run_until_cancelled(self.upkeep.purge()),
             stop.run_until_cancelled(self.upkeep.announce())
         );
+        self.upkeep.release().await;
     }
 }

@@ -1,13 +1,13 @@
-//! Creates the consumer's tables, keeps its handled types recorded, and deletes old entries from its inbox.
+//! Creates the consumer's tables, keeps its subscription and handled types recorded, and deletes old entries from its inbox.
 
 use std::convert::Infallible;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_pg::inbox::{HandlerPool, Inbox};
+use outbox_pg::inbox::{HandlerPool, Inbox, Replicas};
 use outbox_pg::{SchemaName, migrate};
-use sqlx::Connection as _;
+use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
 
 use super::admission::Admission;
@@ -20,6 +20,9 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The timeout for preparing or purging. It covers the wait for another replica's migration.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
+/// How long shutdown waits to release the subscription. Otherwise the claim expires.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
 type UpkeepError = Box<dyn Error + Send + Sync>;
 
 #[derive(Debug)]
@@ -29,6 +32,8 @@ pub(super) struct Upkeep {
     pub(super) schema: SchemaName,
     pub(super) admission: Option<Arc<dyn Admission>>,
     pub(super) inbox: Inbox,
+    pub(super) replicas: Replicas,
+    pub(super) subscription: Option<String>,
     pub(super) migrates: bool,
     pub(super) retention: Option<Duration>,
     pub(super) health: Arc<IntakeHealth>,
@@ -45,10 +50,9 @@ impl Upkeep {
                     migrate::up(&mut connection, &self.schema).await?;
                 }
                 self.inbox.create(&mut connection).await?;
+                self.replicas.create(&mut connection).await?;
             }
-            if let Some(admission) = &self.admission {
-                admission.announce(&mut connection, self.migrates).await?;
-            }
+            self.record(&mut connection, self.migrates).await?;
             Ok(connection.close().await?)
         };
         while let Err(error) = attempt(prepare()).await {
@@ -57,19 +61,46 @@ impl Upkeep {
         }
     }
 
-    /// Tells the other replicas that these handlers are still running.
+    /// Tells the other replicas and consumers that this replica is still running.
     pub(super) async fn announce(&self) -> Infallible {
-        let Some(admission) = &self.admission else { return std::future::pending().await };
+        let interval = self.admission.as_ref().map(|admission| admission.announce_interval());
+        let interval = interval.unwrap_or(ANNOUNCE_INTERVAL).min(ANNOUNCE_INTERVAL);
         loop {
-            sleep(admission.announce_interval().min(ANNOUNCE_INTERVAL)).await;
+            sleep(if self.health.conflict().is_some() { interval.min(RETRY_DELAY) } else { interval }).await;
             let announce = async {
                 let mut connection = self.pool.connect().await?;
-                admission.announce(&mut connection, false).await?;
+                self.record(&mut connection, false).await?;
                 Ok(connection.close().await?)
             };
             if let Err(error) = attempt(announce).await {
-                tracing::warn!(error, "failed to record the handled types; retrying");
+                tracing::warn!(error, "failed to record the subscription and the handled types; retrying");
             }
+        }
+    }
+
+    async fn record(&self, connection: &mut PgConnection, may_create: bool) -> Result<(), UpkeepError> {
+        if let Some(admission) = &self.admission {
+            admission.announce(connection, may_create).await?;
+        }
+        if let Some(subscription) = &self.subscription {
+            let other = self.replicas.claim(connection, &self.name, subscription).await?;
+            self.health.set_conflict(other.map(|other| conflict(&other, subscription)));
+        }
+        Ok(())
+    }
+
+    /// Lets a consumer with another name take over the subscription at once.
+    pub(super) async fn release(&self) {
+        if self.subscription.is_none() {
+            return;
+        }
+        let release = async {
+            let mut connection = self.pool.connect().await?;
+            self.replicas.release(&mut connection).await?;
+            Ok(connection.close().await?)
+        };
+        if let Ok(Err(error)) = timeout(RELEASE_TIMEOUT, attempt(release)).await {
+            tracing::debug!(error, "failed to release the subscription");
         }
     }
 
@@ -88,6 +119,13 @@ impl Upkeep {
             sleep(PURGE_INTERVAL.mul_f64(0.8 + 0.2 * fastrand::f64())).await;
         }
     }
+}
+
+pub(crate) fn conflict(other: &str, subscription: &str) -> String {
+    format!(
+        "consumer `{other}` receives from the same {subscription}, so each would miss the other's events; give each \
+         consumer its own subscription, or put all handlers in one consumer"
+    )
 }
 
 /// Applies the timeout, and formats an error with its direct cause.

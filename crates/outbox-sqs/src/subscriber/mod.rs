@@ -207,6 +207,11 @@ impl Subscriber for SqsSubscriber {
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.queue.format.clone()).with_unpack(unpack))
     }
+
+    fn subscription(&self) -> Option<String> {
+        let address = self.config.queue.queue_url.rsplit('@').next()?;
+        Some(format!("SQS queue {address}"))
+    }
 }
 
 impl fmt::Debug for SqsSubscriber {

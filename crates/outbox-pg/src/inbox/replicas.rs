@@ -1,0 +1,80 @@
+//! The record of which consumer receives from which subscription.
+
+use std::time::Duration;
+
+use outbox_core::StoreError;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+use uuid::Uuid;
+
+use super::Inbox;
+use super::handled::if_accessible;
+use super::queue::lock;
+use crate::SchemaName;
+use crate::db::session;
+
+/// A replica that has not renewed its claim for this long no longer counts.
+const CLAIM_LIFETIME: Duration = Duration::from_secs(90);
+
+/// One replica's entry in the table `replicas` beside an [`Inbox`]. It is part of the storage of the `outbox-consumer`
+/// crate. Without the table, or the privileges on it, nothing is recorded or checked.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct Replicas {
+    schema: SchemaName,
+    id: Uuid,
+}
+
+impl Replicas {
+    #[must_use]
+    pub fn new(inbox: &Inbox) -> Self {
+        Self { schema: inbox.schema.clone(), id: Uuid::new_v4() }
+    }
+
+    /// Returns the SQL that [`create`](Self::create) runs.
+    #[must_use]
+    pub fn sql(&self) -> String {
+        self.schema.sql(include_str!("sql/replicas_create.sql")).as_ref().to_owned()
+    }
+
+    /// Creates the tables if they are missing and the role may.
+    ///
+    /// # Errors
+    /// Returns any other database error.
+    pub async fn create(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
+        let create = async {
+            let mut tx = lock(conn, &self.schema).await?;
+            tx.execute(sqlx::raw_sql(AssertSqlSafe(self.sql()))).await?;
+            tx.commit().await
+        };
+        if_accessible("creating the table replicas", create.await).map(drop)
+    }
+
+    /// Records for 90 s that this replica receives from `subscription`, or returns the name of another consumer that does.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn claim(
+        &self,
+        conn: &mut PgConnection,
+        consumer: &str,
+        subscription: &str,
+    ) -> Result<Option<String>, StoreError> {
+        let query = sqlx::query_scalar(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_claim.sql"))));
+        let query = query.bind(self.id).bind(consumer).bind(subscription).bind(CLAIM_LIFETIME.as_secs_f64());
+        let claim = async {
+            let mut tx = lock(conn, &self.schema).await?;
+            let other = query.persistent(false).fetch_optional(&mut *tx).await?;
+            tx.commit().await.map(|()| other)
+        };
+        Ok(if_accessible("recording the subscription", claim.await)?.flatten())
+    }
+
+    /// Ends this replica's claim.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn release(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
+        let query = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_release.sql")))).bind(self.id);
+        if_accessible("releasing the subscription", session::fetch_all::<()>(conn, query).await).map(drop)
+    }
+}
