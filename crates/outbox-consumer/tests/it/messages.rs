@@ -53,6 +53,40 @@ async fn equal_bodies_stay_separate_and_are_mapped_after_a_redrive() {
     case.wait_for(ENTRIES, "5 5 5 5");
 }
 
+/// Sends an event of the order `order-1` about one of its lines.
+fn send_line(case: &Case, number: u32) {
+    let (id, line) = (number.to_string(), format!("line-{number}"));
+    let attributes = [("specversion", "1.0"), ("id", &id), ("source", "/shop"), ("type", "placed")];
+    let attributes = attributes.into_iter().chain([("partitionkey", "order-1"), ("subject", &line)]);
+    case.queue.send_raw(attributes.map(|(name, value)| (format!("ce-{name}"), value.to_owned())).collect(), id.clone());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cloudevents_are_ordered_by_key_once_nothing_is_queued_by_subject() {
+    const QUEUED: &str = "SELECT string_agg(aggregate_id, ' ' ORDER BY id) FROM consumer_test.events";
+    const PAUSE: &str = r#"UPDATE consumer_test.config_in_force SET paused_routes = '{"test": {}}'"#;
+    const OLD_REPLICA: &str = "INSERT INTO consumer_test.relays (id, route, name, lease_end, version)
+                               VALUES (gen_random_uuid(), 'other', 'old', now() + interval '1 hour', '0.1.3')";
+    let case = Case::new();
+    let first = cloudevents(&case).ready();
+    case.wait_for("SELECT count(*) FROM consumer_test.relays", "1");
+    first.stop().await;
+    case.db.psql(&format!("{PAUSE}; {OLD_REPLICA}")).unwrap();
+    let _replica = cloudevents(&case);
+    send_line(&case, 1);
+    case.wait_for(QUEUED, "line-1");
+    case.db.psql("DELETE FROM consumer_test.relays WHERE name = 'old'").unwrap();
+    send_line(&case, 2);
+    case.wait_for(QUEUED, "line-1 line-2");
+
+    case.db.psql("DELETE FROM consumer_test.events").unwrap();
+    send_line(&case, 3);
+    case.wait_for(QUEUED, "order-1");
+    let _another = cloudevents(&case).ready();
+    (4..=5).for_each(|number| send_line(&case, number));
+    case.wait_for(QUEUED, "order-1 order-1 order-1");
+}
+
 /// Prints the headers and body of one event per binding and mode. The last repeats the first one's ID.
 const SDK_WRITER: &str = r#"
 import json

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction};
 use uuid::Uuid;
 
+use super::handled::if_accessible;
 use super::{Inbox, undecodable};
 use crate::SchemaName;
 use crate::admin::operator::micros;
@@ -29,6 +30,7 @@ pub struct LocalQueue {
     store: Arc<str>,
     count: Arc<str>,
     complete: Arc<str>,
+    by_key: Arc<str>,
     named: bool,
     is_direct: bool,
 }
@@ -49,6 +51,7 @@ impl LocalQueue {
         let lock = schema.sql(include_str!("sql/queue_lock.sql"));
         let parts = [("{inbox}", inbox.schema.quoted()), ("{lock}", &*lock)];
         let store = filled(&schema.sql(include_str!("sql/queue_store.sql")), &parts);
+        let by_key = filled(&schema.sql(include_str!("sql/queue_by_key.sql")), &parts);
         let (count, complete) = (include_str!("sql/queue_count.sql"), include_str!("sql/queue_complete.sql"));
         let (count, complete) = (schema.sql(count), schema.sql(complete));
         Self {
@@ -56,6 +59,7 @@ impl LocalQueue {
             store: store.into(),
             count,
             complete,
+            by_key: by_key.into(),
             schema,
             named: true,
             is_direct: false,
@@ -83,6 +87,19 @@ impl LocalQueue {
     /// Returns the database error. A prefix of the messages may have been stored, so call again with the same ones.
     pub async fn store(&self, conn: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
         self.store_all(conn, deliveries, false).await
+    }
+
+    /// Begins a transaction that excludes the other replicas' changes. Also returns whether the events that it stores
+    /// must use a CloudEvent's key as their aggregate, and not its subject.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn lock<'a>(&self, conn: &'a mut PgConnection) -> Result<(PgTransaction<'a>, bool), StoreError> {
+        let mut tx = lock(conn, &self.schema).await.map_err(|error| store_error("locking the local queue", error))?;
+        let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.by_key))).bind(&self.consumer);
+        let by_key = if_accessible("reading the order of CloudEvents", session::fetch_one(&mut tx, query).await)?;
+        Ok((tx, by_key == Some((true,))))
     }
 
     /// Whether a queued event stands for an undecodable message, which only reaches a handler after a redrive.

@@ -10,7 +10,7 @@ use outbox_core::{Delivery, StoreError, TypeNames};
 use outbox_pg::inbox::HandledType;
 use sqlx::PgConnection;
 
-use super::decoder::Decoder;
+use super::decoder::{Decoded, Decoder};
 
 /// What became of a batch of messages.
 #[derive(Debug, Clone, Copy)]
@@ -68,24 +68,24 @@ impl Gate {
     }
 
     /// Returns what to store for a message, or `None` to skip it.
-    pub(super) fn admit(&self, delivery: Delivery, recorded: &[HandledType]) -> Option<Delivery> {
+    pub(super) fn admit(&self, delivery: Delivery, recorded: &[HandledType]) -> Option<Decoded> {
         let handled = self.admission.as_ref().map(|admission| admission.handled()).unwrap_or_default();
         let recorded = || recorded.iter().map(|known| (&*known.aggregate_type, &*known.event_type));
-        let delivery = match delivery {
+        let decoded = match delivery {
             Delivery::Undecodable(message) => self.decoder.decode(message, |event_type| {
                 let own = aggregate_types(handled.iter().copied(), event_type);
                 if own.is_empty() { aggregate_types(recorded(), event_type) } else { own }
             })?,
-            event => event,
+            event => event.into(),
         };
-        if let (Delivery::Event(event), Some(admission)) = (&delivery, &self.admission) {
+        if let (Delivery::Event(event), Some(admission)) = (&decoded.delivery, &self.admission) {
             let names = (&*event.aggregate_type, &*event.event_type);
             if !handled.contains(&names) && !recorded().any(|known| known == names) {
                 admission.on_skipped(event);
                 return None;
             }
         }
-        Some(delivery)
+        Some(decoded)
     }
 }
 

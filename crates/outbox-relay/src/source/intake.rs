@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::admission::{Counts, Gate};
 use super::health::IntakeHealth;
-use super::store::Store;
+use super::store::{Batch, Store};
 
 const BATCH: u64 = 500;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -102,9 +102,10 @@ impl Intake {
                 }
             };
         }
-        let batch: Vec<_> = batch.into_iter().filter_map(|delivery| self.gate.admit(delivery, &recorded)).collect();
+        let batch = Batch::new(batch.into_iter().filter_map(|delivery| self.gate.admit(delivery, &recorded)).collect());
+        let admitted = batch.len();
         let mut stored = 0;
-        if !batch.is_empty() {
+        if admitted > 0 {
             stored = loop {
                 match self.store.insert(&batch).await {
                     Ok(count) => break count,
@@ -112,7 +113,6 @@ impl Intake {
                 }
             };
         }
-        let admitted = batch.len() as u64;
         self.room = self.room.saturating_sub(admitted);
         let counts = Counts { received, duplicates: admitted - stored, skipped: received - admitted };
         if let Some(admission) = &self.gate.admission {

@@ -12,6 +12,7 @@ use outbox_pg::inbox::{HandlerPool, LocalQueue};
 use tokio::sync::Mutex;
 
 use super::admission::Gate;
+use super::store::commit;
 
 /// A route's publisher, except for redriven messages. It replaces those in the queue with their decoded events.
 #[derive(Debug)]
@@ -31,8 +32,12 @@ impl Redecoder {
         loop {
             let mut conn = self.pool.acquire().await?;
             let recorded = self.gate.recorded(&mut conn).await?;
-            let decode = |message| self.gate.admit(Delivery::Undecodable(message), &recorded);
-            if !self.queue.decode_redriven(&mut conn, event, decode).await? {
+            let (mut tx, by_key) = self.queue.lock(&mut conn).await?;
+            let decode =
+                |message| Some(self.gate.admit(Delivery::Undecodable(message), &recorded)?.into_delivery(by_key));
+            let has_more = self.queue.decode_redriven(&mut tx, event, decode).await?;
+            commit(tx).await?;
+            if !has_more {
                 return Ok(());
             }
         }

@@ -3,15 +3,36 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Delivery, StoreError};
+use outbox_core::{Delivery, StoreError, StoreErrorKind};
 use outbox_pg::inbox::{HandledType, HandlerPool, LocalQueue};
-use sqlx::PgConnection;
+use sqlx::{PgConnection, PgTransaction};
 use tokio::time::timeout;
 
 use super::admission::Gate;
+use super::decoder::Decoded;
 
 /// The timeout for a database call. It exceeds the 20 s for which storing may wait for another replica.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Admitted messages, as either order of CloudEvents stores them.
+#[derive(Debug)]
+pub(super) struct Batch {
+    by_key: Vec<Delivery>,
+    /// `None` if the order makes no difference.
+    by_subject: Option<Vec<Delivery>>,
+}
+
+impl Batch {
+    pub(super) fn new(messages: Vec<Decoded>) -> Self {
+        let differs = messages.iter().any(|message| message.subject.is_some());
+        let by_subject = differs.then(|| messages.iter().map(|message| message.clone().into_delivery(false)).collect());
+        Self { by_key: messages.into_iter().map(|message| message.into_delivery(true)).collect(), by_subject }
+    }
+
+    pub(super) const fn len(&self) -> u64 {
+        self.by_key.len() as u64
+    }
+}
 
 /// The local queue and a connection to it.
 #[derive(Debug)]
@@ -21,12 +42,14 @@ pub(super) struct Store {
     connection: Option<PgConnection>,
     /// Nothing has been inserted through `connection` yet.
     is_new: bool,
+    /// The queue is known to order CloudEvents by key, which is permanent.
+    is_by_key: bool,
 }
 
 /// Each call keeps the connection only if it succeeds.
 impl Store {
     pub(super) const fn new(pool: Arc<HandlerPool>, queue: LocalQueue) -> Self {
-        Self { pool, queue, connection: None, is_new: true }
+        Self { pool, queue, connection: None, is_new: true, is_by_key: false }
     }
 
     pub(super) async fn count(&mut self, limit: u64) -> Result<u64, String> {
@@ -43,15 +66,34 @@ impl Store {
         Ok(types)
     }
 
-    pub(super) async fn insert(&mut self, batch: &[Delivery]) -> Result<u64, String> {
+    pub(super) async fn insert(&mut self, batch: &Batch) -> Result<u64, String> {
         let mut connection = self.take_connection().await?;
-        let stored = bounded(self.queue.store(&mut connection, batch)).await?;
+        let stored = match &batch.by_subject {
+            Some(by_subject) if !self.is_by_key => {
+                bounded(self.insert_either(&mut connection, &batch.by_key, by_subject)).await?
+            }
+            _ => bounded(self.queue.store(&mut connection, &batch.by_key)).await?,
+        };
         // The first insert of a connection has a lock timeout, so that retries cannot pile up behind a locked table.
         if std::mem::take(&mut self.is_new) {
             let Ok(is_direct) = bounded(self.pool.is_direct(&mut connection)).await else { return Ok(stored) };
             self.queue.set_direct(is_direct);
         }
         self.connection = Some(connection);
+        Ok(stored)
+    }
+
+    /// Asks the queue for its order under the same lock as the insert, so that no other replica switches in between.
+    async fn insert_either(
+        &mut self,
+        connection: &mut PgConnection,
+        by_key: &[Delivery],
+        by_subject: &[Delivery],
+    ) -> Result<u64, StoreError> {
+        let (mut tx, is_by_key) = self.queue.lock(connection).await?;
+        let stored = self.queue.store(&mut tx, if is_by_key { by_key } else { by_subject }).await?;
+        commit(tx).await?;
+        self.is_by_key = is_by_key;
         Ok(stored)
     }
 
@@ -65,6 +107,10 @@ impl Store {
         self.queue.set_direct(false);
         bounded(self.pool.connect()).await
     }
+}
+
+pub(super) async fn commit(tx: PgTransaction<'_>) -> Result<(), StoreError> {
+    tx.commit().await.map_err(|error| StoreError::new(StoreErrorKind::Unavailable, format!("committing: {error}")))
 }
 
 async fn bounded<T>(call: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {

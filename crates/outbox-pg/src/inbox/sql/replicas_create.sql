@@ -6,3 +6,6 @@ CREATE TABLE IF NOT EXISTS {schema}.replicas (
   subscription text NOT NULL,
   seen_at      timestamptz NOT NULL DEFAULT now()
 );
+CREATE TABLE IF NOT EXISTS {schema}.ordered_by_key (
+  consumer text PRIMARY KEY
+);

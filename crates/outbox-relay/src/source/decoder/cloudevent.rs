@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outbox_core::wire::{Format, Received, Unreadable};
-use outbox_core::{Headers, MAX_NAME_BYTES, Undecodable};
+use outbox_core::wire::{Format, Unreadable};
+use outbox_core::{Delivery, Headers, MAX_NAME_BYTES, Undecodable};
 use serde_json::value::RawValue;
 
-use super::header;
 use super::id::derived_id;
+use super::{Decoded, header};
 
 /// The header prefixes of the HTTP and NATS, Kafka and AMQP bindings.
 const PREFIXES: [&str; 4] = ["ce-", "ce_", "cloudEvents:", "cloudEvents_"];
@@ -52,20 +52,18 @@ impl<'a> CloudEvent<'a> {
         self.attributes.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// Decodes the event, whose headers then include every attribute with the prefix `ce-`.
-    pub(super) fn read(&self, format: &Format, aggregate_type: &str) -> Result<Received, Unreadable> {
+    /// Decodes the event, whose headers then include every attribute with the prefix `ce-`. Its aggregate is the key by
+    /// which the broker has ordered it, if it has one.
+    pub(super) fn read(&self, format: &Format, aggregate_type: &str) -> Result<Decoded, Unreadable> {
         let required =
             |name| self.attribute(name).ok_or_else(|| Unreadable::new(format!("the attribute `{name}`"), "is missing"));
-        let (source, key) =
-            (required("source")?, self.message.origin.key.as_deref().and_then(|key| str::from_utf8(key).ok()));
-        let subject = self.attribute("subject").or_else(|| self.attribute("partitionkey"));
-        let subject = subject.or(key.filter(|key| !key.is_empty() && !key.contains('\0'))).unwrap_or(source);
+        let source = required("source")?;
+        let key = self.message.origin.key.as_deref().and_then(|key| str::from_utf8(key).ok());
+        let key = self.attribute("partitionkey").or(key.filter(|key| !key.is_empty() && !key.contains('\0')));
+        let subject = self.attribute("subject");
         let added = [
             ("id", derived_id(source, required("id")?).to_string()),
-            (
-                "subject",
-                if subject.len() > MAX_NAME_BYTES { derived_id("", subject).to_string() } else { subject.to_owned() },
-            ),
+            ("subject", aggregate_id(key.or(subject).unwrap_or(source))),
             ("aggregatetype", aggregate_type.to_owned()),
         ];
         let attributes = || self.attributes.iter().map(|(name, value)| (format!("ce-{name}"), value.clone()));
@@ -82,8 +80,13 @@ impl<'a> CloudEvent<'a> {
         };
         let mut event = format.read(headers, body, "ce-")?;
         event.headers.extend(attributes());
-        Ok(event)
+        let subject = subject.map(aggregate_id).filter(|subject| *subject != event.aggregate_id);
+        Ok(Decoded { delivery: Delivery::Event(event), subject })
     }
+}
+
+fn aggregate_id(name: &str) -> String {
+    if name.len() > MAX_NAME_BYTES { derived_id("", name).to_string() } else { name.to_owned() }
 }
 
 /// Returns the payload of a structured-mode event. Data that is not JSON, such as XML, is sent as a JSON string.

@@ -23,6 +23,30 @@ const ANY_AGGREGATE: &str = "*";
 /// an error dead-letters it.
 pub type Mapping = Box<dyn Fn(&Undecodable) -> Result<Option<NewEvent>, HandlerError> + Send + Sync>;
 
+/// A message that is ready to be stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Decoded {
+    pub(super) delivery: Delivery,
+    /// The subject of a CloudEvent whose aggregate is its key. A queue that releases before 0.1.4 have filled is ordered
+    /// by subject until it is safe to switch.
+    pub(super) subject: Option<String>,
+}
+
+impl Decoded {
+    pub(super) fn into_delivery(mut self, by_key: bool) -> Delivery {
+        if let (Delivery::Event(event), Some(subject), false) = (&mut self.delivery, self.subject, by_key) {
+            event.aggregate_id = subject;
+        }
+        self.delivery
+    }
+}
+
+impl From<Delivery> for Decoded {
+    fn from(delivery: Delivery) -> Self {
+        Self { delivery, subject: None }
+    }
+}
+
 pub(super) struct Decoder {
     pub(super) decoding: Option<Decoding>,
     pub(super) mapping: Option<Mapping>,
@@ -35,12 +59,12 @@ impl Decoder {
         &self,
         mut raw: Undecodable,
         aggregate_types: impl Fn(&str) -> Vec<&'a str>,
-    ) -> Option<Delivery> {
+    ) -> Option<Decoded> {
         match self.read(&raw, aggregate_types).transpose()?.and_then(storable) {
-            Ok(event) => Some(Delivery::Event(event)),
+            Ok(decoded) => Some(decoded),
             Err(reason) => {
                 raw.reason = reason;
-                Some(Delivery::Undecodable(raw))
+                Some(Delivery::Undecodable(raw).into())
             }
         }
     }
@@ -49,7 +73,7 @@ impl Decoder {
         &self,
         raw: &Undecodable,
         aggregate_types: impl Fn(&str) -> Vec<&'a str>,
-    ) -> Result<Option<Received>, String> {
+    ) -> Result<Option<Decoded>, String> {
         let mut message = raw.clone();
         // A redriven message has no reason from the subscriber.
         let or_known = |reason: String| if raw.reason.is_empty() { reason } else { raw.reason.clone() };
@@ -60,6 +84,7 @@ impl Decoder {
                     unpack(message.headers, message.body).map_err(|error| error.to_string())?;
                 let prefix = cloudevent::prefix(&message).unwrap_or("ce-");
                 let own = format.read(message.headers.clone(), message.body.clone(), prefix);
+                let own = own.map(|event| Delivery::Event(event).into());
                 match own.or_else(|error| foreign(format, &message, &or_known(error.to_string()), aggregate_types)) {
                     Ok(event) => return Ok(Some(event)),
                     Err(reason) => reason,
@@ -70,7 +95,9 @@ impl Decoder {
         let mapped = catch_unwind(AssertUnwindSafe(|| mapping(&message))).unwrap_or_else(|_| Err("it panicked".into()));
         let reason = reason.trim_end_matches(NEEDS_MAPPING);
         let mapped = mapped.map_err(|error| format!("the mapping failed: {error} (without it, {reason})"))?;
-        Ok(mapped.map(|event| Received::new(event.event_id().unwrap_or_else(|| id::of_position(&message)), event)))
+        let Some(event) = mapped else { return Ok(None) };
+        let event_id = event.event_id().unwrap_or_else(|| id::of_position(&message));
+        Ok(Some(Delivery::Event(Received::new(event_id, event)).into()))
     }
 }
 
@@ -80,7 +107,7 @@ fn foreign<'a>(
     message: &Undecodable,
     reason: &str,
     aggregate_types: impl Fn(&str) -> Vec<&'a str>,
-) -> Result<Received, String> {
+) -> Result<Decoded, String> {
     let likely =
         |name| format!("{reason}; the message looks like the format `{name}`: set the subscriber's `with_format`");
     match (CloudEvent::detect(message), format) {
@@ -107,10 +134,11 @@ fn header<'a>(message: &'a Undecodable, name: &str) -> Option<&'a str> {
 }
 
 /// Refuses an event that the table would reject, so that the dead letter keeps the original message.
-fn storable(event: Received) -> Result<Received, String> {
+fn storable(decoded: Decoded) -> Result<Decoded, String> {
+    let Delivery::Event(event) = &decoded.delivery else { return Ok(decoded) };
     let payload = Payload::bytes("", &event.content_type);
     match InvalidEvent::check(&event.aggregate_type, &event.aggregate_id, &event.event_type, &payload, &event.headers) {
-        Ok(()) => Ok(event),
+        Ok(()) => Ok(decoded),
         Err(error) => Err(format!("the decoded event is invalid: {error}")),
     }
 }

@@ -19,7 +19,7 @@ fn decode(decoder: &Decoder, message: Undecodable) -> Result<Received, String> {
         "created" => vec!["invoice", "order"],
         _ => Vec::new(),
     };
-    match decoder.decode(message.clone(), handlers).unwrap() {
+    match decoder.decode(message.clone(), handlers).unwrap().delivery {
         Delivery::Event(event) => Ok(event),
         Delivery::Undecodable(kept) => {
             assert_eq!((kept.headers, kept.body), (message.headers, message.body));
@@ -48,7 +48,8 @@ fn cloudevent_has_one_id_in_every_mode_and_binding() {
 #[test]
 fn cloudevent_gets_its_aggregate_from_attributes_and_handlers() {
     for (rest, expected) in [
-        (r#""type":"paid","subject":"a","partitionkey":"b""#, ("invoice", "a")),
+        (r#""type":"paid","subject":"a","partitionkey":"b""#, ("invoice", "b")),
+        (r#""type":"paid","subject":"a""#, ("invoice", "a")),
         (r#""type":"paid","subject":null,"partitionkey":7"#, ("invoice", "7")),
         (r#""type":"created","aggregatetype":"order""#, ("order", "/shop")),
         (r#""type":"other""#, ("*", "/shop")),
@@ -61,6 +62,16 @@ fn cloudevent_gets_its_aggregate_from_attributes_and_handlers() {
         structured(&format!(r#""type":"paid","subject":"{}""#, "x".repeat(300))).unwrap().aggregate_id.len(),
         36
     );
+}
+
+#[test]
+fn message_key_comes_between_partitionkey_and_subject() {
+    let aggregate = |rest: &str| {
+        let mut message = raw(&[], format!(r#"{{{START},"type":"paid","subject":"line-1"{rest}}}"#));
+        message.origin = Origin::default().with_key(Some("order-1".into()));
+        decode(&decoder("cloudevents", None), message).unwrap().aggregate_id
+    };
+    assert_eq!([aggregate(""), aggregate(r#","partitionkey":"shop-1""#)], ["order-1", "shop-1"]);
 }
 
 #[test]
