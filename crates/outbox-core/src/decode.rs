@@ -64,7 +64,14 @@ pub fn decode_json<E: DeserializeOwned>(
     payload: &[u8],
     names_of: impl FnOnce(&E) -> Option<TypeNames>,
 ) -> Result<E, Unreadable> {
-    let event: E = serde_json::from_slice(payload).map_err(|error| {
+    // An event without data, such as a CloudEvent, fits a type whose fields all have defaults.
+    let parsed = match payload {
+        [] => {
+            serde_json::from_str("null").or_else(|_| serde_json::from_str("[]")).or_else(|_| serde_json::from_str("{}"))
+        }
+        json => serde_json::from_slice(json),
+    };
+    let event: E = parsed.map_err(|error| {
         let problem = without_values(&error);
         Unreadable::new("the payload", format!("does not match `{}`: {problem}", std::any::type_name::<E>()))
     })?;

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use outbox_consumer::{Consumer, Headers, NewEvent, Payload};
+use outbox_consumer::{Consumer, Context, Headers, NewEvent, Payload};
 use outbox_testkit::services::{install, require};
 
-use crate::fixture::{Case, DEAD, ENTRIES, Replica, placed, sequence};
+use crate::fixture::{Case, DEAD, ENTRIES, Replica, placed, sequence, write};
 
 fn cloudevents(case: &Case) -> Replica {
     let subscriber = case.queue.subscriber().with_format("cloudevents".parse().unwrap());
@@ -53,6 +53,27 @@ async fn equal_bodies_stay_separate_and_are_mapped_after_a_redrive() {
     case.wait_for(ENTRIES, "5 5 5 5");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn cloudevent_without_data_reaches_a_type_whose_fields_have_defaults() {
+    #[derive(serde::Deserialize, outbox_consumer::Event)]
+    #[event(aggregate_type = "order", event_type = "deleted")]
+    struct Deleted {
+        #[event(aggregate_id)]
+        #[serde(default)]
+        order: String,
+    }
+    let case = Case::new();
+    let subscriber = case.queue.subscriber().with_format("cloudevents".parse().unwrap());
+    let deleted = async |_: Deleted, cx: &mut Context| {
+        let order = cx.event().aggregate_id.clone();
+        write(cx, &order).await
+    };
+    let _replica = Replica::start(Consumer::builder("test", case.database(), subscriber).handle(deleted));
+    let event = r#"{"specversion":"1.0","id":"1","source":"/shop","type":"deleted","subject":"order-1"}"#;
+    case.queue.send_raw(Headers::new(), event);
+    case.wait_for(ENTRIES, "order-1");
+}
+
 /// Sends an event of the order `order-1` about one of its lines.
 fn send_line(case: &Case, number: u32) {
     let (id, line) = (number.to_string(), format!("line-{number}"));
@@ -65,8 +86,10 @@ fn send_line(case: &Case, number: u32) {
 async fn cloudevents_are_ordered_by_key_once_nothing_is_queued_by_subject() {
     const QUEUED: &str = "SELECT string_agg(aggregate_id, ' ' ORDER BY id) FROM consumer_test.events";
     const PAUSE: &str = r#"UPDATE consumer_test.config_in_force SET paused_routes = '{"test": {}}'"#;
-    const OLD_REPLICA: &str = "INSERT INTO consumer_test.relays (id, route, name, lease_end, version)
-                               VALUES (gen_random_uuid(), 'other', 'old', now() + interval '1 hour', '0.1.3')";
+    const OLD_REPLICA: &str =
+        "INSERT INTO consumer_test.relays (id, route, name, lease_end, version, config_fingerprint)
+                               SELECT gen_random_uuid(), 'other', 'old', now() + interval '1 hour', '0.1.3', fingerprint
+                                 FROM consumer_test.config_in_force";
     let case = Case::new();
     let first = cloudevents(&case).ready();
     case.wait_for("SELECT count(*) FROM consumer_test.relays", "1");
