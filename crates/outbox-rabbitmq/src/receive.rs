@@ -51,8 +51,24 @@ fn text(name: &str, value: &AMQPValue) -> Option<Vec<u8>> {
         AMQPValue::Timestamp(seconds @ 0..=MAX_TIMESTAMP) if is_time() => {
             Some(rfc3339_micros(SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds)).into_bytes())
         }
+        _ if ATTRIBUTE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) => scalar(value).map(String::into_bytes),
         _ => None,
     }
+}
+
+/// Returns the canonical text of a CloudEvents Boolean or Integer.
+fn scalar(value: &AMQPValue) -> Option<String> {
+    Some(match value {
+        AMQPValue::Boolean(value) => value.to_string(),
+        AMQPValue::ShortShortInt(value) => value.to_string(),
+        AMQPValue::ShortShortUInt(value) => value.to_string(),
+        AMQPValue::ShortInt(value) => value.to_string(),
+        AMQPValue::ShortUInt(value) => value.to_string(),
+        AMQPValue::LongInt(value) => value.to_string(),
+        AMQPValue::LongUInt(value) => value.to_string(),
+        AMQPValue::LongLongInt(value) => value.to_string(),
+        _ => return None,
+    })
 }
 
 #[cfg(test)]
@@ -109,6 +125,17 @@ mod tests {
             delivery(BasicProperties::default().with_headers(table).with_content_type("text/xml".into()), b"");
         let expected =
             [("cloudEvents_time", b"1970-01-01T00:01:00.000000Z".to_vec()), ("content-type", b"text/xml".to_vec())];
+        assert_eq!(headers(&message).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn boolean_and_integer_attributes_become_text() {
+        let mut table = FieldTable::default();
+        table.insert("cloudEvents_sampled".into(), AMQPValue::Boolean(true));
+        table.insert("cloudEvents_sequence".into(), AMQPValue::LongInt(-7));
+        table.insert("x-delivery-count".into(), AMQPValue::LongLongInt(2));
+        let message = delivery(BasicProperties::default().with_headers(table), b"");
+        let expected = [("cloudEvents_sampled", b"true".to_vec()), ("cloudEvents_sequence", b"-7".to_vec())];
         assert_eq!(headers(&message).collect::<Vec<_>>(), expected);
     }
 
