@@ -12,6 +12,11 @@ pub(crate) struct Notification {
     #[serde(rename = "Type")]
     kind: String,
     topic_arn: String,
+    /// The same in every delivery of a notification, unlike the ID of the SQS message.
+    #[cfg(feature = "subscriber")]
+    pub(crate) message_id: Option<String>,
+    #[cfg(feature = "subscriber")]
+    subject: Option<String>,
     pub(crate) message: String,
     #[serde(default)]
     message_attributes: BTreeMap<String, Attribute>,
@@ -37,6 +42,13 @@ impl Notification {
     pub(crate) fn attributes(&self) -> BTreeMap<&str, &str> {
         let strings = self.message_attributes.iter().filter(|(_, attribute)| !attribute.kind.starts_with("Binary"));
         strings.map(|(name, attribute)| (name.as_str(), attribute.value.as_str())).collect()
+    }
+
+    /// Returns the envelope's own fields, as headers for a mapping.
+    #[cfg(feature = "subscriber")]
+    pub(crate) fn fields(self) -> impl Iterator<Item = (String, String)> {
+        let fields = [("MessageId", self.message_id), ("TopicArn", Some(self.topic_arn)), ("Subject", self.subject)];
+        fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)))
     }
 }
 

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 pub use self::config::{DEFAULT_VISIBILITY_TIMEOUT, SqsSubscriberConfig};
 use crate::connection;
 use crate::error::SQS;
+use crate::notification::Notification;
 use crate::receive::without_envelope;
 
 /// The SQS limit on messages received or deleted per request.
@@ -148,7 +149,10 @@ impl SqsSubscriber {
         })
         .with_origin(|| {
             let group = message.attributes().and_then(|all| all.get(&MessageSystemAttributeName::MessageGroupId));
-            Origin::new(self.queue_name(), message.message_id().unwrap_or_default())
+            let has_attributes = message.message_attributes().is_some_and(|attributes| !attributes.is_empty());
+            let notification = message.body().filter(|_| !has_attributes).and_then(Notification::parse);
+            let sns_id = notification.and_then(|notification| notification.message_id);
+            Origin::new(self.queue_name(), sns_id.as_deref().or(message.message_id()).unwrap_or_default())
                 .with_key(group.cloned().map(Bytes::from))
         })
     }
@@ -224,9 +228,14 @@ impl fmt::Debug for SqsSubscriber {
 fn unpack(headers: Headers, body: Bytes) -> Result<(Headers, Bytes), Unreadable> {
     let Ok(text) = str::from_utf8(&body) else { return Ok((headers, body)) };
     let attributes = headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let (headers, body) =
+    let (mut unpacked, body) =
         without_envelope(attributes, text, |attributes, body| outbox_aws::decode::unpack(&attributes, body))?;
-    Ok((headers, body.into()))
+    if let Some(notification) = Notification::parse(text).filter(|_| headers.is_empty()) {
+        for (name, value) in notification.fields() {
+            unpacked.entry(name).or_insert(value);
+        }
+    }
+    Ok((unpacked, body.into()))
 }
 
 /// Builds the entries of a batch request. `entry` receives an entry ID and a receipt handle.
@@ -269,8 +278,26 @@ mod tests {
             "content-encoding":{"Type":"String","Value":"base64"},"a":{"Type":"String","Value":"zo%C3%AB"},
             "headers":{"Type":"String","Value":"{\"b\":\"%20\"}"}}}"#;
         let (headers, body) = unpack(Headers::new(), body.into()).unwrap();
-        assert_eq!(headers.into_values().collect::<Vec<_>>(), ["zoë", "%20"]);
+        assert_eq!(headers.into_values().collect::<Vec<_>>(), ["arn:aws:sns:r:1:t", "zoë", "%20"]);
         assert_eq!(body, "hi");
+    }
+
+    #[test]
+    fn sns_notification_has_its_fields_as_headers_and_one_position_in_every_delivery() {
+        let body =
+            r#"{"Type":"Notification","MessageId":"n-1","TopicArn":"arn:aws:sns:r:1:t","Subject":"s","Message":"m"}"#;
+        let (headers, _) = unpack(Headers::new(), body.into()).unwrap();
+        assert_eq!(
+            [&headers["MessageId"], &headers["Subject"], &headers["TopicArn"]],
+            ["n-1", "s", "arn:aws:sns:r:1:t"]
+        );
+        let mut config = SqsSubscriberConfig::new("https://sqs.eu-west-1.amazonaws.com/123456789012/orders.fifo");
+        config.queue = config.queue.with_access_key("id", "secret");
+        let subscriber = SqsSubscriber::connect(config).unwrap();
+        let [first, second] =
+            ["a", "b"].map(|id| subscriber.decode(&Message::builder().message_id(id).body(body).build()));
+        assert!(matches!(&first, Delivery::Undecodable(message) if message.origin.position.as_deref() == Some("n-1")));
+        assert_eq!(first, second);
     }
 
     #[test]
