@@ -6,6 +6,33 @@ use outbox_core::{ConfigError, Errors, Subscriber, units};
 
 use super::parse::{self, Url, invalid, with_url};
 
+/// The options that only a publisher uses: the broker, their names, and the subscriber's option that may be meant.
+const PUBLISHER_OPTIONS: [(&str, &[&str], Option<&str>); 7] = [
+    ("rabbitmq", &["exchange", "topic"], Some("`queue`, and the queue's bindings")),
+    ("rabbitmq", &["on_unroutable", "channels", "cloudevents_prefix", "properties_from_headers"], None),
+    ("nats", &["topic"], Some("`filter_subject`")),
+    ("nats", &["expected_stream"], Some("`stream`")),
+    (
+        "kafka",
+        &["partitioner", "compression", "tombstone_header", "id_header", "key_converter", "value_converter"],
+        None,
+    ),
+    ("redis", &["dedup_window", "max_len", "wait_aof", "wait_replicas"], None),
+    ("sqs", &["tenant_header"], None),
+];
+
+/// Returns a warning for each option that has no effect. They are not errors, because one URL can serve both ends.
+fn ignored_options(url: &Url) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (_, names, meant) in PUBLISHER_OPTIONS.into_iter().filter(|(broker, ..)| *broker == url.broker) {
+        for name in names.iter().filter(|name| url.options.contains_key(**name)) {
+            let hint = meant.map(|meant| format!("; messages are selected by {meant}")).unwrap_or_default();
+            warnings.push(format!("the subscriber ignores the publisher's option `{name}`{hint}"));
+        }
+    }
+    warnings
+}
+
 /// Creates the subscriber that a [URL](super) describes, without connecting.
 ///
 /// # Errors
@@ -19,6 +46,9 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
     #[derive(serde::Deserialize)]
     struct Time(#[serde(deserialize_with = "units::duration")] Duration);
 
+    for warning in ignored_options(&url) {
+        tracing::warn!("{warning}");
+    }
     let format = url.format()?;
     match url.broker {
         #[cfg(feature = "rabbitmq")]
@@ -71,5 +101,21 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
         }
         "sns" | "webhook" | "stdout" => Err(invalid("url", format!("{} has no subscriber", url.broker))),
         _ => Err(url.not_compiled_in()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn option_of_a_publisher_is_reported_with_the_one_that_selects_messages() {
+        let warnings = |url| with_url(url, |url| Ok(ignored_options(&url))).unwrap();
+        assert_eq!(
+            warnings("nats://localhost?stream=EVENTS&consumer=billing&topic=orders.placed"),
+            ["the subscriber ignores the publisher's option `topic`; messages are selected by `filter_subject`"]
+        );
+        assert_eq!(warnings("amqp://localhost?queue=billing&exchange=orders&channels=2").len(), 2);
+        assert!(warnings("kafka://localhost?topic=orders&group=billing").is_empty());
     }
 }
