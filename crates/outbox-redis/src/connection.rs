@@ -26,14 +26,25 @@ use crate::error::login_error;
 
 const DEFAULT_PORT: u16 = 6379;
 
+const DEFAULT_USER: &[u8] = b"default";
+
+#[derive(Clone)]
+#[cfg_attr(test, derive(Debug, PartialEq))]
+enum Login {
+    None,
+    /// A user name and a password.
+    Both(Vec<u8>, Vec<u8>),
+    /// `redis://WORD@host`: the default user's password, as `valkey-cli` reads it, or a user who has none.
+    UserOrPassword(Vec<u8>),
+}
+
 /// A validated server address with its credentials and TLS files.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     host: String,
     port: u16,
     database: u32,
-    /// The user name and password.
-    login: Option<(Vec<u8>, Vec<u8>)>,
+    login: Login,
     tls: Option<Files>,
 }
 
@@ -66,12 +77,12 @@ impl Endpoint {
             "" => 0,
             number => number.parse().map_err(|_| malformed())?,
         };
+        let decode = |text: &str| percent_decode(text.as_bytes());
         let login = match (url.username(), url.password()) {
-            ("", None) => None,
-            (user, password) => {
-                let user = if user.is_empty() { "default" } else { user };
-                Some((percent_decode(user.as_bytes()), percent_decode(password.unwrap_or_default().as_bytes())))
-            }
+            ("", None) => Login::None,
+            (word, None) => Login::UserOrPassword(decode(word)),
+            ("", Some(password)) => Login::Both(DEFAULT_USER.to_vec(), decode(password)),
+            (user, Some(password)) => Login::Both(decode(user), decode(password)),
         };
         if cert_file.is_some() != key_file.is_some() {
             return Err(ConfigError::new("cert_file", "must be set together with key_file"));
@@ -114,21 +125,33 @@ impl Endpoint {
             None => Connection::start(socket).await,
         };
         let connection = started.map_err(|error| self.refused(&error))?;
-        let mut commands = Vec::new();
-        if let Some((user, password)) = &self.login {
-            commands.push(redis::cmd("AUTH").arg(user.as_slice()).arg(password.as_slice()).take());
-        }
+        self.log_in(&connection).await.map_err(|error| self.refused(&error))?;
         if self.database != 0 {
-            commands.push(redis::cmd("SELECT").arg(self.database).take());
-        }
-        if commands.is_empty() {
-            // A proxy can accept a connection that the server never sees, so wait for one response.
-            commands.push(redis::cmd("PING"));
-        }
-        for command in &commands {
-            connection.query::<()>(command).await.map_err(|error| self.refused(&error))?;
+            let select = redis::cmd("SELECT").arg(self.database).take();
+            connection.query::<()>(&select).await.map_err(|error| self.refused(&error))?;
         }
         Ok(connection)
+    }
+
+    async fn log_in(&self, connection: &Connection) -> Result<(), RedisError> {
+        let ping = async || connection.query::<()>(&redis::cmd("PING")).await;
+        let auth =
+            async |user: &[u8], password: &[u8]| connection.query(redis::cmd("AUTH").arg(user).arg(password)).await;
+        match &self.login {
+            // A proxy can accept a connection that the server never sees, so wait for one response.
+            Login::None if self.database == 0 => ping().await,
+            Login::None => Ok(()),
+            Login::Both(user, password) => auth(user, password).await,
+            // Try it as a password first, because the server logs rejected user names. A default user without a
+            // password would accept any.
+            Login::UserOrPassword(word) => {
+                let needs_password = ping().await.is_err_and(|error| error.code() == Some("NOAUTH"));
+                if needs_password && auth(DEFAULT_USER, word).await.is_ok() {
+                    return Ok(());
+                }
+                auth(word, b"").await
+            }
+        }
     }
 
     /// Classifies a failed login. A server closes the connection without a reason if it disagrees about TLS.
@@ -206,12 +229,12 @@ mod tests {
     fn parses_address_login_and_database() {
         let endpoint = parse("rediss://relay:p%40ss@[::1]:7000/3").unwrap();
         assert_eq!((endpoint.host.as_str(), endpoint.port, endpoint.database), ("::1", 7000, 3));
-        assert_eq!(endpoint.login, Some((b"relay".to_vec(), b"p@ss".to_vec())));
+        assert_eq!(endpoint.login, Login::Both(b"relay".to_vec(), b"p@ss".to_vec()));
         assert!(endpoint.tls.is_some());
 
         let endpoint = parse("redis://:pass@localhost").unwrap();
         assert_eq!((endpoint.port, endpoint.database), (DEFAULT_PORT, 0));
-        assert_eq!(endpoint.login, Some((b"default".to_vec(), b"pass".to_vec())));
+        assert_eq!(endpoint.login, Login::Both(b"default".to_vec(), b"pass".to_vec()));
     }
 
     #[test]

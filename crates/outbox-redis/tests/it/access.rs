@@ -95,3 +95,21 @@ async fn tls_verifies_both_sides() {
     other_host.url = other_host.url.replace("localhost", "127.0.0.1");
     assert_refused(&connect(other_host), ErrorKind::Unavailable, None, "not valid for name").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn single_word_in_the_url_is_a_password_or_a_user_without_one() {
+    let server = private_server_with(&[]);
+    let admin = server.url();
+    let check = async |word: &str| {
+        let url = admin.replace("redis://", &format!("valkey://{word}@"));
+        connect(RedisConfig::new(&url, "events:orders")).check().await
+    };
+    run(&admin, &format!("ACL SETUSER relay on nopass {RULES}")).await;
+    check("relay").await.unwrap();
+    assert_error(&check("unknown").await.unwrap_err(), ErrorKind::Misconfigured, None, "WRONGPASS");
+
+    run(&admin, "CONFIG SET requirepass s3cret").await;
+    check("s3cret").await.unwrap();
+    check("relay").await.unwrap();
+    assert_error(&check("unknown").await.unwrap_err(), ErrorKind::Misconfigured, None, "WRONGPASS");
+}

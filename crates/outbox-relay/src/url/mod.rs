@@ -5,7 +5,7 @@
 //! | `rabbitmq` | `amqp[s]://host/vhost?exchange=orders` | `…?queue=billing` |
 //! | `nats` | `nats://host?topic=events.{event_type}`, or `tls://…` | `…?stream=EVENTS&consumer=billing` |
 //! | `kafka` | `kafka://host:9092,other:9092?topic=orders` | `…?topic=orders&group=billing` |
-//! | `redis` | `redis[s]://host?stream=orders` | `…?stream=orders&group=billing` |
+//! | `redis` | `redis[s]://host?stream=orders`, or `valkey[s]://…` | `…?stream=orders&group=billing` |
 //! | `sqs` | `sqs+` and the queue's URL | The same |
 //! | `sns` | `sns+` and the topic's ARN | None |
 //! | `webhook` | `https://host/path?its=own#secret=whsec_…` | None |

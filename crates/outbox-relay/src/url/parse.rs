@@ -11,7 +11,7 @@ use crate::url::options;
 const MAX_BYTES: usize = 64 * 1024;
 
 /// How a URL starts, its broker, the option that its address sets, and whether the address includes that start.
-const SCHEMES: [(&str, &str, &str, bool); 12] = [
+const SCHEMES: [(&str, &str, &str, bool); 14] = [
     ("amqp://", "rabbitmq", "url", true),
     ("amqps://", "rabbitmq", "url", true),
     ("nats://", "nats", "url", true),
@@ -19,6 +19,8 @@ const SCHEMES: [(&str, &str, &str, bool); 12] = [
     ("kafka://", "kafka", "brokers", false),
     ("redis://", "redis", "url", true),
     ("rediss://", "redis", "url", true),
+    ("valkey://", "redis", "url", true),
+    ("valkeys://", "redis", "url", true),
     ("sqs+", "sqs", "queue_url", false),
     ("sns+", "sns", "topic_arn", false),
     ("http://", "webhook", "url", true),
