@@ -21,7 +21,10 @@ async fn custom_binary_checks_runs_and_reports_its_publisher() {
         assert!(output.status.code() == Some(code) && text.contains(part), "{text}");
     };
     let file = directory.path().join("outbox.toml");
-    expect(&["init", "--broker", "journal", "--config", file.to_str().unwrap()], 0, "created");
+    expect(&["init", "--broker", "journal", "--config", file.to_str().unwrap()], 0, "`journal-relay migrate up`");
+    expect(&["--version"], 0, "journal-relay 0.");
+    expect(&["routes", "--help"], 0, "  journal-relay routes ");
+    expect(&["handlers", "list", "--help"], 0, "Usage: journal-relay handlers list");
     assert!(std::fs::read_to_string(file).unwrap().ends_with("name = \"orders\"\n\n[route.journal]\n# path =\n"));
     expect(&["run", "--set", "route.name=renamed"], 2, "transforms route `orders`");
     expect(&["check", "--connect"], 1, "cannot open the journal");

@@ -5,13 +5,15 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, FromArgMatches as _};
+use outbox_core::wire::Format;
 use outbox_core::{Envelope, Headers, Payload, Publisher};
 use serde::de::DeserializeOwned;
 
 use super::args::Args;
 use super::dispatch::dispatch;
 use super::output::{Output, render_failure};
+use super::{generate, program};
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::{self, Transforms, custom};
 use crate::cli::settings::InvalidInput;
@@ -38,6 +40,8 @@ use crate::{HandlerError, Transform};
 /// ```
 #[derive(Debug)]
 pub struct Cli {
+    name: Option<&'static str>,
+    version: Option<&'static str>,
     brokers: Vec<Broker>,
     transforms: Transforms,
     mistakes: Vec<InvalidInput>,
@@ -53,7 +57,27 @@ impl Cli {
     /// Starts with the brokers whose features are enabled.
     #[must_use]
     pub fn new() -> Self {
-        Self { brokers: brokers::ALL.to_vec(), transforms: Transforms::default(), mistakes: Vec::new() }
+        Self {
+            name: None,
+            version: None,
+            brokers: brokers::ALL.to_vec(),
+            transforms: Transforms::default(),
+            mistakes: Vec::new(),
+        }
+    }
+
+    /// Sets the name that help, hints and `--version` show. Default: the name of the executable.
+    #[must_use]
+    pub const fn with_name(mut self, name: &'static str) -> Self {
+        self.name = Some(name);
+        self
+    }
+
+    /// Sets the version that `--version` shows before the relay's, usually `env!("CARGO_PKG_VERSION")`.
+    #[must_use]
+    pub const fn with_version(mut self, version: &'static str) -> Self {
+        self.version = Some(version);
+        self
     }
 
     /// Registers a publisher for the table `[route.<name>]`, replacing any other with that name.
@@ -65,7 +89,7 @@ impl Cli {
     /// connect, so that the relay can start during an outage.
     #[must_use]
     pub fn publisher<C, P, E>(
-        mut self,
+        self,
         name: &'static str,
         build: impl Fn(C) -> Result<P, E> + Send + Sync + 'static,
     ) -> Self
@@ -74,8 +98,31 @@ impl Cli {
         P: Publisher,
         E: Into<HandlerError>,
     {
+        let build = move |config, _| Ok(Arc::new(build(config).map_err(Into::into)?) as Arc<dyn Publisher>);
+        self.register(name, custom::broker(name, custom::Formats::Plain, Box::new(build)))
+    }
+
+    /// Like [`publisher`](Self::publisher), for one that supports every message format. `build` also receives the
+    /// route's `format`, whose [`render`](Format::render) gives an event's headers and body.
+    #[must_use]
+    pub fn publisher_with_format<C, P, E>(
+        self,
+        name: &'static str,
+        build: impl Fn(C, Format) -> Result<P, E> + Send + Sync + 'static,
+    ) -> Self
+    where
+        C: DeserializeOwned + 'static,
+        P: Publisher,
+        E: Into<HandlerError>,
+    {
+        let build =
+            move |config, format| Ok(Arc::new(build(config, format).map_err(Into::into)?) as Arc<dyn Publisher>);
+        self.register(name, custom::broker(name, custom::Formats::All, Box::new(build)))
+    }
+
+    fn register(mut self, name: &str, broker: Result<Broker, &'static str>) -> Self {
         self.brokers.retain(|broker| broker.name != name);
-        match custom::broker(name, Box::new(move |config| Ok(Arc::new(build(config).map_err(Into::into)?)))) {
+        match broker {
             Ok(broker) => self.brokers.push(broker),
             Err(mistake) => self.mistakes.push(InvalidInput::new(format!("publisher {name:?}"), mistake)),
         }
@@ -100,9 +147,11 @@ impl Cli {
     /// Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.
     #[must_use]
     pub fn run(self) -> ExitCode {
-        let (output, done) = match Args::try_parse() {
+        let command = self.command();
+        let parsed = command.clone().try_get_matches().and_then(|matches| Args::from_arg_matches(&matches));
+        let (output, done) = match parsed {
             Ok(args) if !self.mistakes.is_empty() => (args.output, Err(CommandError::Config(self.mistakes))),
-            Ok(args) => (args.output, dispatch(args, self.brokers.leak(), self.transforms)),
+            Ok(args) => (args.output, dispatch(args, command, self.brokers.leak(), self.transforms)),
             Err(error) if error.use_stderr() && wants_json(std::env::args_os()) => {
                 let text = error.to_string();
                 let text = text.trim().trim_start_matches("error: ").to_owned();
@@ -112,8 +161,17 @@ impl Cli {
         };
         let Err(failure) = done else { return ExitCode::SUCCESS };
         // If stderr is closed too, only the exit code reports the failure.
-        let _ = std::io::stderr().write_all(render_failure(&failure, output).as_bytes());
+        let _ = std::io::stderr().write_all(program::in_hints(&render_failure(&failure, output)).as_bytes());
         ExitCode::from(failure.exit_code())
+    }
+
+    fn command(&self) -> clap::Command {
+        let name = self.name.or_else(program::executable).unwrap_or(program::STOCK_NAME);
+        program::set_name(name);
+        let command = program::in_help(Args::command()).name(name);
+        let Some(version) = self.version else { return command };
+        let long = format!("{version}\n{}: {}", program::STOCK_NAME, generate::version());
+        command.version(version).long_version(&*long.leak())
     }
 }
 

@@ -3,7 +3,7 @@
 use outbox_core::{Envelope, ErrorKind, NewEvent, Payload, Publisher, Routes};
 use serde::Serialize;
 
-use super::output::{Output, print};
+use super::output::{Output, print_report};
 use crate::admin::AdminService;
 use crate::admin::check::Finding;
 use crate::admin::failure::CommandError;
@@ -57,7 +57,7 @@ pub(crate) async fn run(
     for publisher in publishers {
         publisher.close().await;
     }
-    print(output, &report.text(), &report)?;
+    print_report(output, &report.text(), &report)?;
     let errors = report.findings.iter().filter(|item| item.severity == "error").count();
     match errors {
         0 => Ok(()),

@@ -3,8 +3,6 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use clap::CommandFactory as _;
-
 use super::args::{Args, Command, Invocation, Migrate};
 use super::inbox::InboxCommand;
 use super::{
@@ -28,10 +26,15 @@ fn workers() -> usize {
     wanted.map_or_else(|| std::thread::available_parallelism().map_or(1, half), NonZeroUsize::get)
 }
 
-pub(super) fn dispatch(args: Args, brokers: &'static [Broker], transforms: Transforms) -> Result<(), CommandError> {
+pub(super) fn dispatch(
+    args: Args,
+    definition: clap::Command,
+    brokers: &'static [Broker],
+    transforms: Transforms,
+) -> Result<(), CommandError> {
     let command = match args.invocation {
         Invocation::Command(command) => *command,
-        Invocation::Generate(artifact) => return generate::run(artifact, Args::command()),
+        Invocation::Generate(artifact) => return generate::run(artifact, definition),
         Invocation::Init { .. } if !args.set.is_empty() => {
             return Err(CommandError::Usage("init does not accept --set; edit the file that it creates".to_owned()));
         }

@@ -39,7 +39,8 @@ pub(crate) fn run(artifact: Generate, mut command: clap::Command) -> Result<(), 
     match artifact {
         Generate::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut command, "outbox-relay", &mut script);
+            let name = command.get_name().to_owned();
+            clap_complete::generate(shell, &mut command, name, &mut script);
             output::write(&script)
         }
         Generate::ManPages { directory } => clap_mangen::generate_to(command, &directory)

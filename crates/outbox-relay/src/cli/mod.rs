@@ -30,6 +30,7 @@ mod logging;
 mod migrate;
 mod outboxes;
 mod output;
+mod program;
 mod retries;
 mod routes;
 mod scheduled;
@@ -45,5 +46,5 @@ pub use self::builder::Cli;
 /// Runs the command-line interface without additions. This is the binary's `main`; see [`Cli::run`].
 #[must_use]
 pub fn main() -> ExitCode {
-    Cli::new().run()
+    Cli::new().with_name(program::STOCK_NAME).run()
 }

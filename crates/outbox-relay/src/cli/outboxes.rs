@@ -12,7 +12,7 @@ use outbox_pg::outboxes::Database;
 use serde::Serialize;
 use serde_json::json;
 
-use super::output::{Output, print};
+use super::output::{Output, print, print_report};
 use crate::admin::check::Finding;
 use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
@@ -223,7 +223,7 @@ pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Co
     for code in Code::ALL.iter().filter(|code| codes.contains(code)) {
         text += &format!("\n{}: {}", code.as_str(), code.remedy());
     }
-    print(output, &text, &json!(results))?;
+    print_report(output, &text, &json!(results))?;
     results.verdict()
 }
 

@@ -30,6 +30,11 @@ pub(crate) fn print(output: Output, text: &str, json: &impl Serialize) -> Result
     write(line.as_bytes())
 }
 
+/// Like [`print`], for a report whose hints name commands.
+pub(crate) fn print_report(output: Output, text: &str, json: &impl Serialize) -> Result<(), CommandError> {
+    print(output, &super::program::in_hints(text), json)
+}
+
 /// Writes bytes to stdout unchanged.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), CommandError> {
     let mut stdout = std::io::stdout().lock();

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 use super::change::os_user;
-use super::output::{Output, print};
+use super::output::{Output, print, print_report};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::routes::{Pause, RouteList, UnroutedType};
@@ -45,7 +45,7 @@ pub(super) async fn run(mut admin: AdminService, command: RoutesCommand, output:
     let (route, paused, reason) = match command {
         RoutesCommand::List => {
             let routes = admin.routes().await?;
-            return print(output, &text(&routes), &routes);
+            return print_report(output, &text(&routes), &routes);
         }
         RoutesCommand::Pause { name, reason } => (name, true, Some(reason)),
         RoutesCommand::Resume { name, reason } => (name, false, reason),

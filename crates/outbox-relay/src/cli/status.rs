@@ -3,7 +3,7 @@
 use outbox_core::{BreakerState, Condition, rfc3339_micros};
 use serde::Serialize;
 
-use super::output::{Output, print};
+use super::output::{Output, print_report};
 use crate::admin::AdminService;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
@@ -36,7 +36,7 @@ pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Ou
         fan_outs.extend(lists.map(|destinations| format!("{}: {destinations}", route.name)));
     }
     let report = Report { status, capture_error, fan_outs };
-    print(output, &text(&report, admin.takes_turns()), &report)
+    print_report(output, &text(&report, admin.takes_turns()), &report)
 }
 
 fn text(report: &Report, takes_turns: bool) -> String {

@@ -8,7 +8,7 @@ use outbox_pg::wal::{CaptureStatus, InitProgress, Start};
 use serde_json::json;
 
 use super::change::os_user;
-use super::output::{Output, print};
+use super::output::{Output, print, print_report};
 use crate::admin::failure::CommandError;
 use crate::admin::{CaptureService, length_warnings};
 use crate::cli::settings::parse_duration;
@@ -102,7 +102,7 @@ pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Ou
         WalCommand::Init(args) => init(&service, args, output).await,
         WalCommand::Status => {
             let status = service.status().await?;
-            print(output, &status_text(&status), &status)
+            print_report(output, &status_text(&status), &status)
         }
         WalCommand::Wait(wait) => {
             service.wait(wait.timeout).await?;

@@ -46,7 +46,9 @@ pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, Co
     for destination in settings.destinations() {
         let built = match destination.broker.state() {
             State::Enabled { connect, .. } => reloading::connect(destination, connect),
-            State::Custom(factory) => reloading::connect(destination, move |table, _| factory.build(table)),
+            State::Custom(factory) => {
+                reloading::connect(destination, move |table, settings| factory.build(table, &settings.format))
+            }
             // Configuration loading has already rejected this case.
             State::Disabled => Err(CommandError::Failed(format!("{} is not compiled in", destination.broker.path()))),
         };

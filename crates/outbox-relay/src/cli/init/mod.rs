@@ -4,7 +4,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use super::output::{Output, print};
+use super::output::{Output, print_report};
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::custom;
 use crate::cli::settings::compiled_in;
@@ -27,7 +27,7 @@ pub(super) fn init(
         })
     })?;
     let text = format!("created {path:?}; edit the addresses in it, then run `outbox-relay migrate up`");
-    print(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": broker }))
+    print_report(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": broker }))
 }
 
 fn render(brokers: &[Broker], broker: &str, available: &[&str]) -> Result<String, CommandError> {
@@ -40,7 +40,7 @@ fn render(brokers: &[Broker], broker: &str, available: &[&str]) -> Result<String
         )));
     }
     let table = if let State::Custom(_) = entry.state { custom::template(entry) } else { (entry.init_template)() };
-    Ok(format!("{}{table}", include_str!("header.toml")))
+    Ok(format!("{}{table}", super::program::in_examples(include_str!("header.toml"))))
 }
 
 /// Creates a file that only its owner can read, since it may hold credentials.

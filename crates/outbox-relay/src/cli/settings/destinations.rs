@@ -175,8 +175,8 @@ fn broker(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<InvalidInput>) -
 
 fn validate(lookup: &Lookup<'_>, scope: Scope, destination: &DestinationSettings, problems: &mut Vec<InvalidInput>) {
     let table = &destination.broker;
-    let is_custom = matches!(table.state(), State::Custom(_));
-    if (table.entry().is_line_stream || is_custom) && destination.format != Format::Plain {
+    let is_plain_only = matches!(table.state(), State::Custom(factory) if !factory.supports_formats());
+    if (table.entry().is_line_stream || is_plain_only) && destination.format != Format::Plain {
         let problem = lookup.problem(&scope.path("format"), format!("{} supports only `plain`", table.name()));
         problems.push(problem.remedy(if scope.destination.is_some() { "set it to `plain`" } else { "leave it out" }));
     }

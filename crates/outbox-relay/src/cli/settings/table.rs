@@ -56,7 +56,10 @@ pub(crate) trait Factory: fmt::Debug + Sync {
     /// Validates the table without building the publisher, which only `run` and `check` do.
     fn validate(&self, table: &Table) -> Result<(), CommandError>;
 
-    fn build(&self, table: &Table) -> BuildResult;
+    /// Whether the publisher supports other formats than `plain`.
+    fn supports_formats(&self) -> bool;
+
+    fn build(&self, table: &Table, format: &outbox_core::wire::Format) -> BuildResult;
 }
 
 /// Whether the broker is compiled in.

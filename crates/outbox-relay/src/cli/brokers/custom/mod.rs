@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use outbox_core::Publisher;
+use outbox_core::wire::Format;
 use serde::de::DeserializeOwned;
 
 pub use self::secret::Secret;
@@ -17,11 +18,19 @@ use crate::cli::settings::table::{Broker, BuildResult, Factory, State};
 use crate::cli::settings::{self, InvalidInput, Table};
 use crate::url::options;
 
-type Constructor<C> = Box<dyn Fn(C) -> Result<Arc<dyn Publisher>, HandlerError> + Sync>;
+type Constructor<C> = Box<dyn Fn(C, Format) -> Result<Arc<dyn Publisher>, HandlerError> + Sync>;
+
+/// The message formats that a custom publisher supports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Formats {
+    Plain,
+    All,
+}
 
 /// Returns the entry for `[route.<name>]`. It lives as long as the process, like those that are compiled in.
 pub(crate) fn broker<C: DeserializeOwned + 'static>(
     name: &'static str,
+    formats: Formats,
     build: Constructor<C>,
 ) -> Result<Broker, &'static str> {
     // Environment variables must be able to name the table.
@@ -53,7 +62,7 @@ pub(crate) fn broker<C: DeserializeOwned + 'static>(
         log_targets: Vec::from_iter(std::any::type_name::<C>().split("::").next()).leak(),
         muted_log_targets: &[],
         messaging_system: name,
-        state: State::Custom(Box::leak(Box::new(Custom(build)))),
+        state: State::Custom(Box::leak(Box::new(Custom { formats, build }))),
     })
 }
 
@@ -62,17 +71,24 @@ pub(crate) fn template(broker: &Broker) -> String {
     broker.keys.iter().fold(format!("[route.{}]\n", broker.name), |text, key| format!("{text}# {} =\n", key.name))
 }
 
-struct Custom<C>(Constructor<C>);
+struct Custom<C> {
+    formats: Formats,
+    build: Constructor<C>,
+}
 
 impl<C: DeserializeOwned> Factory for Custom<C> {
     fn validate(&self, table: &Table) -> Result<(), CommandError> {
         config::<C>(table).map(drop)
     }
 
-    fn build(&self, table: &Table) -> BuildResult {
+    fn supports_formats(&self) -> bool {
+        self.formats == Formats::All
+    }
+
+    fn build(&self, table: &Table, format: &Format) -> BuildResult {
         let failed =
             |error: HandlerError| format!("{}: {}", table.path(), table.redactor().redact(&with_causes(&*error)));
-        (self.0)(config(table)?).map_err(|error| CommandError::Failed(failed(error)))
+        (self.build)(config(table)?, format.clone()).map_err(|error| CommandError::Failed(failed(error)))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Secret, broker, config};
+use super::{Formats, Secret, broker, config};
 use crate::cli::settings::{self, Inputs, Needs, Settings};
 
 #[derive(Debug, Default, PartialEq, serde::Deserialize)]
@@ -20,8 +20,8 @@ struct Config {
 }
 
 fn load(table: &str, env: &[(&str, &str)]) -> Result<Settings, String> {
-    let build = |config: Config| Err(format!("{} refused {}", config.url, config.pin.unwrap().expose()).into());
-    let brokers = vec![broker("journal", Box::new(build)).unwrap()].leak();
+    let build = |config: Config, _| Err(format!("{} refused {}", config.url, config.pin.unwrap().expose()).into());
+    let brokers = vec![broker("journal", Formats::Plain, Box::new(build)).unwrap()].leak();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, format!("[[route]]\n[route.journal]\n{table}")).unwrap();
     let env = env.iter().map(|(key, value)| (format!("OUTBOX__ROUTE__0__JOURNAL__{key}").into(), value.into()));
@@ -67,9 +67,9 @@ fn mistakes_name_the_key() {
         assert!(problem.contains(expected), "{problem}");
     }
     for name in ["window", "My-Journal", "a__b", ""] {
-        assert!(broker(name, Box::new(|_: Config| Err("unused".into()))).is_err(), "{name}");
+        assert!(broker(name, Formats::Plain, Box::new(|_: Config, _| Err("unused".into()))).is_err(), "{name}");
     }
-    assert!(broker("journal", Box::new(|_: String| Err("unused".into()))).is_err());
+    assert!(broker("journal", Formats::Plain, Box::new(|_: String, _| Err("unused".into()))).is_err());
 }
 
 #[test]
@@ -82,4 +82,17 @@ fn secrets_are_reread_from_files_and_never_shown() {
     assert!(output.contains("localhost refused ***") && !output.contains("hunter"), "{output}");
     std::fs::write(&file, "rotated").unwrap();
     assert_eq!(parsed(&settings).pin.unwrap().expose(), "rotated");
+}
+
+#[test]
+fn format_reaches_only_a_publisher_that_supports_it() {
+    let load = |formats| {
+        let build = |_: Config, format: outbox_core::wire::Format| Err(format!("built with {format:?}").into());
+        let brokers = vec![broker("journal", formats, Box::new(build)).unwrap()].leak();
+        let flags = ["route.0.format=cloudevents", "route.0.journal.label=a"].map(str::to_owned).into();
+        settings::load(&Inputs { file: None, env: Vec::new(), flags }, Needs { database: false, route: true }, brokers)
+    };
+    assert!(load(Formats::Plain).unwrap_err()[0].to_string().contains("supports only `plain`"));
+    let built = crate::cli::brokers::connect(&load(Formats::All).unwrap()).unwrap_err();
+    assert!(format!("{built:?}").contains("built with CloudEvents"), "{built:?}");
 }
