@@ -13,8 +13,8 @@ use outbox_core::{
 };
 use outbox_pg::Outbox;
 use outbox_pg::inbox::{HandlerPool, LocalQueue};
-use outbox_relay::HandlerError;
 use outbox_relay::source::Admission as _;
+use outbox_relay::{HandlerError, WAITING_FOR_HANDLER};
 use sqlx::PgTransaction;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
@@ -112,11 +112,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         let names = (&*event.aggregate_type, &*event.event_type);
         let (kind, detail) = match recorded.iter().find(|known| (&*known.aggregate_type, &*known.event_type) == names) {
             _ if self.types.is_retired(names) => (ErrorKind::Rejected, "the event's handler is retired"),
-            Some(known) if known.is_live => (
-                ErrorKind::Misconfigured,
-                "waiting for a version of the consumer that has the handler; finish the deploy, or after a \
-                 rollback, wait until `with_handler_wait` has passed",
-            ),
+            Some(known) if known.is_live => (ErrorKind::Misconfigured, WAITING_FOR_HANDLER),
             Some(_) => (
                 ErrorKind::Rejected,
                 "no running version of the consumer has the handler; restore it and redrive, or `retire` the type",

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use outbox_relay::PgRelayHealth;
+use outbox_relay::problems::Code;
 use outbox_relay::source::IntakeHealth;
 
 use crate::skipped::{SkippedType, SkippedTypes};
@@ -36,15 +37,23 @@ impl ConsumerHealth {
         self.relay.is_live()
     }
 
-    /// Returns whether [`problem`](Self::problem) is `None`.
+    /// Returns whether events are being received and handled. Events that wait for another version's handler are a
+    /// [`problem`](Self::problem), but leave the replica ready.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.problem().is_none()
+        self.not_ready().is_none()
     }
 
     /// Returns why events are not being received or not being handled.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
+        self.not_ready().or_else(|| {
+            let waiting = self.relay.problems().into_iter().find(|problem| problem.code == Code::HandlerMissing);
+            waiting.map(|problem| problem.cause)
+        })
+    }
+
+    fn not_ready(&self) -> Option<String> {
         let handling = || self.relay.relay().routes().iter().find_map(|route| route.status().not_ready());
         self.intake.problem().or_else(handling)
     }

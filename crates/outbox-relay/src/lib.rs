@@ -113,6 +113,8 @@ pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
 #[cfg(feature = "postgres")]
 pub use pg_relay::{PgRelay, builder::PgRelayBuilder, health::PgRelayHealth};
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};
+#[doc(hidden)]
+pub use telemetry::WAITING_FOR_HANDLER;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use wakeup::PollWakeup;
 

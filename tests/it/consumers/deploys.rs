@@ -6,6 +6,7 @@ use std::time::Duration;
 use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig};
 use outbox_core::{Envelope, NewEvent, Payload};
 use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_testkit::memory::MemoryQueue;
 use outbox_testkit::subscriber_suite::Subscription as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -13,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::chaos::MISPLACED;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::relay::RelayConfig;
 
 const ACCOUNTS: i64 = 5;
 
@@ -98,4 +100,34 @@ async fn on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 async fn on_kafka() {
     Box::pin(every_event_is_handled_in_order("kafka")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_ends_the_wait_after_a_rollback() {
+    let (queue, db) = (MemoryQueue::new(), Database::shared("rollback").await);
+    db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
+    let builder = || Consumer::builder("ledger", PgConfig::new(db.url()), queue.subscriber()).on(old);
+    let newer = builder().on(new).build().unwrap();
+    let health = newer.health();
+    newer.run(until(seconds(60), "the new version runs", async || health.is_ready())).await.unwrap();
+
+    let older = builder().with_route(|route| route.with_lease(RouteConfig::MIN_LEASE)).build().unwrap();
+    let _running = AbortOnDropHandle::new(tokio::spawn(older.run(std::future::pending::<()>())));
+    queue.send(&NewEvent::new("account", "1", "new", Payload::raw_json("[1, 1]")));
+    queue.send(&NewEvent::new("account", "1", "old", Payload::raw_json("[1, 2]")));
+    let config = RelayConfig::new(&db.url()).with("database.schema", "consumer_ledger");
+    let call = |arguments: &[&str]| {
+        let output = config.call(arguments);
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    until(seconds(60), "status names the wait", async || call(&["status"]).contains("handler_missing")).await;
+    let status = call(&["status"]);
+    assert!(status.contains("handlers expire") && !status.contains("topic_paused"), "{status}");
+    assert!(call(&["handlers", "list"]).contains("account new: "));
+    assert!(call(&["handlers", "expire", "account", "newer"]).contains("no version of the consumer has this handler"));
+    assert!(call(&["handlers", "list", "--set", "database.schema=outbox"]).contains("set database.schema"));
+
+    assert!(call(&["handlers", "expire", "account", "new"]).contains("has expired"));
+    until(seconds(60), "the aggregate continues", async || db.psql("SELECT version FROM ledger") == "2").await;
+    assert_eq!(db.psql("SELECT event_type FROM consumer_ledger.dead_letters"), "new");
 }

@@ -33,6 +33,7 @@ async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them()
     case.queue.send(&event("paid", 1));
     case.queue.send(&event("placed", 2));
     until(|| is_waiting(&old));
+    assert!(old.health.is_ready() && old.health.relay().is_ready());
     case.queue.send(&NewEvent::new("order", "b", "placed", Payload::raw_json("0")));
     case.wait_for(ENTRIES, "0");
     old.stop().await;

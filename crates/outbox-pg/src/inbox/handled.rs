@@ -74,6 +74,16 @@ impl HandledTypes {
         Ok(if_accessible("recording the handled types", record.await)?.is_some())
     }
 
+    /// Ends the wait for a type's handler, until a replica records the type again. Returns whether the type is known.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn expire(&self, conn: &mut PgConnection, names: (&str, &str)) -> Result<bool, StoreError> {
+        let query = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_expire.sql"))));
+        let rows = session::fetch_all::<(bool,)>(conn, query.bind(names.0).bind(names.1)).await;
+        Ok(!rows.map_err(|error| store_error("expiring a handler", error))?.is_empty())
+    }
+
     /// Returns the recorded types.
     ///
     /// # Errors

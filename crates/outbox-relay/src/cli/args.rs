@@ -13,6 +13,7 @@ use super::dead_letters::DeadLettersCommand;
 use super::enqueue::EnqueueArgs;
 use super::events::EventsCommand;
 use super::generate::{Generate, version};
+use super::handlers::HandlersCommand;
 use super::history::PurgeArgs;
 use super::inbox::InboxCommand;
 use super::migrate::SqlArgs;
@@ -209,6 +210,10 @@ pub(crate) enum Command {
     /// Create or purge the inbox table with which a consumer skips duplicates
     #[command(subcommand, after_help = super::inbox::EXAMPLES)]
     Inbox(InboxCommand),
+
+    /// List a Rust consumer's handlers, or stop waiting for one after a rollback
+    #[command(subcommand, after_help = super::handlers::EXAMPLES)]
+    Handlers(HandlersCommand),
 
     /// Write events to the outbox in one transaction
     #[command(after_help = super::enqueue::EXAMPLES)]

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::args::{Args, Command, Invocation, Migrate};
 use super::inbox::InboxCommand;
 use super::{
-    adopt, all_outboxes, audit, blocked, check, dead_letters, enqueue, events, generate, history, inbox, init, logging,
-    migrate, outboxes, retries, routes, scheduled, status, wal,
+    adopt, all_outboxes, audit, blocked, check, dead_letters, enqueue, events, generate, handlers, history, inbox,
+    init, logging, migrate, outboxes, retries, routes, scheduled, status, wal,
 };
 use crate::admin::failure::CommandError;
 use crate::admin::{AdminService, Limits};
@@ -99,6 +99,7 @@ pub(super) fn dispatch(
             Command::Migrate(Migrate::Sql(script)) => migrate::sql(&settings, &script, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
             Command::Events(command) => events::run(admin, command, output).await,
+            Command::Handlers(command) => handlers::run(&settings, command, output).await,
             Command::Routes(command) => routes::run(admin, command, output).await,
             Command::Audit(command) => audit::run(admin, command, output).await,
             Command::DeadLetters(command) => dead_letters::run(admin, command, output).await,

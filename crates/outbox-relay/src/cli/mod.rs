@@ -22,6 +22,7 @@ mod filter;
 #[doc(hidden)]
 pub mod fuzzing;
 mod generate;
+mod handlers;
 mod history;
 mod inbox;
 mod init;

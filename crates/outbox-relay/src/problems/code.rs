@@ -98,7 +98,9 @@ codes! {
         "It has missed a lease renewal. If it has crashed, another relay takes over when the lease expires.";
     RowsLocked = "rows_locked", Warning, "Sent rows are locked",
         "End the transaction that locks them, or look for a rejected deletion in the relay's log.";
-    RoutePaused = "route_paused", Warning, "Route paused",
+    HandlerMissing(23) = "handler_missing", Warning, "Events wait for a handler",
+        "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
+    RoutePaused(14) = "route_paused", Warning, "Route paused",
         "Resume the route. Waiting uses no attempts.";
     NoRoute = "no_route", Warning, "Unrouted events",
         "Add a route for them and restart the relays, or discard them. `routes list` shows their types.";

@@ -8,7 +8,7 @@ use outbox_pg::status::COUNT_LIMIT;
 
 use super::code::{Code, Severity};
 use super::problem::Problem;
-use crate::telemetry::UNREACHED;
+use crate::telemetry::{UNREACHED, WAITING_FOR_HANDLER};
 use crate::{DestinationState, RelayHealth, RouteStatus};
 
 /// An event that has waited this long is a problem, even if no cause is known.
@@ -137,6 +137,7 @@ fn holds_events(code: Code) -> bool {
     match code {
         Code::CaptureHalted | Code::CaptureStopped | Code::IntakeFailing => false,
         Code::RelayLate | Code::RowsLocked | Code::RoutePaused | Code::NoRoute | Code::Retrying | Code::Stale => true,
+        Code::HandlerMissing => true,
         _ => code.severity() == Severity::Error,
     }
 }
@@ -190,11 +191,12 @@ fn of_condition((relay, route): (&str, &str), condition: &Condition, locked: u64
         0 | 1 => first,
         count => format!("{first} (one of {count} paused topics)"),
     });
+    let lacks_handler = topic.as_ref().is_some_and(|topic| topic.contains(WAITING_FOR_HANDLER));
     let locks = (locked > 0).then(|| format!("relay {relay} cannot delete {locked} of the events that it has sent"));
     let causes = [
         (Code::BrokerUnavailable, condition.destination_error.clone()),
         (Code::DatabaseError, condition.database_error.clone()),
-        (Code::TopicPaused, topic),
+        (if lacks_handler { Code::HandlerMissing } else { Code::TopicPaused }, topic),
         (Code::RowsLocked, locks),
     ];
     let problems = causes.into_iter().filter_map(|(code, cause)| Some(Problem::new(code, cause?)));

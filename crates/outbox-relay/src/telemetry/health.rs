@@ -52,6 +52,11 @@ pub struct RouteStatus {
     pub ended: bool,
 }
 
+/// The reason with which a consumer pauses a type that only another version handles. It is recognized by its text,
+/// which is all that replicas store, including those of earlier releases.
+#[doc(hidden)]
+pub const WAITING_FOR_HANDLER: &str = "waiting for a version of the consumer that has the handler";
+
 impl RouteStatus {
     /// Returns why the route is not ready, or `None` if it is ready.
     #[must_use]
@@ -72,6 +77,8 @@ impl RouteStatus {
             DestinationState::Up => None,
             DestinationState::Unknown => Some("destination: not checked yet".to_owned()),
             DestinationState::Paused(reason) => Some(format!("destination: {reason}")),
+            // Every replica of the version is affected, and all of them still handle the other events.
+            DestinationState::TopicsPaused(_, reason) if reason.contains(WAITING_FOR_HANDLER) => None,
             DestinationState::TopicsPaused(count, reason) => Some(format!("{count} topics paused: {reason}")),
         }
     }

@@ -9,6 +9,7 @@ pub(crate) mod recorded;
 mod reporter;
 
 pub(crate) use self::batch_timer::BatchTimer;
+pub use self::health::WAITING_FOR_HANDLER;
 pub use self::health::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub(crate) use self::log_limit::LogLimit;
 pub(crate) use self::outage_log::OutageLog;
