@@ -132,7 +132,7 @@ pub use lane::{Claimed, Lane, ReadBatch, ReadRequest, ReadScope, Retrying, Sweep
 pub use outbox_derive::Event;
 pub use ownership::{Acquisition, Ownership, Renewal, Standing};
 pub use percent::is_percent_encoded;
-pub use publisher::{Capabilities, Outcome, PublishReport, Publisher, Receipt};
+pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishReport, Publisher, Receipt};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};
 #[doc(hidden)]

@@ -303,6 +303,30 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     async fn close(&self);
 }
 
+/// A [`Publisher`], with or without an `Arc` around it.
+pub trait IntoPublisher {
+    /// Returns the shared form that a relay uses.
+    fn into_publisher(self) -> Arc<dyn Publisher>;
+}
+
+impl<P: Publisher> IntoPublisher for P {
+    fn into_publisher(self) -> Arc<dyn Publisher> {
+        Arc::new(self)
+    }
+}
+
+impl<P: Publisher> IntoPublisher for Arc<P> {
+    fn into_publisher(self) -> Arc<dyn Publisher> {
+        self
+    }
+}
+
+impl IntoPublisher for Arc<dyn Publisher> {
+    fn into_publisher(self) -> Arc<dyn Publisher> {
+        self
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

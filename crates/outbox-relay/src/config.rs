@@ -91,6 +91,13 @@ macro_rules! setters {
     )*};
 }
 
+/// The default configuration of the route with this name.
+impl From<&str> for RouteConfig {
+    fn from(name: &str) -> Self {
+        Self::new(name)
+    }
+}
+
 impl RouteConfig {
     /// The minimum poll interval, which limits idle database load.
     pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -13,10 +13,8 @@
 //! This program creates the outbox schema, then prints every event as a line of JSON until Ctrl-C is pressed:
 //!
 //! ```no_run
-//! use std::sync::Arc;
-//!
 //! use outbox_relay::postgres::{PgConfig, migrate};
-//! use outbox_relay::{PgRelay, RouteConfig, StdoutPublisher};
+//! use outbox_relay::{PgRelay, StdoutPublisher};
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -24,8 +22,7 @@
 //!     migrate::up(&mut database.connect().await?, &database.schema).await?;
 //!
 //!     // A route selects events, all of them by default, and sends them to one publisher.
-//!     let publisher = Arc::new(StdoutPublisher::new()?);
-//!     let relay = PgRelay::builder(database).route(RouteConfig::new("events"), publisher).build()?;
+//!     let relay = PgRelay::builder(database).publish("events", StdoutPublisher::new()?).build()?;
 //!
 //!     // `run` shuts down gracefully when the future completes, and returns the future's output.
 //!     relay.run(tokio::signal::ctrl_c()).await??;

@@ -24,7 +24,7 @@ async fn builder_enables_notifications_scheduling_history_and_health() {
         std::future::ready(sender.send(event.event_id).map_err(Into::into))
     });
     let builder = PgRelay::builder(database).with_history(Duration::from_secs(3_600), Partition::Day);
-    let relay = builder.route(RouteConfig::new("orders"), Arc::new(publisher)).build().unwrap();
+    let relay = builder.publish("orders", publisher).build().unwrap();
     let health = relay.health();
     assert!(!health.is_ready());
     let running = tokio::spawn(relay.run(async move { delivered.recv().await }));

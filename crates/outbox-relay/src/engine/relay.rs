@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Errors, Publisher, Routes, Store, Wakeup};
+use outbox_core::{Errors, IntoPublisher, Publisher, Routes, Store, Wakeup};
 use tokio::sync::{Mutex, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -112,6 +112,12 @@ impl RelayBuilder {
     pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
         self.routes.push(Added { config, publisher, wakeup: None });
         self
+    }
+
+    /// Like [`route`](Self::route), with a route's name or its configuration, and any publisher.
+    #[must_use]
+    pub fn publish(self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
+        self.route(route.into(), publisher.into_publisher())
     }
 
     /// Appends a route that uses a custom wake-up source instead of polling.

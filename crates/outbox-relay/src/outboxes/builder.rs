@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_core::{ConfigError, Errors, Publisher};
+use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher};
 use outbox_pg::Partition;
 use outbox_pg::outboxes::{Budget, WatcherOptions};
 
@@ -63,6 +63,12 @@ impl PgOutboxesBuilder {
     pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
         self.relays.routes.push((config, publisher, Arc::default()));
         self
+    }
+
+    /// Like [`route`](Self::route), with a route's name or its configuration, and any publisher.
+    #[must_use]
+    pub fn publish(self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
+        self.route(route.into(), publisher.into_publisher())
     }
 
     /// Sets the relay's label in `outbox-relay status`. Default `outbox-relay`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_core::{ConfigError, Errors, Publisher, Routes};
+use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher, Routes};
 #[cfg(feature = "wal")]
 use outbox_pg::wal::{Capture, CaptureConfig};
 use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler};
@@ -70,6 +70,12 @@ impl PgRelayBuilder {
     pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
         self.routes.push((config, publisher));
         self
+    }
+
+    /// Like [`route`](Self::route), with a route's name or its configuration, and any publisher.
+    #[must_use]
+    pub fn publish(self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
+        self.route(route.into(), publisher.into_publisher())
     }
 
     /// Sets the relay's label in `outbox-relay status`. Default `outbox-relay`.

@@ -24,13 +24,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The schema must be created separately, with [`outbox_pg::migrate::up`] or `outbox-relay migrate up`.
 ///
 /// ```no_run
-/// use std::sync::Arc;
-///
-/// use outbox_relay::{PgRelay, RouteConfig, StdoutPublisher, postgres::PgConfig};
+/// use outbox_relay::{PgRelay, StdoutPublisher, postgres::PgConfig};
 ///
 /// # async fn example(shutdown: impl Future<Output = ()>) -> Result<(), Box<dyn std::error::Error>> {
 /// let relay = PgRelay::builder(PgConfig::new("postgres://localhost/app"))
-///     .route(RouteConfig::new("orders"), Arc::new(StdoutPublisher::new()?))
+///     .publish("orders", StdoutPublisher::new()?)
 ///     .build()?;
 /// relay.run(shutdown).await?;
 /// # Ok(())
