@@ -5,10 +5,11 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use outbox_core::{ConfigError, Routes, SecretSource, StoreError};
-use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
+use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgSslMode};
 
 use crate::SchemaName;
 use crate::db::connect::Connector;
+use crate::db::connect::options::connection_string;
 use crate::db::password::PasswordSource;
 use crate::db::session::{PER_ROUTE, SHARED};
 
@@ -76,6 +77,19 @@ impl PgConfig {
     /// Creates a default configuration for a connection string.
     pub fn new(url: impl Into<String>) -> Self {
         Self { url: url.into(), ..Self::default() }
+    }
+
+    /// Uses the server and login of the application's pool. The relay still opens its own connections, under the
+    /// [encryption](Self#encryption) rules above.
+    #[must_use]
+    pub fn from_pool(pool: &PgPool) -> Self {
+        Self::from_options(&pool.connect_options())
+    }
+
+    /// Like [`from_pool`](Self::from_pool), for the options of a pool.
+    #[must_use]
+    pub fn from_options(options: &PgConnectOptions) -> Self {
+        Self::new(connection_string(options))
     }
 
     /// Sets the schema of the outbox's tables.

@@ -2,6 +2,7 @@
 //! errors.
 
 mod conninfo;
+pub(crate) mod options;
 mod target;
 pub(crate) mod tls;
 

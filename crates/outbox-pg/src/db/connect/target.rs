@@ -201,6 +201,9 @@ fn with_tls(
         PgSslMode::Require if root.is_some() => PgSslMode::VerifyCa,
         mode => mode,
     });
+    if let Some(pem) = root.filter(|root| ca_file.is_none() && root.contains("-----BEGIN CERTIFICATE-----")) {
+        return Ok(options.ssl_root_cert_from_pem(pem.into()));
+    }
     Ok(match ca_file.or(root.filter(|root| *root != "system").map(Path::new)) {
         Some(file) => options.ssl_root_cert(file),
         None => options,
