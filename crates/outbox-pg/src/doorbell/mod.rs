@@ -161,7 +161,8 @@ impl Doorbell {
     /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig, fallback: Duration) -> Result<Self, ConfigError> {
         config.listen_options()?;
-        let (listening, notifying) = (config.listen_connector(), config.validated_connector()?);
+        let listening = config.listen_connector().for_role("doorbell");
+        let notifying = config.validated_connector()?.for_role("doorbell");
         if !FALLBACK_RANGE.contains(&fallback) {
             let (min, max) = (format_duration(*FALLBACK_RANGE.start()), format_duration(*FALLBACK_RANGE.end()));
             let problem = format!("must be {min} to {max}, got {}", format_duration(fallback));

@@ -71,15 +71,28 @@ impl HandlerPool {
     /// # Errors
     /// Fails if the connection string is invalid.
     pub fn new(database: &PgConfig, given: Option<PgPool>, size: u32, limit: Duration) -> Result<Self, ConfigError> {
-        Ok(Self {
-            connector: Arc::new(database.validated_connector()?),
+        Ok(Self::with_connector(database.validated_connector()?.for_role("handler"), given, size, limit))
+    }
+
+    /// Like [`new`](Self::new), for a consumer's intake, which mostly uses [`connect`](Self::connect).
+    ///
+    /// # Errors
+    /// Fails if the connection string is invalid.
+    #[doc(hidden)]
+    pub fn for_intake(database: &PgConfig) -> Result<Self, ConfigError> {
+        Ok(Self::with_connector(database.validated_connector()?.for_role("intake"), None, 1, BEGIN_TIMEOUT))
+    }
+
+    fn with_connector(connector: Connector, given: Option<PgPool>, size: u32, limit: Duration) -> Self {
+        Self {
+            connector: Arc::new(connector),
             given,
             size,
             limit,
             current: Mutex::default(),
             host_check: CheckTimer::new(),
             connection_check: CheckTimer::new(),
-        })
+        }
     }
 
     /// Opens a connection outside the pool, starting with the host that last worked.

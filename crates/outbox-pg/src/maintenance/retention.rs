@@ -133,7 +133,7 @@ impl Retention {
     /// # Errors
     /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
-        let (connector, schema) = (config.validated_connector()?, config.schema.clone());
+        let (connector, schema) = (config.validated_connector()?.for_role("retention"), config.schema.clone());
         let (published, dead_letters) = (AtomicU64::new(0), AtomicU64::new(0));
         let progress = Arc::new(Progress { done: Mutex::new(Instant::now()), published, dead_letters });
         let begin = Begin::new(&schema);

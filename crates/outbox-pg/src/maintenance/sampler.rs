@@ -101,7 +101,7 @@ impl Sampler {
     /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
         Ok(Self {
-            connector: config.validated_connector()?,
+            connector: config.validated_connector()?.for_role("metrics"),
             address_check: CheckTimer::new(),
             schema: config.schema.clone(),
             figures: watch::Sender::default(),

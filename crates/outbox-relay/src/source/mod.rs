@@ -38,9 +38,6 @@ pub(crate) const DEFAULT_MAX_BACKLOG: u64 = 50_000;
 /// The aggregate type and event type under which an undecodable message is stored.
 const UNDECODABLE: TypeNames = ("undecodable", "undecodable");
 
-/// The timeout for the statements that decode redriven messages.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The settings of an intake.
 pub struct SourceConfig {
     /// Events are deduplicated per name.
@@ -115,7 +112,7 @@ impl Source {
     /// # Errors
     /// Fails if the connection string is invalid.
     pub fn new(database: &PgConfig, config: SourceConfig) -> Result<Self, ConfigError> {
-        let pool = Arc::new(HandlerPool::new(database, None, 1, STATEMENT_TIMEOUT)?);
+        let pool = Arc::new(HandlerPool::for_intake(database)?);
         let queue = LocalQueue::new(&config.inbox, &config.name, database.schema.clone());
         let decoder = Decoder { decoding: config.subscriber.decoding(), mapping: config.mapping };
         let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });

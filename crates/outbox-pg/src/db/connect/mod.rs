@@ -14,6 +14,7 @@ use outbox_core::{Redactor, SecretSource, StoreError, StoreErrorKind};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::{ConnectOptions as _, Executor as _, PgConnection, Row as _};
 
+use self::target::APPLICATION_NAME;
 pub(crate) use self::target::Target;
 use crate::db::error::{server_error, store_error};
 use crate::db::password::{Login, PasswordSource};
@@ -33,6 +34,8 @@ pub(crate) struct Connector {
     password: Option<PasswordSource>,
     /// Replaces the database name in `url`.
     dbname: Option<String>,
+    /// Appended to the default `application_name`.
+    role: Option<&'static str>,
     /// The index of the host to try first. It changes only when that host fails, so after a failover new connections do
     /// not return to a former primary that comes back.
     preferred: AtomicUsize,
@@ -45,7 +48,13 @@ impl Connector {
         password: Option<PasswordSource>,
         dbname: Option<String>,
     ) -> Self {
-        Self { url, ca_file, password, dbname, preferred: AtomicUsize::new(0) }
+        Self { url, ca_file, password, dbname, role: None, preferred: AtomicUsize::new(0) }
+    }
+
+    /// Names the connections' purpose in `pg_stat_activity`, unless the user has set an `application_name`.
+    pub(crate) const fn for_role(mut self, role: &'static str) -> Self {
+        self.role = Some(role);
+        self
     }
 
     /// Parses the current connection string.
@@ -53,6 +62,11 @@ impl Connector {
         let mut target = Target::parse(&self.url.current(), self.ca_file.as_deref())?;
         if let Some(dbname) = &self.dbname {
             target.hosts = target.hosts.into_iter().map(|host| host.database(dbname)).collect();
+        }
+        if let Some(role) = self.role {
+            for host in target.hosts.iter_mut().filter(|host| host.get_application_name() == Some(APPLICATION_NAME)) {
+                *host = host.clone().application_name(&format!("{APPLICATION_NAME} {role}"));
+            }
         }
         Ok(target)
     }

@@ -12,7 +12,7 @@ use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use super::conninfo::{self, MALFORMED, Parameters};
 
 /// Shown in `pg_stat_activity` unless the connection string sets a name.
-const APPLICATION_NAME: &str = "outbox-relay";
+pub(super) const APPLICATION_NAME: &str = "outbox-relay";
 
 /// The maximum length of a parameter name that an error may quote. A longer one could be part of a password.
 const MAX_NAME_BYTES: usize = 40;

@@ -46,7 +46,7 @@ impl Listener {
         let _second = database.budget.reservation(database.budget.short(has_failed).await).await;
         let reservation = database.budget.reservation(permits).await;
         let open = async {
-            let (second, host) = database.config.listen_connector().select_host().await?;
+            let (second, host) = database.config.listen_connector().for_role("doorbell").select_host().await?;
             let (mut session, pool) = dedicated::connect_closable(host).await.map_err(failed)?;
             if dedicated::is_pooled(&mut session, second).await.map_err(failed)? {
                 drop(session);

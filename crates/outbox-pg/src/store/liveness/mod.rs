@@ -101,6 +101,7 @@ impl CrashDetector {
     /// Returns a receiver for the liveness lock's state. The first call starts the task that holds the lock.
     fn state(&self) -> watch::Receiver<State> {
         let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        lock.get_or_insert_with(|| LivenessLock::spawn(self.config.listen_connector(), self.key)).state()
+        lock.get_or_insert_with(|| LivenessLock::spawn(self.config.listen_connector().for_role("liveness"), self.key))
+            .state()
     }
 }
