@@ -21,6 +21,9 @@ use crate::db::{dedicated, session};
 /// How long a handler waits for a connection from the consumer's own pool.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The pool closes a connection that has been idle for this long, at a check that is as frequent.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The timeout for [`HandlerPool::begin`], which equals sqlx's default wait for a connection.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -202,7 +205,7 @@ impl HandlerPool {
                 connection.close().await.map_err(failed)?;
                 // A closed connection fails at BEGIN, before the handler runs, so a ping for each event is not needed.
                 let pool = PgPoolOptions::new().max_connections(self.size).test_before_acquire(false);
-                pool.acquire_timeout(ACQUIRE_TIMEOUT).connect_lazy_with(options)
+                pool.acquire_timeout(ACQUIRE_TIMEOUT).idle_timeout(IDLE_TIMEOUT).connect_lazy_with(options)
             }
         };
         let mut connection = pool.acquire().await.map_err(failed)?;

@@ -84,6 +84,7 @@ impl Intake {
                 return Err(format!("the local queue is full ({limit} events); look for blocked or failing events"));
             }
         }
+        self.store.close_if_idle().await;
         let max = usize::try_from(self.room.min(BATCH)).unwrap_or(1);
         self.subscriber.receive(max).await.map_err(|error| format!("broker: {error}"))
     }

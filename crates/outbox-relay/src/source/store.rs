@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use outbox_core::{Delivery, StoreError, StoreErrorKind};
 use outbox_pg::inbox::{HandledType, HandlerPool, LocalQueue};
-use sqlx::{PgConnection, PgTransaction};
-use tokio::time::timeout;
+use sqlx::{Connection as _, PgConnection, PgTransaction};
+use tokio::time::{Instant, timeout};
 
 use super::admission::Gate;
 use super::decoder::Decoded;
 
 /// The timeout for a database call. It exceeds the 20 s for which storing may wait for another replica.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The connection is closed after this long without a message, so that an idle consumer holds none.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Admitted messages, as either order of CloudEvents stores them.
 #[derive(Debug)]
@@ -40,6 +43,7 @@ pub(super) struct Store {
     pool: Arc<HandlerPool>,
     queue: LocalQueue,
     connection: Option<PgConnection>,
+    last_used: Instant,
     /// Nothing has been inserted through `connection` yet.
     is_new: bool,
     /// The queue is known to order CloudEvents by key, which is permanent.
@@ -48,8 +52,8 @@ pub(super) struct Store {
 
 /// Each call keeps the connection only if it succeeds.
 impl Store {
-    pub(super) const fn new(pool: Arc<HandlerPool>, queue: LocalQueue) -> Self {
-        Self { pool, queue, connection: None, is_new: true, is_by_key: false }
+    pub(super) fn new(pool: Arc<HandlerPool>, queue: LocalQueue) -> Self {
+        Self { pool, queue, connection: None, last_used: Instant::now(), is_new: true, is_by_key: false }
     }
 
     pub(super) async fn count(&mut self, limit: u64) -> Result<u64, String> {
@@ -97,7 +101,15 @@ impl Store {
         Ok(stored)
     }
 
+    pub(super) async fn close_if_idle(&mut self) {
+        if let Some(connection) = self.connection.take_if(|_| self.last_used.elapsed() > IDLE_TIMEOUT) {
+            // If the Terminate message is not delivered, the server still detects the closed socket.
+            let _ = timeout(DATABASE_TIMEOUT, connection.close()).await;
+        }
+    }
+
     async fn take_connection(&mut self) -> Result<PgConnection, String> {
+        self.last_used = Instant::now();
         if let Some(mut connection) = self.connection.take()
             && !self.pool.is_outdated(&mut connection).await
         {
