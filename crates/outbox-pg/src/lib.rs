@@ -67,6 +67,7 @@ pub mod migrate;
 pub mod outboxes;
 mod producer;
 mod reader;
+mod shared;
 mod store;
 #[cfg(feature = "wal")]
 pub mod wal;
@@ -84,4 +85,5 @@ pub use outbox_core::ConfigError;
 pub use producer::error::EnqueueError;
 pub use producer::outbox::{MAX_ENQUEUED, Outbox};
 pub use producer::writer::{Cancellation, Writer};
+pub use shared::SharedConnections;
 pub use store::PgStore;

@@ -239,6 +239,19 @@ impl Server {
         }
     }
 
+    /// Closes the connections that have been idle for `age`, as long as more than `kept` are idle. The cache must have no
+    /// other server.
+    pub(crate) async fn close_surplus(&self, kept: usize, age: Duration) {
+        let take_oldest = || {
+            let idle = &mut self.cache.state().idle;
+            let is_surplus = idle.len() > kept;
+            idle.pop_front_if(|oldest| is_surplus && oldest.since.elapsed() >= age)
+        };
+        while let Some(idle) = take_oldest() {
+            close(idle.open.connection).await;
+        }
+    }
+
     /// Opens a connection and rejects it if the server is a replica.
     ///
     /// An address can briefly lead to a replica, where even reads are unsafe because its snapshot may lack committed

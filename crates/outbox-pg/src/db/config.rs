@@ -203,6 +203,18 @@ impl PgConfig {
         self.connector().connect().await
     }
 
+    /// Whether both configurations log in to the same database in the same way.
+    pub(crate) fn connects_like(&self, other: &Self) -> bool {
+        let has_same_password = match (&self.password_source, &other.password_source) {
+            (Some(own), Some(other)) => own.is_clone_of(other),
+            (own, other) => own.is_none() && other.is_none(),
+        };
+        has_same_password
+            && (&self.url, &self.url_source, &self.dbname) == (&other.url, &other.url_source, &other.dbname)
+            && (&self.listen_url, &self.listen_url_source) == (&other.listen_url, &other.listen_url_source)
+            && self.ca_file == other.ca_file
+    }
+
     pub(crate) fn connector(&self) -> Connector {
         self.connector_to(self.url_source.clone().unwrap_or_else(|| constant(self.url.clone())))
     }

@@ -131,6 +131,10 @@ impl PasswordSource {
     fn error(&self, problem: &str) -> StoreError {
         StoreError::new(StoreErrorKind::Unavailable, format!("no password from {}: {problem}", self.name))
     }
+
+    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
 }
 
 impl fmt::Debug for PasswordSource {

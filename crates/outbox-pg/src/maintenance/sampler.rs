@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::ConfigError;
@@ -12,6 +13,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use crate::admin::check;
 use crate::admin::routes::{self, Routing};
 use crate::admin::status::{self, Count, Pending};
+use crate::db::cache::Server;
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::primary::{self, CheckTimer};
@@ -69,6 +71,8 @@ pub struct Figures {
 pub struct Sampler {
     connector: Connector,
     address_check: CheckTimer,
+    /// If set, each sample borrows one of its connections instead.
+    lender: Option<Arc<Server>>,
     schema: SchemaName,
     figures: watch::Sender<Figures>,
     rounds: u32,
@@ -103,6 +107,7 @@ impl Sampler {
         Ok(Self {
             connector: config.validated_connector()?.for_role("metrics"),
             address_check: CheckTimer::new(),
+            lender: None,
             schema: config.schema.clone(),
             figures: watch::Sender::default(),
             rounds: 0,
@@ -110,6 +115,11 @@ impl Sampler {
             writers: Writers::default(),
             logged_error: None,
         })
+    }
+
+    pub(crate) fn borrowing_from(mut self, lender: Arc<Server>) -> Self {
+        self.lender = Some(lender);
+        self
     }
 
     /// Returns a handle to the latest sample.
@@ -129,23 +139,31 @@ impl Sampler {
         loop {
             ticks.tick().await;
             let mut figures = Figures::default();
-            let failed = match self.connect(connection.take()).await {
-                Ok(mut open) => match timeout(ROUND_DEADLINE, self.round(&mut open, &mut figures)).await {
-                    Ok(Ok(())) => {
-                        connection = Some(open);
-                        None
-                    }
-                    Ok(Err(error)) => Some(error.to_string()),
-                    Err(_) => Some(format!("no response within {ROUND_DEADLINE:?}")),
-                },
-                Err(error) => Some(error),
+            let sampled = match self.lender.clone() {
+                Some(lender) => self.sample_borrowing(&lender, &mut figures).await,
+                None => self.sample(&mut connection, &mut figures).await,
             };
-            if let Some(error) = failed {
+            if let Err(error) = sampled {
                 // Log at debug level, because the routes already warn about database outages.
                 tracing::debug!(error, "database sampling failed");
             }
             self.figures.send_replace(figures);
         }
+    }
+
+    /// Leaves its connection in `idle` if it succeeds.
+    async fn sample(&mut self, idle: &mut Option<PgConnection>, figures: &mut Figures) -> Result<(), String> {
+        let mut connection = self.connect(idle.take()).await?;
+        bounded(self.round(&mut connection, figures)).await?;
+        *idle = Some(connection);
+        Ok(())
+    }
+
+    async fn sample_borrowing(&mut self, lender: &Server, figures: &mut Figures) -> Result<(), String> {
+        let (mut open, _slot) = lender.checkout(Some(&self.schema)).await.map_err(|error| error.to_string())?;
+        bounded(self.round(&mut open.connection, figures)).await?;
+        lender.keep(open);
+        Ok(())
     }
 
     /// Reuses the previous connection if it responds and the address still leads to its server. The server or a pooler
@@ -201,6 +219,11 @@ impl Sampler {
         }
         Ok(())
     }
+}
+
+async fn bounded(round: impl Future<Output = Result<(), sqlx::Error>>) -> Result<(), String> {
+    let result = timeout(ROUND_DEADLINE, Box::pin(round)).await;
+    result.map_err(|_| format!("no response within {ROUND_DEADLINE:?}"))?.map_err(|error| error.to_string())
 }
 
 /// Turns a server error into a missing value and records the first such error. Any other error ends the sample.

@@ -11,7 +11,7 @@
 //! - A settle locks `retries`, then `events`. Operator commands use the same order.
 
 mod destination;
-mod liveness;
+pub(crate) mod liveness;
 mod locked;
 mod ownership;
 mod pause_transfer;
@@ -35,7 +35,7 @@ use sqlx::AssertSqlSafe;
 use uuid::Uuid;
 
 use self::destination::Destination;
-use self::liveness::CrashDetector;
+use self::liveness::{CrashDetector, Liveness};
 use self::ownership::{JoiningRelay, OwnershipSql};
 use self::pauses::Pauses;
 use self::promote::PromoteSql;
@@ -74,6 +74,7 @@ pub struct PgStore {
     destinations: HashMap<String, Destination>,
     pauses: Pauses,
     reports: Reports,
+    liveness: Arc<Liveness>,
     detector: Option<CrashDetector>,
     history: History,
     ownership: OwnershipSql,
@@ -105,6 +106,7 @@ impl PgStore {
             destinations: HashMap::new(),
             pauses: Pauses::default(),
             reports: Reports::default(),
+            liveness: Liveness::new(config),
             detector: None,
             history: History::Off,
             ownership: OwnershipSql::new(&config.schema),
@@ -115,6 +117,12 @@ impl PgStore {
             lane_ready: config.schema.sql(include_str!("sql/lane_ready.sql")),
             read: Arc::new(ReadSql::new(&config.schema)),
         }
+    }
+
+    /// Sets the lock that a later [`with_crash_detection`](Self::with_crash_detection) holds.
+    pub(crate) fn with_liveness(mut self, liveness: Arc<Liveness>) -> Self {
+        self.liveness = liveness;
+        self
     }
 
     /// Copies each published event to the `history` table when it is settled. [`Retention`](crate::Retention) deletes
@@ -132,7 +140,7 @@ impl PgStore {
     /// is closed or dropped. Has no effect if that URL leads to a transaction pooler.
     #[must_use]
     pub fn with_crash_detection(mut self) -> Self {
-        self.detector = Some(CrashDetector::new(&self.config));
+        self.detector = Some(CrashDetector::new(&self.config, Arc::clone(&self.liveness)));
         self
     }
 

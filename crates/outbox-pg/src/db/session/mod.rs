@@ -49,7 +49,11 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn new(connector: Connector, schema: SchemaName) -> Arc<Self> {
-        let server = Server::new(connector, &Cache::new(usize::MAX));
+        Self::on(Server::new(connector, &Cache::new(usize::MAX)), schema)
+    }
+
+    /// Creates a pool that takes idle connections from `server`, which other pools may use too.
+    pub(crate) fn on(server: Arc<Server>, schema: SchemaName) -> Arc<Self> {
         Arc::new(Self { server, schema, shared: Semaphore::new(0), allowance: None })
     }
 

@@ -3,7 +3,7 @@
 mod lock;
 mod suspects;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Executor as _};
@@ -31,23 +31,47 @@ impl Marker {
     }
 }
 
-/// Holds this relay's liveness lock and checks those of the others. Shared by all routes.
+/// A liveness lock, which is held while any detector uses it. The relays of one process can share it, because they crash
+/// together.
 #[derive(Debug)]
-pub(super) struct CrashDetector {
+pub(crate) struct Liveness {
     config: PgConfig,
     /// The advisory lock key, chosen at random. A collision makes a crashed relay look alive until its lease expires.
     key: i32,
-    lock: Mutex<Option<LivenessLock>>,
+    lock: Mutex<Weak<LivenessLock>>,
+}
+
+impl Liveness {
+    pub(crate) fn new(config: &PgConfig) -> Arc<Self> {
+        Arc::new(Self { config: config.clone(), key: fastrand::i32(0..), lock: Mutex::default() })
+    }
+
+    /// Returns the task that holds the lock, starting it if necessary.
+    fn hold(&self) -> Arc<LivenessLock> {
+        let mut current = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(lock) = current.upgrade() {
+            return lock;
+        }
+        let lock = Arc::new(LivenessLock::spawn(self.config.listen_connector().for_role("liveness"), self.key));
+        *current = Arc::downgrade(&lock);
+        lock
+    }
+}
+
+/// Holds this relay's liveness lock and checks those of the others. Shared by all routes.
+#[derive(Debug)]
+pub(super) struct CrashDetector {
+    liveness: Arc<Liveness>,
+    lock: Mutex<Option<Arc<LivenessLock>>>,
     suspects: Mutex<Suspects>,
     check: Arc<str>,
     evict: Arc<str>,
 }
 
 impl CrashDetector {
-    pub(super) fn new(config: &PgConfig) -> Self {
+    pub(super) fn new(config: &PgConfig, liveness: Arc<Liveness>) -> Self {
         Self {
-            config: config.clone(),
-            key: fastrand::i32(0..),
+            liveness,
             lock: Mutex::default(),
             suspects: Mutex::default(),
             check: config.schema.sql(include_str!("../sql/liveness_check.sql")),
@@ -78,7 +102,7 @@ impl CrashDetector {
     ) -> Result<Option<Marker>, CallError> {
         let State::Held { reconnected } = *self.state().borrow() else { return Ok(None) };
         let sent = Instant::now();
-        let check = sqlx::query_as(AssertSqlSafe(&*self.check)).persistent(false).bind(self.key);
+        let check = sqlx::query_as(AssertSqlSafe(&*self.check)).persistent(false).bind(self.liveness.key);
         let Some((marker, missing)) = check.fetch_optional(session.connection()).await? else { return Ok(None) };
         let crashed = self.suspects.lock().unwrap_or_else(PoisonError::into_inner).observe(
             missing,
@@ -101,7 +125,6 @@ impl CrashDetector {
     /// Returns a receiver for the liveness lock's state. The first call starts the task that holds the lock.
     fn state(&self) -> watch::Receiver<State> {
         let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        lock.get_or_insert_with(|| LivenessLock::spawn(self.config.listen_connector().for_role("liveness"), self.key))
-            .state()
+        lock.get_or_insert_with(|| self.liveness.hold()).state()
     }
 }
