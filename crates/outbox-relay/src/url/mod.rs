@@ -10,6 +10,10 @@
 //! | `sns` | `sns+` and the topic's ARN | None |
 //! | `webhook` | `https://host/path?its=own#secret=whsec_…` | None |
 //! | None | `stdout:` | None |
+//! | `subscriber` | `memory:` or `memory:NAME` | The same |
+//!
+//! `memory:` joins publishers to the subscribers that were created in the same Tokio runtime. Each subscriber receives
+//! every event, and an event counts as published once all of them have stored it.
 //!
 //! Options are the fields of the broker's config types, and `format` and `cloudevents_source`. They follow `?` or `#`. A
 //! webhook needs `#`, as does an AMQP URL with a query of its own. Percent-encode `&`, `#`, `@` and `%` in their values.
@@ -27,6 +31,8 @@
 
 #[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
 pub(crate) mod aws;
+#[cfg(feature = "subscriber")]
+mod memory;
 pub(crate) mod options;
 #[allow(dead_code, reason = "which parts are used depends on the enabled brokers")]
 mod parse;

@@ -11,7 +11,7 @@ use crate::url::options;
 const MAX_BYTES: usize = 64 * 1024;
 
 /// How a URL starts, its broker, the option that its address sets, and whether the address includes that start.
-const SCHEMES: [(&str, &str, &str, bool); 14] = [
+const SCHEMES: [(&str, &str, &str, bool); 15] = [
     ("amqp://", "rabbitmq", "url", true),
     ("amqps://", "rabbitmq", "url", true),
     ("nats://", "nats", "url", true),
@@ -26,6 +26,7 @@ const SCHEMES: [(&str, &str, &str, bool); 14] = [
     ("http://", "webhook", "url", true),
     ("https://", "webhook", "url", true),
     ("stdout:", "stdout", "url", false),
+    ("memory:", "memory", "name", false),
 ];
 
 const MALFORMED: &str = "options must be distinct `name=value` pairs, joined by `&`; percent-encode `?`, `#`, `&`, `@` and `%` in passwords and values";
@@ -121,7 +122,20 @@ impl Url {
         options::parse(options, &self.known).map_err(|error| vec![error].into())
     }
 
+    /// Returns the name in a `memory:` URL, which has no options.
+    pub(super) fn memory_name(mut self, format: &Format) -> Result<String> {
+        let name = self.options.remove("name").unwrap_or_default();
+        if *format != Format::Plain || !self.options.is_empty() {
+            return Err(invalid("url", "`memory:` has no options"));
+        }
+        Ok(name.trim_start_matches('/').to_owned())
+    }
+
     pub(super) fn not_compiled_in(&self) -> Errors<ConfigError> {
-        invalid("url", format!("broker `{0}` is not compiled in; enable feature `{0}` of outbox-relay", self.broker))
+        let feature = if self.broker == "memory" { "subscriber" } else { self.broker };
+        invalid(
+            "url",
+            format!("broker `{}` is not compiled in; enable feature `{feature}` of outbox-relay", self.broker),
+        )
     }
 }

@@ -67,6 +67,8 @@ fn build(mut url: Url) -> parse::Result<Arc<dyn Publisher>> {
             config.format = format;
             Arc::new(outbox_webhook::WebhookPublisher::connect(config)?)
         }
+        #[cfg(feature = "subscriber")]
+        "memory" => Arc::new(super::memory::MemoryPublisher::new(&url.memory_name(&format)?)),
         "stdout" if format != Format::Plain || !url.options.is_empty() => {
             return Err(invalid("url", "`stdout:` has no options"));
         }

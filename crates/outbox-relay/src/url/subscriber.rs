@@ -99,6 +99,7 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
                 None => outbox_sqs::SqsSubscriber::connect_with(config, chain)?,
             }))
         }
+        "memory" => Ok(Box::new(super::memory::MemorySubscriber::new(&url.memory_name(&format)?))),
         "sns" | "webhook" | "stdout" => Err(invalid("url", format!("{} has no subscriber", url.broker))),
         _ => Err(url.not_compiled_in()),
     }

@@ -1,0 +1,272 @@
+//! `memory:` URLs, which join publishers to subscribers within one Tokio runtime.
+//!
+//! Nothing is kept in memory alone: a publisher's batch is acknowledged only once every subscriber has acknowledged it.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::try_join_all;
+use outbox_core::wire::{Format, Received};
+use outbox_core::{
+    Capabilities, Decoding, Delivery, Envelope, ErrorKind, MAX_RECEIVE_BYTES, NewEvent, PublishError, PublishReport,
+    Publisher, Receipt, SubscribeError, Subscriber,
+};
+use tokio::runtime::{Handle, Id};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+/// How long a publisher waits for the subscribers. It is below a route's default `publish_timeout`.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long `receive` waits for a message. It is short, because a test waits this long to learn that none is left.
+const RECEIVE_WAIT: Duration = Duration::from_millis(25);
+
+static CHANNELS: Mutex<Vec<Weak<Channel>>> = Mutex::new(Vec::new());
+
+/// The subscribers of one URL. It exists as long as any of its publishers or subscribers does.
+#[derive(Debug)]
+struct Channel {
+    /// Tests that run in parallel each have their own runtime, and must not receive each other's events.
+    runtime: Option<Id>,
+    name: String,
+    /// A closed subscriber keeps its place until a new one takes it, so that its consumer misses no event.
+    places: Mutex<Vec<mpsc::Sender<Batch>>>,
+}
+
+impl Channel {
+    fn open(name: &str) -> Arc<Self> {
+        let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
+        let mut channels = lock(&CHANNELS);
+        channels.retain(|channel| channel.strong_count() > 0);
+        let mut open = channels.iter().filter_map(Weak::upgrade);
+        if let Some(channel) = open.find(|channel| channel.runtime == runtime && channel.name == name) {
+            return channel;
+        }
+        let channel = Arc::new(Self { runtime, name: name.to_owned(), places: Mutex::default() });
+        channels.push(Arc::downgrade(&channel));
+        channel
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // The lists are valid between any two statements, so poisoning can be ignored.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The events of one publish call that a subscriber has not acknowledged yet.
+#[derive(Debug)]
+struct Batch {
+    events: VecDeque<Received>,
+    acknowledged: oneshot::Sender<()>,
+}
+
+#[derive(Debug)]
+pub(super) struct MemoryPublisher {
+    channel: Arc<Channel>,
+    is_closed: AtomicBool,
+}
+
+impl MemoryPublisher {
+    pub(super) fn new(name: &str) -> Self {
+        Self { channel: Channel::open(name), is_closed: AtomicBool::new(false) }
+    }
+
+    fn subscribers(&self) -> Result<Vec<mpsc::Sender<Batch>>, PublishError> {
+        let places = lock(&self.channel.places).clone();
+        let url = self.describe();
+        if self.is_closed.load(Relaxed) {
+            Err(PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))
+        } else if places.is_empty() {
+            let detail = format!("{url} has no subscriber in this Tokio runtime; add a consumer, or use `stdout:`");
+            Err(PublishError::new(ErrorKind::Misconfigured, detail))
+        } else if places.iter().any(mpsc::Sender::is_closed) {
+            Err(PublishError::new(ErrorKind::Unavailable, format!("a subscriber of {url} has stopped")))
+        } else {
+            Ok(places)
+        }
+    }
+
+    async fn send(&self, events: &[Envelope]) -> Result<(), PublishError> {
+        let events: VecDeque<Received> = events.iter().map(received).collect();
+        let hand_over = async |subscriber: mpsc::Sender<Batch>| {
+            let (acknowledged, acknowledgement) = oneshot::channel();
+            subscriber.send(Batch { events: events.clone(), acknowledged }).await.map_err(drop)?;
+            acknowledgement.await.map_err(drop)
+        };
+        match timeout(CONFIRM_TIMEOUT, try_join_all(self.subscribers()?.into_iter().map(hand_over))).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => {
+                let detail = format!("a subscriber of {} has not stored the event", self.describe());
+                Err(PublishError::new(ErrorKind::Unconfirmed, detail))
+            }
+        }
+    }
+}
+
+fn received(event: &Envelope) -> Received {
+    let Envelope { aggregate_type, aggregate_id, event_type, payload, .. } = event.clone();
+    let mut received = Received::new(event.event_id, NewEvent::new(aggregate_type, aggregate_id, event_type, payload));
+    received.headers.clone_from(&event.headers);
+    received.created_at = Some(event.created_at);
+    received
+}
+
+#[async_trait]
+impl Publisher for MemoryPublisher {
+    fn describe(&self) -> String {
+        format!("`memory:{}`", self.channel.name)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::CAUTIOUS.keeping_order_in_batch()
+    }
+
+    fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
+        Cow::Borrowed("memory")
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        if events.is_empty() {
+            return PublishReport::unfilled(0);
+        }
+        match self.send(events).await {
+            Ok(()) => events.iter().map(|_| Ok(Receipt::confirmed())).collect(),
+            Err(error) => PublishReport::all_failed(events.len(), &error),
+        }
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        self.subscribers().map(drop)
+    }
+
+    async fn close(&self) {
+        self.is_closed.store(true, Relaxed);
+    }
+}
+
+/// Receives every event that is published to its URL.
+#[derive(Debug)]
+pub(super) struct MemorySubscriber {
+    _channel: Arc<Channel>,
+    batches: mpsc::Receiver<Batch>,
+    current: Option<Batch>,
+    /// How many events of the current batch the last `receive` returned.
+    returned: usize,
+}
+
+impl MemorySubscriber {
+    pub(super) fn new(name: &str) -> Self {
+        let channel = Channel::open(name);
+        let (sender, batches) = mpsc::channel(1);
+        let mut places = lock(&channel.places);
+        match places.iter_mut().find(|place| place.is_closed()) {
+            Some(place) => *place = sender,
+            None => places.push(sender),
+        }
+        drop(places);
+        Self { _channel: channel, batches, current: None, returned: 0 }
+    }
+}
+
+#[async_trait]
+impl Subscriber for MemorySubscriber {
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        if self.current.is_none() {
+            let Ok(next) = timeout(RECEIVE_WAIT, self.batches.recv()).await else { return Ok(Vec::new()) };
+            self.current = Some(next.ok_or_else(|| SubscribeError::new("the subscriber is closed"))?);
+        }
+        let mut deliveries = Vec::new();
+        let mut bytes = 0;
+        for event in self.current.iter().flat_map(|batch| &batch.events).take(max) {
+            if bytes >= MAX_RECEIVE_BYTES {
+                break;
+            }
+            bytes += event.payload.len();
+            deliveries.push(Delivery::Event(event.clone()));
+        }
+        self.returned = deliveries.len();
+        Ok(deliveries)
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        if let Some(batch) = &mut self.current {
+            batch.events.drain(..std::mem::take(&mut self.returned));
+        }
+        if let Some(batch) = self.current.take_if(|batch| batch.events.is_empty()) {
+            // A publisher that has stopped waiting sends the events again.
+            let _ = batch.acknowledged.send(());
+        }
+        Ok(())
+    }
+
+    async fn close(&mut self) {
+        self.batches.close();
+        self.current = None;
+        while self.batches.try_recv().is_ok() {}
+    }
+
+    fn decoding(&self) -> Option<Decoding> {
+        Some(Decoding::new(Format::Plain))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use outbox_core::Payload;
+
+    use super::*;
+    use crate::url::{publisher, subscriber};
+
+    fn events(count: i64) -> Vec<Envelope> {
+        let event = NewEvent::new("order", "1", "placed", Payload::raw_json("{}")).with_header("tenant", "acme");
+        (0..count).map(|id| Envelope::new(id, uuid::Uuid::now_v7().into(), event.clone())).collect()
+    }
+
+    fn kind(report: PublishReport) -> Result<(), ErrorKind> {
+        report.into_outcomes(1).remove(0).map(drop).map_err(|error| error.kind())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batch_is_confirmed_once_every_subscriber_has_acknowledged_it() {
+        let (publisher, events) = (publisher("memory:").unwrap(), events(3));
+        let mut subscribers = [subscriber("memory:").unwrap(), subscriber("memory://").unwrap()];
+        let mut other = subscriber("memory:other").unwrap();
+        let mut publishing = publisher.publish(&events);
+        for subscriber in &mut subscribers {
+            for part in events.chunks(2) {
+                assert!((&mut publishing).now_or_never().is_none());
+                let expected: Vec<_> = part.iter().map(received).map(Delivery::Event).collect();
+                assert_eq!(subscriber.receive(2).await.unwrap(), expected);
+                assert_eq!(subscriber.receive(2).await.unwrap(), expected, "they are not acknowledged yet");
+                subscriber.acknowledge().await.unwrap();
+            }
+        }
+        assert_eq!(kind(publishing.await), Ok(()));
+        assert_eq!(other.receive(10).await.unwrap(), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn missing_stopped_or_stuck_subscriber_is_never_a_success() {
+        let (publisher, events) = (publisher("memory:").unwrap(), events(1));
+        assert_eq!(kind(publisher.publish(&events).await), Err(ErrorKind::Misconfigured));
+        let (_first, second) = (subscriber("memory:").unwrap(), subscriber("memory:").unwrap());
+        assert_eq!(kind(publisher.publish(&events).await), Err(ErrorKind::Unconfirmed));
+        drop(second);
+        assert_eq!(kind(publisher.publish(&events).await), Err(ErrorKind::Unavailable));
+        let _replacement = subscriber("memory:").unwrap();
+        publisher.check().await.unwrap();
+    }
+
+    #[test]
+    fn runtimes_do_not_share_a_url() {
+        let [one, other] = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
+        let _subscriber = one.block_on(async { subscriber("memory:").unwrap() });
+        let has_subscriber = async || publisher("memory:").unwrap().check().await.is_ok();
+        assert!(one.block_on(has_subscriber()) && !other.block_on(has_subscriber()));
+    }
+}
