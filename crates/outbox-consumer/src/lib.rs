@@ -12,7 +12,7 @@
 //! # Example
 //!
 //! ```no_run
-//! use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig};
+//! use outbox_consumer::{Consumer, Context, PgConfig, shutdown_signal};
 //!
 //! #[derive(serde::Deserialize, outbox_core::Event)]
 //! #[event(aggregate_type = "order", event_type = "order.placed")]
@@ -21,15 +21,16 @@
 //!     order: i64,
 //! }
 //!
-//! async fn bill(event: OrderPlaced, cx: &mut Context) -> HandlerResult {
+//! async fn bill(event: OrderPlaced, cx: &mut Context) -> anyhow::Result<()> {
 //!     sqlx::query("INSERT INTO invoices (order_id) VALUES ($1)").bind(event.order).execute(cx.db()).await?;
 //!     Ok(())
 //! }
 //!
 //! # async fn example(subscriber: impl outbox_core::Subscriber) -> Result<(), Box<dyn std::error::Error>> {
 //! // `subscriber` comes from a broker's crate, with its `subscriber` feature.
-//! let consumer = Consumer::builder("billing", PgConfig::new("postgres://localhost/app"), subscriber).on(bill).build()?;
-//! consumer.run(tokio::signal::ctrl_c()).await??;
+//! let database = PgConfig::new("postgres://localhost/app");
+//! let consumer = Consumer::builder("billing", database, subscriber).handle(bill).build()?;
+//! consumer.run(shutdown_signal()).await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -40,8 +41,8 @@
 //!
 //! # Where to go next
 //!
-//! [`Context`] describes what a handler can do and how it fails, and [`ConsumerBuilder`] lists the settings. The manual's
-//! page is `docs/guides/consuming.md`.
+//! [`Context`] describes what a handler can do and how it fails, and [`ConsumerBuilder`] lists the settings. [`Service`]
+//! runs consumers together with a relay and your server. The manual's page is `docs/guides/consuming.md`.
 
 mod admission;
 mod consumer;
@@ -69,6 +70,8 @@ pub use outbox_core::{
 };
 pub use outbox_pg::inbox::Inbox;
 pub use outbox_pg::{EnqueueError, Outbox, PasswordSource, PgConfig, SchemaName};
-pub use outbox_relay::{HandlerError, OnDead, PgRelay, PgRelayHealth, RouteConfig, RunError};
+pub use outbox_relay::{
+    HandlerError, OnDead, PgRelay, PgRelayHealth, RouteConfig, RunError, Service, shutdown_signal, url,
+};
 pub use skipped::SkippedType;
 pub use sqlx;

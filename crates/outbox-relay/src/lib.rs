@@ -61,6 +61,7 @@
 //! | Write events to the outbox | [`outbox_pg`] |
 //! | Configure filters, ordering, retries and memory limits | [`RouteConfig`] |
 //! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
+//! | Run a relay, consumers and your server together | [`Service`] |
 //! | Serve a schema or database per tenant | [`outboxes`] |
 //! | Choose the broker at run time | [`url`] |
 //! | Send every event to several brokers | [`FanOut`] |
@@ -86,6 +87,8 @@ mod pg_relay;
 #[cfg(feature = "postgres")]
 pub mod problems;
 mod publishers;
+#[cfg(feature = "postgres")]
+pub mod service;
 #[cfg(feature = "source")]
 #[doc(hidden)]
 pub mod source;
@@ -110,6 +113,8 @@ pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
 #[cfg(feature = "postgres")]
 pub use pg_relay::{PgRelay, builder::PgRelayBuilder, health::PgRelayHealth};
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};
+#[cfg(feature = "postgres")]
+pub use service::{Service, shutdown_signal};
 #[doc(hidden)]
 pub use telemetry::WAITING_FOR_HANDLER;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
-use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig};
+use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig, Service};
 use outbox_core::{Envelope, NewEvent, Payload};
 use outbox_fixtures::subscription::{Connected, Subscription};
 use outbox_testkit::memory::MemoryQueue;
@@ -42,9 +42,10 @@ async fn every_event_is_handled_in_order(broker: &str) {
     let start = |is_new: bool| {
         let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscription.subscriber()).on(old);
         let builder = builder.with_route(|route| route.with_lease(RouteConfig::MIN_LEASE).with_max_attempts(1));
-        let consumer = if is_new { builder.on(new) } else { builder }.with_concurrency(2).build().unwrap();
+        let consumer = if is_new { builder.on(new) } else { builder }.with_concurrency(2);
+        let service = Service::builder().consumer(consumer).build().unwrap();
         let stop = CancellationToken::new();
-        (consumer.health(), stop.clone(), AbortOnDropHandle::new(tokio::spawn(consumer.run(stop.cancelled_owned()))))
+        (service.health(), stop.clone(), AbortOnDropHandle::new(tokio::spawn(service.run(stop.cancelled_owned()))))
     };
     let mut replicas = vec![start(false), start(false)];
     until(seconds(60), "the old version runs", async || replicas.iter().all(|replica| replica.0.is_ready())).await;

@@ -258,6 +258,20 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     }
 }
 
+/// Lets [`ServiceBuilder::consumer`](outbox_relay::service::ServiceBuilder::consumer) run the consumer.
+impl<S: Send + Sync + 'static> TryFrom<ConsumerBuilder<S>> for PgRelayBuilder {
+    type Error = Errors<ConfigError>;
+
+    fn try_from(consumer: ConsumerBuilder<S>) -> Result<Self, Self::Error> {
+        let name = consumer.source.name.clone();
+        let named = |error: ConfigError| ConfigError::new(format!("consumer_{name}.{}", error.field), error.problem);
+        match consumer.assemble() {
+            Ok(parts) => Ok(parts.relay),
+            Err(errors) => Err(errors.into_iter().map(named).collect::<Vec<_>>().into()),
+        }
+    }
+}
+
 impl<S> fmt::Debug for ConsumerBuilder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerBuilder").field("name", &self.source.name).finish_non_exhaustive()

@@ -8,3 +8,4 @@ mod handlers;
 mod messages;
 mod own_parts;
 mod released;
+mod service;

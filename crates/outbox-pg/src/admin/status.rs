@@ -159,6 +159,16 @@ pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -
     Ok(Pending { count: Count { rows, exact: counted.exact }, first, oldest_age: oldest.map(micros) })
 }
 
+/// Returns whether any event is pending, or scheduled and due.
+///
+/// # Errors
+/// Returns the database error.
+#[doc(hidden)]
+pub async fn has_work(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, sqlx::Error> {
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_has_work.sql"))));
+    session::fetch_one(conn, query).await.map(|(has_work,)| has_work)
+}
+
 /// Returns two counts, each capped at [`COUNT_LIMIT`]: retrying and blocked events together, and blocked aggregates.
 ///
 /// # Errors

@@ -17,7 +17,7 @@ use super::idle::{self, Rest};
 use super::route::Route;
 use super::shared::SharedRoute;
 use super::task::{RunError, until};
-use crate::observer::{self, Observer};
+use crate::observer::{self, Observer, ObserverSender};
 use crate::telemetry::Unrouted;
 use crate::{ConfigError, RouteConfig, RouteHealth};
 
@@ -240,10 +240,14 @@ impl Relay {
     #[must_use]
     pub fn observe(&mut self) -> Observer {
         let (told, observer) = observer::observer();
-        for route in &mut self.routes {
-            route.reporter.observers.add(told.clone());
-        }
+        self.add_observer(&told);
         observer
+    }
+
+    pub(crate) fn add_observer(&mut self, sender: &ObserverSender) {
+        for route in &mut self.routes {
+            route.reporter.observers.add(sender.clone());
+        }
     }
 
     /// Runs each route in its own task until `shutdown` completes, then stops them as described in [`Route::run`]. If a

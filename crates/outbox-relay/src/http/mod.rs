@@ -17,6 +17,7 @@ pub(crate) mod api;
 mod auth;
 mod console;
 mod deadline;
+mod directory;
 mod outboxes;
 mod probes;
 mod router;

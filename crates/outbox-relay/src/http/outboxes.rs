@@ -13,9 +13,10 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
+use super::directory::Directory;
 use crate::metrics::CONTENT_TYPE as METRICS_TYPE;
 use crate::metrics::outboxes::MAX_NAMED;
-use crate::outboxes::{OutboxStatus, PgOutboxesHealth};
+use crate::outboxes::OutboxStatus;
 use crate::problems::{Problem, ProblemJson};
 
 type Login = Arc<dyn Fn(PgConfig) -> PgConfig + Send + Sync>;
@@ -23,7 +24,7 @@ type Login = Arc<dyn Fn(PgConfig) -> PgConfig + Send + Sync>;
 /// The outboxes that a router serves.
 #[derive(Clone)]
 pub(crate) struct Outboxes {
-    pub(crate) health: PgOutboxesHealth,
+    pub(crate) health: Arc<dyn Directory>,
     /// Turns the relay's settings for an outbox into the API's.
     pub(super) login: Option<Login>,
 }
@@ -69,8 +70,8 @@ pub(super) struct OutboxList {
     problems: Vec<Problem>,
 }
 
-impl From<&PgOutboxesHealth> for OutboxList {
-    fn from(health: &PgOutboxesHealth) -> Self {
+impl OutboxList {
+    pub(super) fn of(health: &dyn Directory) -> Self {
         Self { items: health.outboxes().into_iter().map(Into::into).collect(), problems: health.problems_with(&[]) }
     }
 }
@@ -91,8 +92,8 @@ impl From<OutboxStatus> for OutboxSummary {
     }
 }
 
-pub(super) fn probes(health: PgOutboxesHealth) -> Router {
-    let scrape = async |State(health): State<PgOutboxesHealth>| ([(CONTENT_TYPE, METRICS_TYPE)], health.metrics());
+pub(super) fn probes(health: Arc<dyn Directory>) -> Router {
+    let scrape = async |State(health): State<Arc<dyn Directory>>| ([(CONTENT_TYPE, METRICS_TYPE)], health.metrics());
     Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
@@ -100,13 +101,13 @@ pub(super) fn probes(health: PgOutboxesHealth) -> Router {
         .with_state(health)
 }
 
-async fn livez(State(health): State<PgOutboxesHealth>) -> (StatusCode, Json<Value>) {
+async fn livez(State(health): State<Arc<dyn Directory>>) -> (StatusCode, Json<Value>) {
     let live = health.is_live();
     (code(live), Json(json!({ "live": live, "routes": [] })))
 }
 
-async fn readyz(State(health): State<PgOutboxesHealth>) -> (StatusCode, Json<Value>) {
-    let (reason, outboxes) = (health.problem(), health.outboxes());
+async fn readyz(State(health): State<Arc<dyn Directory>>) -> (StatusCode, Json<Value>) {
+    let (reason, outboxes) = (health.not_ready(), health.outboxes());
     let route = |(route, reason): (String, Option<String>)| json!({ "route": route, "ready": reason.is_none(), "reason": reason });
     let failing = || outboxes.iter().filter(|outbox| outbox.problem.is_some());
     let problems = failing().take(MAX_NAMED).map(|outbox| json!({ "name": outbox.name, "problem": outbox.problem }));
@@ -114,7 +115,7 @@ async fn readyz(State(health): State<PgOutboxesHealth>) -> (StatusCode, Json<Val
         "ready": reason.is_none(),
         "reason": reason,
         "problems": health.problems_with(&[]),
-        "routes": health.destinations().into_iter().map(route).collect::<Value>(),
+        "routes": health.routes().into_iter().map(route).collect::<Value>(),
         "outboxes": { "total": outboxes.len(), "failing": failing().count(), "problems": problems.collect::<Value>() },
     });
     (code(reason.is_none()), Json(body))

@@ -89,7 +89,7 @@ struct RouteReady {
 
 pub(super) fn router(Probes { relay, is_public, api }: Probes) -> Router {
     let router = match (relay, api.outboxes()) {
-        (_, Some(outboxes)) => outboxes::probes(outboxes.health.clone()),
+        (_, Some(outboxes)) => outboxes::probes(Arc::clone(&outboxes.health)),
         (Some(relay), None) => {
             let router = Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
             router.route("/metrics", get(scrape)).with_state(Arc::new(relay))

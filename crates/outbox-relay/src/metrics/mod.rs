@@ -13,6 +13,8 @@
 
 mod families;
 #[cfg(feature = "postgres")]
+pub(crate) mod merge;
+#[cfg(feature = "postgres")]
 pub(crate) mod outboxes;
 mod text;
 

@@ -76,7 +76,7 @@ fn seconds(millis: u64) -> String {
     std::time::Duration::from_millis(millis).as_secs_f64().to_string()
 }
 
-fn escape(value: &str, text: &mut String) {
+pub(super) fn escape(value: &str, text: &mut String) {
     for character in value.chars() {
         match character {
             '\\' => text.push_str("\\\\"),

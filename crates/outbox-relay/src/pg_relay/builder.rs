@@ -8,7 +8,7 @@ use outbox_core::units::format_duration;
 use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher, Routes};
 #[cfg(feature = "wal")]
 use outbox_pg::wal::{Capture, CaptureConfig};
-use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler};
+use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;
@@ -39,6 +39,7 @@ pub struct PgRelayBuilder {
     database_metrics: bool,
     crash_detection: bool,
     components: Components,
+    shared: Option<SharedConnections>,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
     #[cfg(feature = "source")]
@@ -58,6 +59,7 @@ impl PgRelayBuilder {
             database_metrics: true,
             crash_detection: true,
             components: Components::default(),
+            shared: None,
             #[cfg(feature = "wal")]
             capture: None,
             #[cfg(feature = "source")]
@@ -161,6 +163,20 @@ impl PgRelayBuilder {
         self
     }
 
+    pub(crate) fn sharing(mut self, connections: SharedConnections) -> Self {
+        self.shared = Some(connections);
+        self
+    }
+
+    pub(crate) const fn database(&self) -> &PgConfig {
+        &self.database
+    }
+
+    #[cfg(feature = "source")]
+    pub(crate) const fn source(&self) -> Option<&Source> {
+        self.source.as_ref()
+    }
+
     /// Builds the relay without connecting.
     ///
     /// # Errors
@@ -169,7 +185,10 @@ impl PgRelayBuilder {
         let single = |error| vec![error];
         let store = Arc::new(self.store().map_err(single)?);
         let retention = self.retention().map_err(single)?;
-        let sampler = Sampler::new(&self.database).map_err(single)?;
+        let sampler = match &self.shared {
+            Some(shared) => shared.sampler(&self.database).map_err(single)?,
+            None => Sampler::new(&self.database).map_err(single)?,
+        };
         let doorbell = self.doorbell_fallback.map(|fallback| Doorbell::new(&self.database, fallback));
         let doorbell = doorbell.transpose().map_err(single)?;
         #[cfg(feature = "wal")]
@@ -231,7 +250,10 @@ impl PgRelayBuilder {
         if let Ok(routes) = Routes::new(self.routes.iter().map(|(route, _)| (&route.name, route.filter.clone()))) {
             self.database.check_routes(&routes)?;
         }
-        let mut store = PgStore::new(&self.database, &self.name)?;
+        let mut store = match &self.shared {
+            Some(shared) => shared.store(&self.database, &self.name)?,
+            None => PgStore::new(&self.database, &self.name)?,
+        };
         for (route, description) in &self.destinations {
             store = store.with_destination(route, description);
         }

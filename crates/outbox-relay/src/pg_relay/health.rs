@@ -44,9 +44,17 @@ impl PgRelayHealth {
     /// Returns whether every route is ready, capture and other components work and shutdown has not begun, like `/readyz`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        !self.shutdown.is_cancelled()
-            && self.components.not_ready().is_none()
-            && self.relay.routes().iter().all(|route| route.status().not_ready().is_none())
+        self.not_ready().is_none()
+    }
+
+    /// Returns why the relay is not ready.
+    pub(crate) fn not_ready(&self) -> Option<String> {
+        if self.shutdown.is_cancelled() {
+            return Some("shutting down".to_owned());
+        }
+        let of_route = |route: &RouteHealth| Some(format!("route `{}`: {}", route.name(), route.status().not_ready()?));
+        let of_components = self.components.not_ready().map(|problem| problem.to_string());
+        of_components.or_else(|| self.relay.routes().iter().find_map(of_route))
     }
 
     /// Returns the outbox's problems, the most urgent first. Those that only the database shows are up to 30 s old, and

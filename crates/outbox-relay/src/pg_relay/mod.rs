@@ -14,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::builder::PgRelayBuilder;
 use self::health::PgRelayHealth;
+use crate::observer::ObserverSender;
 use crate::{Observer, Relay, RunError};
 
 /// How long shutdown waits for idle database connections to close.
@@ -67,6 +68,10 @@ impl PgRelay {
     #[must_use]
     pub fn observe(&mut self) -> Observer {
         self.relay.observe()
+    }
+
+    pub(crate) fn add_observer(&mut self, sender: &ObserverSender) {
+        self.relay.add_observer(sender);
     }
 
     /// Runs until `shutdown` completes, then waits for in-flight events, releases the leases and returns the output of

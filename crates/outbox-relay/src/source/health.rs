@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use tokio::sync::watch;
+
 use super::admission::Counts;
 use crate::problems::{Code, Component, Problem};
 
@@ -15,6 +17,8 @@ pub struct IntakeHealth {
     received: AtomicU64,
     duplicates: AtomicU64,
     skipped: AtomicU64,
+    /// The number of times that the broker had no message.
+    empty_batches: watch::Sender<u64>,
     problem: Mutex<Option<String>>,
     /// Set while another consumer has the subscription.
     conflict: Mutex<Option<String>>,
@@ -27,6 +31,7 @@ impl IntakeHealth {
             received: AtomicU64::new(0),
             duplicates: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
+            empty_batches: watch::Sender::default(),
             problem: Mutex::new(Some(STARTING.to_owned())),
             conflict: Mutex::default(),
         }
@@ -51,6 +56,20 @@ impl IntakeHealth {
         self.duplicates.fetch_add(counts.duplicates, Relaxed);
         self.skipped.fetch_add(counts.skipped, Relaxed);
         self.received.fetch_add(counts.received, Relaxed);
+        if counts.received == 0 {
+            self.empty_batches.send_modify(|count| *count += 1);
+        }
+    }
+
+    pub(crate) fn received(&self) -> u64 {
+        self.received.load(Relaxed)
+    }
+
+    /// Completes once a receive call that started after this call has found no message.
+    pub(crate) async fn drained(&self) {
+        let mut empty_batches = self.empty_batches.subscribe();
+        let before = *empty_batches.borrow();
+        let _ = empty_batches.wait_for(|count| *count >= before + 2).await; // cannot fail, because `self` has the sender
     }
 
     pub(super) fn conflict(&self) -> Option<String> {

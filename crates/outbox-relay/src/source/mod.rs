@@ -140,6 +140,14 @@ impl Source {
         Arc::clone(&self.health)
     }
 
+    /// Returns why the two must not both run, if they would split one subscription between different names.
+    pub(crate) fn conflict_with(&self, other: &Self) -> Option<String> {
+        let subscription = self.upkeep.subscription.as_ref()?;
+        let is_split =
+            other.upkeep.subscription.as_ref() == Some(subscription) && other.upkeep.name != self.upkeep.name;
+        is_split.then(|| upkeep::conflict(&other.upkeep.name, subscription))
+    }
+
     /// Wraps the publisher of a route, so that redriven undecodable messages are decoded again instead of published.
     /// A consumer with a handler for such messages receives them as they are.
     pub(crate) fn guard(&self, inner: Arc<dyn Publisher>) -> Arc<dyn Publisher> {

@@ -121,7 +121,7 @@ impl Upkeep {
     }
 }
 
-pub(crate) fn conflict(other: &str, subscription: &str) -> String {
+pub(super) fn conflict(other: &str, subscription: &str) -> String {
     format!(
         "consumer `{other}` receives from the same {subscription}, so each would miss the other's events; give each \
          consumer its own subscription, or put all handlers in one consumer"

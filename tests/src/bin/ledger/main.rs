@@ -5,7 +5,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig};
+use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig, Service, shutdown_signal};
 use outbox_fixtures::subscription::Subscription;
 
 #[derive(serde::Deserialize, outbox_core::Event)]
@@ -32,6 +32,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Consumer::builder("ledger", PgConfig::new(database), Subscription { broker, url, name }.subscriber())
             .with_route(|route| route.with_lease(RouteConfig::MIN_LEASE).with_retry_initial(Duration::from_millis(20)))
             .with_concurrency(4)
-            .on(record);
-    Ok(consumer.build()?.run(tokio::signal::ctrl_c()).await??)
+            .handle(record);
+    Ok(Service::builder().consumer(consumer).build()?.run(shutdown_signal()).await?)
 }

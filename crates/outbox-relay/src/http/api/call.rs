@@ -122,6 +122,8 @@ pub(crate) struct Changed {
 /// One request's access to the admin service.
 pub(crate) struct Call {
     api: Arc<Api>,
+    /// The name of the selected outbox, out of many.
+    pub(crate) outbox: Option<String>,
     database: PgConfig,
     relay: Local,
     /// Extends the request timeout of the binary's listener. `None` if the router is mounted in an application.
@@ -145,7 +147,8 @@ impl FromRequestParts<Arc<Api>> for Call {
             }
             (Target::Many(_), None) => return Err(ApiError::new(StatusCode::BAD_REQUEST, NO_OUTBOX)),
         };
-        Ok(Self { api: Arc::clone(api), database, relay, deadline, actor })
+        let outbox = parts.extensions.get().map(|Selected(name, _)| name.clone());
+        Ok(Self { api: Arc::clone(api), outbox, database, relay, deadline, actor })
     }
 }
 
@@ -162,8 +165,8 @@ impl Call {
         }
         let limited = Box::pin(async {
             let _permit = self.api.limiter.acquire().await?;
-            let _connection = match self.api.outboxes() {
-                Some(outboxes) => Some(outboxes.health.budget().reserve().await),
+            let _connection = match self.api.outboxes().and_then(|outboxes| outboxes.health.budget()) {
+                Some(budget) => Some(budget.reserve().await),
                 None => None,
             };
             Ok(Json(operation.await?))

@@ -91,7 +91,7 @@ async fn status(call: Call, _: Query<NoFields>) -> Reply<Status> {
 #[utoipa::path(get, path = "/outboxes", responses((status = OK, body = OutboxList)))]
 async fn list_outboxes(State(api): State<Arc<Api>>, _: Query<NoFields>) -> Reply<OutboxList> {
     let outboxes = api.outboxes().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX))?;
-    Ok(Json(OutboxList::from(&outboxes.health)))
+    Ok(Json(OutboxList::of(&*outboxes.health)))
 }
 
 /// Search events in any state

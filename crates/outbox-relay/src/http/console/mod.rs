@@ -54,9 +54,9 @@ pub(super) fn router(api: Arc<Api>, host: Host) -> Router {
     // With many outboxes, each has its own directory of the same pages, and `/ui/` lists them.
     let directory = match api.outboxes() {
         Some(many) => {
-            let (health, directory) = (many.health.clone(), format!("/ui/{}{{outbox}}", outboxes::DIRECTORY));
+            let (health, directory) = (Arc::clone(&many.health), format!("/ui/{}{{outbox}}", outboxes::DIRECTORY));
             pages = pages
-                .route("/ui/", get(async move |params: Params| outboxes::page(&health, &params)))
+                .route("/ui/", get(async move |params: Params| outboxes::page(&*health, &params)))
                 .route("/ui/{unknown}", get(async || Redirect::to("./")));
             assets = assets.route(&directory, get(async |OriginalUri(uri)| below(&uri, "")));
             directory + "/"

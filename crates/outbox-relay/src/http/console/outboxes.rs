@@ -8,7 +8,8 @@ use super::params::{PAGE_SIZE, Params};
 use super::widgets::{Icon, Tone, badge, empty, heading, pager, table, text};
 use super::{format, problems};
 use crate::admin::response::Count;
-use crate::outboxes::{OutboxState, OutboxStatus, PgOutboxesHealth};
+use crate::http::directory::Directory;
+use crate::outboxes::{OutboxState, OutboxStatus};
 use crate::problems::Problem;
 
 /// The directory, below the console's, that holds a directory of pages for each outbox.
@@ -27,7 +28,7 @@ pub(super) fn directory(name: &str) -> String {
     format!("{DIRECTORY}{}/", percent_encode(name, |c| c.is_ascii_alphanumeric() || "-_.".contains(c)))
 }
 
-pub(super) fn page(health: &PgOutboxesHealth, params: &Params) -> Reply {
+pub(super) fn page(health: &dyn Directory, params: &Params) -> Reply {
     let (all, search) = (health.outboxes(), params.get("q").unwrap_or_default().trim().to_lowercase());
     let failing = all.iter().filter(|outbox| outbox.problem.is_some()).count();
     let matching: Vec<&OutboxStatus> =

@@ -1,5 +1,6 @@
 //! The overview: health, counts, charts, routes and relays.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::{Extension, Json};
@@ -22,14 +23,15 @@ use crate::problems::{Code, Problem};
 pub(crate) struct Host {
     /// The name of the relay in this process.
     pub(crate) relay: Option<Arc<str>>,
-    /// `None` with many outboxes, which have no charts.
-    pub(crate) samples: Option<Samples>,
+    /// By the name of the outbox, which is `None` for the only one. Outboxes that take turns have no charts.
+    pub(crate) samples: HashMap<Option<String>, Samples>,
 }
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension(host): Extension<Arc<Host>>) -> Reply {
     let Json((status, routes)) = call.run(call.admin().overview()).await.map_err(|error| Page::from(error).live())?;
     let served_by = host.relay.as_ref().map(|name| format!(" · served by relay {name}")).unwrap_or_default();
-    let samples = host.samples.as_ref().map(Samples::recent).unwrap_or_default();
+    let recorded = host.samples.get(&call.outbox);
+    let samples = recorded.map(Samples::recent).unwrap_or_default();
     let series = |value: fn(&Sample) -> Option<f64>| samples.iter().map(value).collect::<Vec<_>>();
     // The gauges are sampled less often than this page loads, so their charts end with the current value.
     let gauge = |title, value, current: f64, unit| {
@@ -53,7 +55,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
                 a href=(link) class=[(count.rows > 0).then_some(tone)] { small { (label) } .value { @if label == "Unrouted" { (format::estimate(count)) } @else { (format::count(count)) } } }
             }
         }
-        @if host.samples.is_some() { .charts {
+        @if recorded.is_some() { .charts {
             (gauge("Throughput", |sample| sample.throughput, throughput, format::rate))
             (gauge("Backlog", |sample| sample.backlog, status.pending.rows as f64, format::rounded))
             (gauge("Oldest pending event", |sample| sample.oldest_seconds, oldest, format::duration))

@@ -16,7 +16,7 @@ use crate::metrics::RetentionFigures;
 use crate::outboxes::awake::{self, End, Id};
 use crate::outboxes::discovery::Finder;
 use crate::problems::rules::{self, Local};
-use crate::problems::{Code, Problem, Severity};
+use crate::problems::{Code, Problem};
 use crate::telemetry::{LINES, LogLimit, Reporter};
 use crate::{RelayHealth, RouteHealth};
 
@@ -240,25 +240,17 @@ impl Board {
     }
 
     pub(super) fn statuses(&self) -> Vec<OutboxStatus> {
-        let status = |name: &str, state, backlog, here: Option<String>, problems: Vec<Problem>| {
-            // Blocked events have their own count and alert.
-            let fails =
-                |problem: &&Problem| problem.code.severity() == Severity::Error && problem.code != Code::Blocked;
-            let problem = here.or_else(|| problems.iter().find(fails).map(Problem::to_string));
-            let state = if problem.is_some() { OutboxState::Failing } else { state };
-            OutboxStatus { name: name.to_owned(), state, backlog, problem, problems }
-        };
         let count = u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
         let stale_after = STALE_AFTER + (4 * self.poll_interval).max(STALE_AFTER_PER_OUTBOX * count);
         let served = self.entries.iter().map(|(id, entry)| {
             let is_waiting = self.relays.get(id).is_some_and(|relay| !awake::is_owner(relay));
             let state = if is_waiting { OutboxState::Waiting } else { entry.state };
             let problems = entry.problems(self.local_of(*id, entry), stale_after);
-            status(&entry.name, state, entry.backlog, self.problem_of(*id, entry), problems)
+            OutboxStatus::new(&entry.name, state, entry.backlog, self.problem_of(*id, entry), problems)
         });
         let invalid = self.invalid.iter().map(|(name, cause)| {
             let problems = vec![Problem::new(Code::DiscoveryFailing, cause)];
-            status(name, OutboxState::Failing, Backlog::default(), Some(cause.clone()), problems)
+            OutboxStatus::new(name, OutboxState::Failing, Backlog::default(), Some(cause.clone()), problems)
         });
         served.chain(invalid).collect()
     }

@@ -57,12 +57,7 @@ impl PgOutboxesHealth {
 
     pub(crate) fn problems_with(&self, outboxes: &[OutboxStatus]) -> Vec<Problem> {
         let mut all = self.board().shared_problems();
-        for outbox in outboxes {
-            for mut problem in outbox.problems.iter().cloned() {
-                problem.scope.outbox = Some(outbox.name.clone());
-                all.push(problem);
-            }
-        }
+        all.extend(outboxes.iter().flat_map(OutboxStatus::scoped_problems));
         rules::sort(&mut all);
         all
     }
@@ -76,12 +71,8 @@ impl PgOutboxesHealth {
     /// event, then by dead letters.
     #[must_use]
     pub fn outboxes(&self) -> Vec<OutboxStatus> {
-        let mut outboxes = self.board().statuses();
-        let rank = |OutboxStatus { problem, backlog, .. }: &OutboxStatus| {
-            (problem.is_some(), backlog.blocked > 0, backlog.oldest_age, backlog.dead_letters)
-        };
-        outboxes.sort_by(|one, other| rank(other).cmp(&rank(one)).then_with(|| one.name.cmp(&other.name)));
-        outboxes
+        let outboxes = self.board().statuses();
+        OutboxStatus::worst_first(outboxes)
     }
 
     /// Returns the database settings of an outbox that is being served.

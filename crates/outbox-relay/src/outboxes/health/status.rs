@@ -2,7 +2,7 @@
 
 use outbox_pg::outboxes::Backlog;
 
-use crate::problems::Problem;
+use crate::problems::{Code, Problem, Severity};
 
 /// What a relay is doing with an outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,4 +54,37 @@ pub struct OutboxStatus {
     pub problem: Option<String>,
     /// Its problems, the most urgent first. Pauses and the reports of other relays are read only while events wait.
     pub problems: Vec<Problem>,
+}
+
+impl OutboxStatus {
+    /// `failure` is the reason why this process cannot serve the outbox.
+    pub(crate) fn new(
+        name: &str,
+        state: OutboxState,
+        backlog: Backlog,
+        failure: Option<String>,
+        problems: Vec<Problem>,
+    ) -> Self {
+        // Blocked events have their own count and alert.
+        let fails = |problem: &&Problem| problem.code.severity() == Severity::Error && problem.code != Code::Blocked;
+        let problem = failure.or_else(|| problems.iter().find(fails).map(Problem::to_string));
+        let state = if problem.is_some() { OutboxState::Failing } else { state };
+        Self { name: name.to_owned(), state, backlog, problem, problems }
+    }
+
+    pub(crate) fn worst_first(mut outboxes: Vec<Self>) -> Vec<Self> {
+        let rank = |Self { problem, backlog, .. }: &Self| {
+            (problem.is_some(), backlog.blocked > 0, backlog.oldest_age, backlog.dead_letters)
+        };
+        outboxes.sort_by(|one, other| rank(other).cmp(&rank(one)).then_with(|| one.name.cmp(&other.name)));
+        outboxes
+    }
+
+    /// Returns its problems for a list that covers many outboxes.
+    pub(crate) fn scoped_problems(&self) -> impl Iterator<Item = Problem> {
+        self.problems.iter().cloned().map(|mut problem| {
+            problem.scope.outbox = Some(self.name.clone());
+            problem
+        })
+    }
 }

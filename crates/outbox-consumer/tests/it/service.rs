@@ -1,0 +1,146 @@
+//! A relay and consumers in one service.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_consumer::{
+    Consumer, ConsumerBuilder, Context, ErrorKind, Outbox, PgRelay, PublishError, RouteConfig, Service, url,
+};
+use outbox_core::Filter;
+use outbox_relay::PgRelayBuilder;
+use tokio::sync::Notify;
+
+use crate::fixture::{Case, ENTRIES, Placed, event, placed, sequence, until, write};
+
+fn relay(case: &Case) -> PgRelayBuilder {
+    PgRelay::builder(case.database()).publish("orders", url::publisher("memory:").unwrap())
+}
+
+fn consumer(case: &Case, name: &str) -> ConsumerBuilder {
+    Consumer::builder(name, case.database(), url::subscriber("memory:").unwrap())
+}
+
+async fn migrated(relay: PgRelayBuilder, consumer: ConsumerBuilder) -> Service {
+    let service = Service::builder().relay(relay).consumer(consumer).build().unwrap();
+    service.migrate().await.unwrap();
+    service
+}
+
+async fn enqueue(case: &Case, number: u32) {
+    let mut connection = case.database().connect().await.unwrap();
+    Outbox::default().enqueue(&mut connection, &event("placed", number)).await.unwrap();
+}
+
+#[tokio::test]
+async fn run_until_idle_follows_the_events_that_handlers_write_or_schedule() {
+    async fn continue_chain(received: Placed, cx: &mut Context) -> anyhow::Result<()> {
+        let next = event("placed", received.0 + 1);
+        match received.0 {
+            0..19 => cx.outbox().enqueue(&next).await?,
+            19 => cx.outbox().enqueue_in(Duration::ZERO, &next).await?,
+            _ => cx.outbox().enqueue_in(Duration::from_secs(3_600), &next).await?,
+        };
+        Ok(())
+    }
+    let case = Case::new();
+    let service = Service::builder()
+        .relay(relay(&case))
+        .consumer(consumer(&case, "chain").handle(continue_chain))
+        .consumer(consumer(&case, "ledger").handle(placed))
+        .build()
+        .unwrap();
+    service.migrate().await.unwrap();
+    enqueue(&case, 0).await;
+    service.run_until_idle().await.unwrap();
+    assert_eq!(case.db.psql(ENTRIES).unwrap(), sequence(21));
+    assert_eq!(case.db.psql("SELECT payload FROM outbox.scheduled").unwrap(), "21");
+}
+
+#[tokio::test]
+async fn run_until_idle_returns_what_keeps_an_event_from_being_handled() {
+    async fn fail(received: Placed, _: &mut Context) -> anyhow::Result<()> {
+        match received.0 {
+            0 => anyhow::bail!("out of stock"),
+            1 => Err(PublishError::new(ErrorKind::Rejected, "unknown customer").into()),
+            2 => Err(PublishError::new(ErrorKind::Unavailable, "the tax service is down").into()),
+            _ => panic!("a defect"),
+        }
+    }
+    let expected = ["placed of order a: ", "unknown customer", "the tax service is down", "a defect"];
+    for (number, expected) in (0..).zip(expected) {
+        let case = Case::new();
+        let service = migrated(relay(&case), consumer(&case, "test").handle(fail)).await;
+        enqueue(&case, number).await;
+        let error = service.run_until_idle().await.unwrap_err().to_string();
+        assert!(error.contains(expected) && (number > 0 || error.contains("out of stock")), "{error}");
+    }
+
+    let case = Case::new();
+    let carts = RouteConfig::new("carts").with_filter(Filter::default().aggregate_types(["cart"]).unwrap());
+    let relay = PgRelay::builder(case.database()).publish(carts, url::publisher("memory:").unwrap());
+    let service = migrated(relay, consumer(&case, "test").handle(placed)).await;
+    enqueue(&case, 0).await;
+    assert!(service.run_until_idle().await.unwrap_err().to_string().starts_with("no_route (outbox outbox)"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_server_stops_the_consumers_before_the_relay() {
+    let case = Case::new();
+    let (started, may_finish) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let signals = (Arc::clone(&started), Arc::clone(&may_finish));
+    let slow = async move |_: Placed, cx: &mut Context| {
+        signals.0.notify_one();
+        signals.1.notified().await;
+        write(cx, "finished").await
+    };
+    let service = migrated(relay(&case), consumer(&case, "test").handle(slow)).await;
+    let health = service.health();
+    enqueue(&case, 0).await;
+    let running = tokio::spawn(service.run(async move {
+        started.notified().await;
+        Err(std::io::Error::other("the port is taken"))
+    }));
+    case.wait_for("SELECT count(*) FROM consumer_test.events", "1");
+    until(|| !health.is_ready());
+    assert_eq!(case.db.psql("SELECT count(*) FROM outbox.relays").unwrap(), "1");
+    may_finish.notify_one();
+    let error = anyhow::Error::new(running.await.unwrap().unwrap_err());
+    assert_eq!(format!("{error:#}"), "the server failed: the port is taken");
+    let left = "SELECT (SELECT count(*) FROM outbox.relays), (SELECT count(*) FROM consumer_test.relays)";
+    assert_eq!([case.db.psql(ENTRIES).unwrap(), case.db.psql(left).unwrap()], ["finished", "0|0"]);
+}
+
+#[tokio::test]
+async fn builder_names_the_outbox_of_each_mistake() {
+    let case = Case::new();
+    let builder = Service::builder().relay(relay(&case)).relay(relay(&case)).consumer(consumer(&case, "empty"));
+    let errors = builder.named_relay("other", PgRelay::builder(case.database())).build().unwrap_err();
+    let fields: Vec<_> = errors.into_iter().map(|error| error.field).collect();
+    assert_eq!(fields, ["consumer_empty.on", "outbox", "other.route"]);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn idle_relay_and_consumer_keep_at_most_six_named_connections() {
+        const NAMES: &str = "SELECT string_agg(application_name, ',' ORDER BY application_name) FROM pg_stat_activity
+                              WHERE datname = current_database() AND application_name LIKE 'outbox-relay%'";
+        let case = Case::new();
+        let service = migrated(relay(&case), consumer(&case, "test").handle(placed)).await;
+        let _running =
+            tokio_util::task::AbortOnDropHandle::new(tokio::spawn(service.run(std::future::pending::<()>())));
+        case.db
+            .psql("SELECT outbox.enqueue('order', n::text, 'placed', '1') FROM generate_series(1, 500) AS n")
+            .unwrap();
+        case.wait_for("SELECT count(*) FROM ledger", "500");
+        let busy = case.db.psql(NAMES).unwrap();
+        assert!(busy.contains("outbox-relay handler") && busy.contains("outbox-relay intake"), "{busy}");
+        case.wait_for(
+            NAMES,
+            "outbox-relay,outbox-relay,outbox-relay doorbell,outbox-relay doorbell,outbox-relay liveness",
+        );
+        enqueue(&case, 0).await;
+        case.wait_for("SELECT count(*) FROM ledger", "501");
+    }
+}

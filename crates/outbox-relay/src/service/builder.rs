@@ -1,0 +1,103 @@
+//! Collects relays and consumers, and lets those on one database share connections.
+
+use outbox_core::{ConfigError, Errors};
+use outbox_pg::SharedConnections;
+
+use super::Service;
+use super::health::{Member, ServiceHealth};
+use crate::PgRelayBuilder;
+
+/// Builds a [`Service`].
+#[derive(Debug, Default)]
+pub struct ServiceBuilder {
+    relays: Vec<(String, PgRelayBuilder)>,
+    errors: Vec<ConfigError>,
+}
+
+impl ServiceBuilder {
+    /// Adds a relay. Pass its builder, without calling `build`.
+    #[must_use]
+    pub fn relay(self, relay: PgRelayBuilder) -> Self {
+        let schema = relay.database().schema.as_str().to_owned();
+        self.named_relay(schema, relay)
+    }
+
+    /// Like [`relay`](Self::relay), with a name for its outbox. Use it if two databases have the same schema.
+    #[must_use]
+    pub fn named_relay(mut self, name: impl Into<String>, relay: PgRelayBuilder) -> Self {
+        self.relays.push((name.into(), relay));
+        self
+    }
+
+    /// Adds a consumer. Pass an `outbox_consumer::ConsumerBuilder`, without calling `build`.
+    #[must_use]
+    pub fn consumer(mut self, consumer: impl TryInto<PgRelayBuilder, Error = Errors<ConfigError>>) -> Self {
+        match consumer.try_into() {
+            Ok(relay) => self.relay(relay),
+            Err(errors) => {
+                self.errors.extend(errors);
+                self
+            }
+        }
+    }
+
+    /// Builds the service without connecting.
+    ///
+    /// # Errors
+    /// Names every invalid setting, after the name of its outbox.
+    pub fn build(mut self) -> Result<Service, Errors<ConfigError>> {
+        if self.relays.is_empty() && self.errors.is_empty() {
+            self.errors.push(ConfigError::new("service", "add at least one relay or consumer"));
+        }
+        for (place, (name, relay)) in self.relays.iter().enumerate() {
+            let conflict = self.relays[..place].iter().find_map(|earlier| conflict(name, relay, earlier));
+            self.errors.extend(conflict.map(|problem| ConfigError::new(name.clone(), problem)));
+        }
+        let (mut relays, mut members, mut connections) = (Vec::new(), Vec::new(), Vec::new());
+        for (name, builder) in self.relays {
+            let database = builder.database().clone();
+            #[cfg(feature = "source")]
+            let intake = builder.source().map(crate::source::Source::health);
+            match share(builder, &mut connections).and_then(PgRelayBuilder::build) {
+                Ok(relay) => {
+                    members.push(Member {
+                        name,
+                        database,
+                        health: relay.health(),
+                        #[cfg(feature = "source")]
+                        intake,
+                    });
+                    relays.push(relay);
+                }
+                Err(errors) => {
+                    let named = |error: ConfigError| ConfigError::new(format!("{name}.{}", error.field), error.problem);
+                    self.errors.extend(errors.into_iter().map(named));
+                }
+            }
+        }
+        if !self.errors.is_empty() {
+            return Err(self.errors.into());
+        }
+        Ok(Service { relays, connections, health: ServiceHealth::new(members) })
+    }
+}
+
+#[cfg_attr(not(feature = "source"), expect(unused_variables, reason = "only sources can conflict in other ways"))]
+fn conflict(name: &str, relay: &PgRelayBuilder, (other_name, other): &(String, PgRelayBuilder)) -> Option<String> {
+    #[cfg(feature = "source")]
+    if let Some(conflict) = relay.source().zip(other.source()).and_then(|(own, other)| own.conflict_with(other)) {
+        return Some(conflict);
+    }
+    let advice = "two outboxes have this name; give one relay all routes, or use `named_relay` for another database";
+    (name == other_name).then(|| advice.to_owned())
+}
+
+/// Gives the relay the connections of an earlier one with the same settings, or else adds new ones to `all`.
+fn share(relay: PgRelayBuilder, all: &mut Vec<SharedConnections>) -> Result<PgRelayBuilder, Errors<ConfigError>> {
+    if let Some(shared) = all.iter().find(|shared| shared.serves(relay.database())) {
+        return Ok(relay.sharing(shared.clone()));
+    }
+    let shared = SharedConnections::new(relay.database()).map_err(|error| vec![error])?;
+    all.push(shared.clone());
+    Ok(relay.sharing(shared))
+}

@@ -1,0 +1,98 @@
+//! Health checks and metrics of all outboxes of a service.
+
+use std::sync::Arc;
+
+use outbox_pg::PgConfig;
+use outbox_pg::outboxes::Backlog;
+
+use crate::PgRelayHealth;
+use crate::metrics::{self, DatabaseFigures};
+use crate::outboxes::{OutboxState, OutboxStatus};
+use crate::problems::{Problem, rules};
+
+/// A relay or consumer of a service.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) name: String,
+    pub(crate) database: PgConfig,
+    pub(crate) health: PgRelayHealth,
+    #[cfg(feature = "source")]
+    pub(super) intake: Option<Arc<crate::source::IntakeHealth>>,
+}
+
+impl Member {
+    pub(super) const fn is_consumer(&self) -> bool {
+        #[cfg(feature = "source")]
+        return self.intake.is_some();
+        #[cfg(not(feature = "source"))]
+        false
+    }
+
+    fn status(&self) -> OutboxStatus {
+        let counts = DatabaseFigures::from(self.health.figures.get());
+        let mut backlog = Backlog::default();
+        backlog.pending = counts.pending.unwrap_or_default();
+        backlog.oldest_age = counts.oldest_pending_age.unwrap_or_default();
+        backlog.retrying = counts.retries_waiting.unwrap_or_default();
+        backlog.blocked = counts.blocked_aggregates.unwrap_or_default();
+        backlog.dead_letters = counts.dead_letters.unwrap_or_default();
+        let state = if self.health.relay().routes().iter().any(|route| route.status().owner) {
+            OutboxState::Running
+        } else if self.health.is_ready() {
+            OutboxState::Elsewhere
+        } else {
+            OutboxState::Starting
+        };
+        OutboxStatus::new(&self.name, state, backlog, None, self.health.problems())
+    }
+}
+
+/// The health and metrics of a [`Service`](super::Service). Cheap to clone; never accesses a database or a broker.
+#[derive(Debug, Clone)]
+pub struct ServiceHealth(Arc<[Member]>);
+
+impl ServiceHealth {
+    pub(super) fn new(members: Vec<Member>) -> Self {
+        Self(members.into())
+    }
+
+    /// Returns `false` if any relay or consumer has failed or is stuck, like `/livez`.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.0.iter().all(|member| member.health.is_live())
+    }
+
+    /// Returns whether every relay and consumer is ready, like `/readyz`.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.not_ready().is_none()
+    }
+
+    pub(crate) fn not_ready(&self) -> Option<String> {
+        self.0.iter().find_map(|member| Some(format!("outbox `{}`: {}", member.name, member.health.not_ready()?)))
+    }
+
+    /// Returns the problems of all outboxes, the most urgent first.
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems: Vec<Problem> = self.outboxes().iter().flat_map(OutboxStatus::scoped_problems).collect();
+        rules::sort(&mut problems);
+        problems
+    }
+
+    /// Returns every outbox, worst first. Its counts are up to 30 s old.
+    #[must_use]
+    pub fn outboxes(&self) -> Vec<OutboxStatus> {
+        OutboxStatus::worst_first(self.0.iter().map(Member::status).collect())
+    }
+
+    /// Renders the metrics of every relay and consumer in the Prometheus text format, with the label `outbox`.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        metrics::merge::pages(self.0.iter().map(|member| (member.name.as_str(), member.health.metrics())))
+    }
+
+    pub(crate) fn members(&self) -> &[Member] {
+        &self.0
+    }
+}

@@ -1,0 +1,141 @@
+//! Runs a relay, consumers and the application's server as one service.
+//!
+//! ```no_run
+//! use outbox_relay::postgres::PgConfig;
+//! use outbox_relay::{PgRelay, Service, shutdown_signal, url};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let database = PgConfig::new("postgres://localhost/app");
+//! let relay = PgRelay::builder(database).publish("orders", url::publisher("stdout:")?);
+//! let service = Service::builder().relay(relay).build()?; // and `.consumer(…)` for each consumer
+//! service.migrate().await?;
+//! service.run(shutdown_signal()).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The manual's page is `docs/guides/service.md`.
+
+mod builder;
+mod error;
+mod health;
+mod idle;
+mod running;
+mod signal;
+
+use outbox_pg::{SharedConnections, migrate};
+
+pub use self::builder::ServiceBuilder;
+pub use self::error::{ServerResult, ServiceError};
+#[cfg(feature = "admin")]
+pub(crate) use self::health::Member;
+pub use self::health::ServiceHealth;
+use self::running::Running;
+pub use self::signal::shutdown_signal;
+use crate::{HandlerError, Observer, PgRelay};
+
+/// The relays and consumers of one process. Those with the same database settings share their connections.
+///
+/// Each has an outbox, whose name in the console, problems and metrics is that of its schema, such as `outbox` or
+/// `consumer_billing`.
+#[derive(Debug)]
+pub struct Service {
+    /// In the order of the members of `health`.
+    relays: Vec<PgRelay>,
+    connections: Vec<SharedConnections>,
+    health: ServiceHealth,
+}
+
+impl Service {
+    /// Creates a builder without relays or consumers.
+    #[must_use]
+    pub fn builder() -> ServiceBuilder {
+        ServiceBuilder::default()
+    }
+
+    /// Returns a handle for health checks and metrics.
+    #[must_use]
+    pub fn health(&self) -> ServiceHealth {
+        self.health.clone()
+    }
+
+    /// Creates an independent observer of event outcomes on all routes. A consumer's route has the consumer's name.
+    #[must_use]
+    pub fn observe(&mut self) -> Observer {
+        let (sender, observer) = crate::observer::observer();
+        for relay in &mut self.relays {
+            relay.add_observer(&sender);
+        }
+        observer
+    }
+
+    /// Creates or upgrades the outbox of each relay, like `outbox-relay migrate up`. Consumers migrate their own tables
+    /// when they start.
+    ///
+    /// # Errors
+    /// Fails if a database is unavailable or the role may not change the schema.
+    pub async fn migrate(&self) -> Result<(), ServiceError> {
+        for member in self.health.members().iter().filter(|member| !member.is_consumer()) {
+            let migrate = async {
+                let (mut connection, schema) = (member.database.connect().await?, &member.database.schema);
+                // A newer replica may have migrated already, which `up` would refuse.
+                if !migrate::status(&mut connection, schema).await?.is_current() {
+                    migrate::up(&mut connection, schema).await?;
+                }
+                Ok::<_, HandlerError>(())
+            };
+            let context = format!("cannot migrate outbox `{}`", member.name);
+            Box::pin(migrate).await.map_err(|error| ServiceError::caused(context, error))?;
+        }
+        Ok(())
+    }
+
+    /// Runs everything until `server` completes. Pass your server with a graceful shutdown, or [`shutdown_signal`] alone.
+    ///
+    /// The consumers then finish their handlers, and after them the relays wait for their events in flight. Database and
+    /// broker outages are retried, including at startup.
+    ///
+    /// # Errors
+    /// Returns the server's error. Also fails if a task of a relay or consumer panics; `server` is then dropped.
+    ///
+    /// # Cancel safety
+    /// Dropping the future is like a crash: nothing is lost, but events in flight are published again.
+    pub async fn run(self, server: impl IntoFuture<Output: ServerResult>) -> Result<(), ServiceError> {
+        let mut running = Running::start(self.relays, self.connections, &self.health);
+        let served = tokio::select! {
+            output = Box::pin(server.into_future()) => output.into_result(),
+            error = running.failure() => Err(error),
+        };
+        let stopped = running.stop().await;
+        served.and(stopped)
+    }
+
+    /// Runs until every event has been published and handled, including those that handlers write, and then stops. Use
+    /// it in tests, with `memory:` URLs. Events that are scheduled for later are left.
+    ///
+    /// A real broker counts as idle when it has had no message for about a second, as may happen while a subscriber
+    /// joins.
+    ///
+    /// # Errors
+    /// Returns at once, without retrying, when a handler or publisher fails, or when a [problem](crate::problems) such
+    /// as an outage or an unrouted event would keep the service from becoming idle.
+    pub async fn run_until_idle(mut self) -> Result<(), ServiceError> {
+        let (mut observer, health) = (self.observe(), self.health());
+        let mut failures = Vec::new();
+        let mut running = Running::start(self.relays, self.connections, &self.health);
+        let result = tokio::select! {
+            result = Box::pin(idle::until_idle(&health)) => result,
+            error = idle::first_obstacle(&health) => Err(error),
+            Some(failure) = idle::next_failure(&mut observer) => {
+                failures.push(failure);
+                Ok(())
+            }
+            error = running.failure() => Err(error),
+        };
+        let stopped = running.stop().await;
+        while let Some(failure) = idle::next_failure(&mut observer).await {
+            failures.push(failure);
+        }
+        if failures.is_empty() { result.and(stopped) } else { Err(ServiceError::new(failures.join("\n"))) }
+    }
+}
