@@ -169,6 +169,16 @@ pub async fn has_work(conn: &mut PgConnection, schema: &SchemaName) -> Result<bo
     session::fetch_one(conn, query).await.map(|(has_work,)| has_work)
 }
 
+/// Returns whether a scheduled event has been due for longer than `age`.
+///
+/// # Errors
+/// Returns the database error.
+#[doc(hidden)]
+pub async fn has_overdue(conn: &mut PgConnection, schema: &SchemaName, age: Duration) -> Result<bool, sqlx::Error> {
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_overdue.sql"))));
+    session::fetch_one(conn, query.bind(age.as_secs_f64())).await.map(|(has_overdue,)| has_overdue)
+}
+
 /// Returns two counts, each capped at [`COUNT_LIMIT`]: retrying and blocked events together, and blocked aggregates.
 ///
 /// # Errors

@@ -222,6 +222,10 @@ impl AdminService {
         Ok(read!(self.database, scheduled::list, &selector, page.after, page.limit).into())
     }
 
+    pub(crate) async fn has_overdue(&mut self, age: std::time::Duration) -> Result<bool> {
+        Ok(read!(self.database, outbox_pg::status::has_overdue, age))
+    }
+
     pub(crate) async fn dead_letters(&mut self, filter: Filter, page: Page) -> Result<Items<DeadLetter>> {
         let selector = self.selector(filter).await?;
         Ok(read!(self.database, dead_letters::list, &selector, page.after, page.limit).into())

@@ -14,7 +14,7 @@ use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Status;
 use crate::admin::routes::RouteList;
-use crate::admin::{AdminService, Limits};
+use crate::admin::{AdminError, AdminService, Limits};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::{Settings, for_admin, format_duration};
 use crate::problems::{Code, Problem, Severity};
@@ -81,13 +81,16 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
     let mut admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, local);
     // Measure this before the query. Afterwards, an event from just before the run could seem younger than the run.
     let elapsed = started.elapsed();
-    let (status, routes) = match admin.overview().await {
-        Ok(overview) => overview,
+    // Look at the scheduled events first, because another relay may be moving them to the pending ones.
+    let read = async { Ok::<_, AdminError>((admin.has_overdue(elapsed).await?, admin.overview().await?)) };
+    let (has_overdue, (status, routes)) = match read.await {
+        Ok(found) => found,
         Err(error) if interruption.is_some() => return Err(not_idle(&error.message)),
         Err(error) => return Err(error.into()),
     };
     let mut reasons = held_events(&status, &routes);
-    let has_earlier_events = status.oldest_pending_age_seconds.is_some_and(|age| age > elapsed.as_secs_f64());
+    let has_earlier_events =
+        has_overdue || status.oldest_pending_age_seconds.is_some_and(|age| age > elapsed.as_secs_f64());
     if reasons.is_empty() && has_earlier_events {
         match &interruption {
             Some(Interruption { activity, .. }) => {

@@ -185,3 +185,18 @@ fn status_names_what_keeps_every_relay_from_running() {
         assert!(status.contains(cause) && !status.contains("Start a relay"), "{status}");
     }
 }
+
+#[test]
+fn timeout_before_a_due_scheduled_event_is_moved_is_not_idle() {
+    let (outbox, db) = Outbox::shared("until_idle_scheduled");
+    db.psql(
+        "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+         VALUES ('order', '1', 'expired', '{}', now() - interval '1 minute');
+         CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE EXCEPTION ''not now''; END';
+         CREATE TRIGGER stall BEFORE DELETE ON outbox.scheduled FOR EACH ROW EXECUTE FUNCTION stall()",
+    )
+    .unwrap();
+    outbox.call("run --until-idle --timeout 200ms", 3);
+    db.psql("DROP TRIGGER stall ON outbox.scheduled").unwrap();
+    assert_eq!(outbox.publish(None), "expired");
+}
