@@ -1,5 +1,5 @@
 //! A custom relay binary for any broker that is compiled in.
-//! `custom-relay DATABASE_URL BROKER_URL`: `custom-relay postgres://… 'amqp://localhost?exchange=orders'`
+//! `custom-relay DATABASE_URL BROKER_URL`: `custom-relay postgres://… 'amqp://localhost?exchange=orders&topic={event_type:tokens}'`
 
 use std::error::Error;
 

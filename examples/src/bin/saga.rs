@@ -3,11 +3,10 @@
 //! `saga (orders | payments) DATABASE_URL PUBLISH_URL SUBSCRIBE_URL`
 //! The `orders` service reads one order per line from standard input: `ORDER CENTS`
 
-use std::error::Error;
-
-use outbox_consumer::{Consumer, Context, HandlerResult};
-use outbox_pg::{Outbox, PgConfig, migrate};
-use outbox_relay::{PgRelay, RouteConfig, url};
+use anyhow::{Context as _, bail};
+use outbox_consumer::{Consumer, Context};
+use outbox_pg::{Outbox, PgConfig};
+use outbox_relay::{PgRelay, Service, shutdown_signal, url};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
@@ -33,10 +32,10 @@ enum Payment {
 }
 
 /// The first step, in `orders`: reserves stock and records each order.
-async fn place_orders(mut connection: sqlx::PgConnection) -> Result<(), Box<dyn Error>> {
+async fn place_orders(mut connection: sqlx::PgConnection) -> anyhow::Result<()> {
     let mut requests = BufReader::new(tokio::io::stdin()).lines();
     while let Some(request) = requests.next_line().await? {
-        let (order, cents) = request.split_once(' ').ok_or("a line is ORDER CENTS")?;
+        let (order, cents) = request.split_once(' ').context("a line is ORDER CENTS")?;
         let placed = Placed { order: order.parse()?, cents: cents.parse()? };
         let mut tx = sqlx::Connection::begin(&mut connection).await?;
         sqlx::query("UPDATE shelf SET items = items - 1").execute(&mut *tx).await?;
@@ -49,15 +48,15 @@ async fn place_orders(mut connection: sqlx::PgConnection) -> Result<(), Box<dyn 
 }
 
 /// The second step, in `payments`. Emits an event whether the payment succeeds or is declined.
-async fn pay(Placed { order, cents }: Placed, cx: &mut Context) -> HandlerResult {
+async fn pay(Placed { order, cents }: Placed, cx: &mut Context) -> anyhow::Result<()> {
     let take = sqlx::query("UPDATE purse SET cents = cents - $1 WHERE cents >= $1").bind(cents);
     let is_paid = take.execute(cx.db()).await?.rows_affected() > 0;
-    cx.enqueue(&if is_paid { Payment::Taken(order) } else { Payment::Refused(order) }).await?;
+    cx.outbox().enqueue(&if is_paid { Payment::Taken(order) } else { Payment::Refused(order) }).await?;
     Ok(())
 }
 
 /// The last step, in `orders`. A declined payment is compensated by releasing the stock.
-async fn conclude(payment: Payment, cx: &mut Context) -> HandlerResult {
+async fn conclude(payment: Payment, cx: &mut Context) -> anyhow::Result<()> {
     let (order, state, released) = match payment {
         Payment::Taken(order) => (order, "paid", 0),
         Payment::Refused(order) => (order, "cancelled", 1),
@@ -68,26 +67,25 @@ async fn conclude(payment: Payment, cx: &mut Context) -> HandlerResult {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let usage = "usage: saga (orders | payments) DATABASE_URL PUBLISH_URL SUBSCRIBE_URL";
-    let [service, database, send_to, receive_from] = &arguments[..] else { return Err(usage.into()) };
+    let [name, database, send_to, receive_from] = &arguments[..] else { bail!(usage) };
     let database = PgConfig::new(database);
-    let consumer = Consumer::builder(service, database.clone(), url::subscriber(receive_from)?);
-    let (tables, consumer) = match &**service {
-        "orders" => (ORDERS, consumer.on(conclude)),
-        "payments" => (PAYMENTS, consumer.on(pay)),
-        _ => return Err(usage.into()),
+    let consumer = Consumer::builder(name, database.clone(), url::subscriber(receive_from)?);
+    let (tables, consumer) = match &**name {
+        "orders" => (ORDERS, consumer.handle(conclude)),
+        "payments" => (PAYMENTS, consumer.handle(pay)),
+        _ => bail!(usage),
     };
     let mut connection = database.connect().await?;
-    migrate::up(&mut connection, &database.schema).await?;
     sqlx::raw_sql(tables).execute(&mut connection).await?;
-    let relay = PgRelay::builder(database).route(RouteConfig::new(service), url::publisher(send_to)?);
-
-    // On Ctrl-C the consumer stops first, and then the relay.
+    let relay = PgRelay::builder(database).publish(name.as_str(), url::publisher(send_to)?);
+    let service = Service::builder().relay(relay).consumer(consumer).build()?;
+    service.migrate().await?;
     tokio::select! {
-        ended = relay.build()?.run(consumer.build()?.run(tokio::signal::ctrl_c())) => Ok(ended???),
-        Err(error) = place_orders(connection), if service == "orders" => Err(error),
+        ended = service.run(shutdown_signal()) => Ok(ended?),
+        Err(error) = place_orders(connection), if name == "orders" => Err(error),
     }
 }

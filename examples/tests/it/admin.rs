@@ -1,46 +1,56 @@
 //! Tests of the admin router in an application: the axum example, and authentication by the application.
 
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::middleware::map_request;
 use outbox_pg::{PgConfig, migrate};
+use outbox_relay::PgRelay;
 use outbox_relay::http::{AdminRouter, Auth, User};
+use outbox_testkit::memory::MemoryPublisher;
 use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::process::{Identity, wait_until};
 use outbox_testkit::services::{browser, require};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
-use tokio::process::{Child, ChildStdout, Command};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::Command;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const OPERATOR: &str = "Authorization: Bearer operator-0123456789\r\n";
 
-/// The running axum example.
-struct Service {
-    process: Child,
+/// An application with one relay, whose router is mounted at `/outbox`.
+struct Application {
     address: String,
-    events: Lines<BufReader<ChildStdout>>,
+    publisher: Arc<MemoryPublisher>,
+    stop: CancellationToken,
+    task: AbortOnDropHandle<()>,
 }
 
-impl Service {
+impl Application {
     /// Returns once the relay has joined its route.
     async fn start(url: &str) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_axum-service"));
-        command.args([url, "127.0.0.1:0"]).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        command.envs([("OUTBOX_TOKEN", "operator-0123456789"), ("OUTBOX_READ_TOKEN", "reader-0123456789")]);
-        let mut process = command.spawn().unwrap();
-        let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
-        let address = log.next_line().await.unwrap().unwrap().replace("listening on ", "");
-        while !log.next_line().await.unwrap().unwrap().contains("this relay owns the route") {}
-        tokio::spawn(async move { while let Ok(Some(_)) = log.next_line().await {} });
-        Self { events: BufReader::new(process.stdout.take().unwrap()).lines(), process, address }
+        let database = PgConfig::new(url);
+        migrate::up(&mut database.connect().await.unwrap(), &database.schema).await.unwrap();
+        let publisher = Arc::new(MemoryPublisher::new());
+        let relay = PgRelay::builder(database).publish("orders", Arc::clone(&publisher)).build().unwrap();
+        let auth = Auth::token("operator-0123456789").unwrap().with_read_token("reader-0123456789").unwrap();
+        let app = axum::Router::new().nest("/outbox", AdminRouter::new(&relay, auth).build());
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (mut status, stop) = (relay.health().relay().routes()[0].watch(), CancellationToken::new());
+        let running = relay.run(axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned()));
+        let task = AbortOnDropHandle::new(tokio::spawn(async { running.await.unwrap().unwrap() }));
+        status.wait_for(|status| status.owner).await.unwrap();
+        Self { address, publisher, stop, task }
     }
 
-    async fn stop(mut self) {
-        Identity::of(self.process.id().unwrap()).unwrap().signal("TERM").unwrap();
-        assert!(self.process.wait().await.unwrap().success());
+    async fn stop(self) {
+        self.stop.cancel();
+        self.task.await.unwrap();
     }
 }
 
@@ -53,16 +63,12 @@ async fn request(address: &str, line: &str, headers: &str, body: &str) -> String
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn axum_example_publishes_order_events_and_requires_authentication_for_metrics() {
-    let db = require_database("axum_service");
+async fn mounted_router_requires_authentication_for_metrics() {
+    let db = require_database("mounted_router");
     let scenario = async {
-        let mut service = Service::start(&db.url).await;
+        let service = Application::start(&db.url).await;
         let address = service.address.clone();
         let call = async |line, headers| request(&address, line, headers, "").await;
-        assert!(call("POST /orders/17", "").await.contains("201 Created"));
-        assert!(call("POST /orders/17", "").await.contains("409 Conflict"));
-        assert!(service.events.next_line().await.unwrap().unwrap().contains(r#"{"order":17}"#));
-
         assert!(call("GET /outbox/metrics", "").await.contains("401 Unauthorized"));
         assert!(call("GET /outbox/metrics", OPERATOR).await.contains("outbox_listener_up"));
         let anonymous = call("GET /outbox/livez", "").await;
@@ -73,7 +79,36 @@ async fn axum_example_publishes_order_events_and_requires_authentication_for_met
         service.stop().await;
     };
     timeout(TIMEOUT, scenario).await.unwrap();
-    assert_eq!(db.psql("SELECT count(*) FROM outbox.events").unwrap(), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn axum_example_serves_both_outboxes_and_stops_on_sigterm() {
+    let db = require_database("axum_service");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_axum-service"));
+    command.args([&db.url, "127.0.0.1:0"]).env_clear().env("OUTBOX_TOKEN", "operator-0123456789");
+    let mut process = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
+    let address = log.next_line().await.unwrap().unwrap().replace("listening on ", "");
+    tokio::spawn(async move { while let Ok(Some(_)) = log.next_line().await {} });
+    let call = async |line: &str| timeout(TIMEOUT, request(&address, line, OPERATOR, "")).await.unwrap();
+
+    for (order, status) in [(17, "201 Created"), (17, "409 Conflict"), (-1, "201 Created")] {
+        assert!(call(&format!("POST /orders/{order}")).await.contains(status));
+    }
+    let handled = "SELECT order_id, (SELECT count(*) FROM consumer_billing.retries) FROM invoices";
+    assert!(wait_until(TIMEOUT, || db.psql(handled).is_ok_and(|found| found == "17|1")));
+    assert!(call("GET /outbox/readyz").await.contains(r#""ready":true"#));
+    let metrics = call("GET /outbox/metrics").await;
+    assert_eq!(metrics.matches("# TYPE outbox_events_published_total").count(), 1);
+    assert!(metrics.contains(r#"outbox_consumer_receiving{outbox="consumer_billing",route="billing"} 1"#), "{metrics}");
+    assert!(metrics.contains(r#"outbox_buckets_owned{outbox="outbox",route="orders"} 64"#), "{metrics}");
+    assert!(call("GET /outbox/ui/").await.contains(r#"href="outboxes/consumer_billing/""#));
+    assert!(call("GET /outbox/ui/outboxes/consumer_billing/").await.contains("Oldest pending event"));
+    assert!(call("GET /outbox/api/v1/retries?outbox=consumer_billing").await.contains("cannot create the invoice"));
+
+    Identity::of(process.id().unwrap()).unwrap().signal("TERM").unwrap();
+    assert!(timeout(TIMEOUT, process.wait()).await.unwrap().unwrap().success());
+    assert_eq!(db.psql("SELECT id FROM outbox.relays UNION SELECT id FROM consumer_billing.relays").unwrap(), "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,7 +118,7 @@ async fn standalone_console_publishes_no_events_while_the_service_restarts() {
     let binary = binary.map_err(|_| outbox_testkit::services::ServiceError::new("run `cargo xtask test`"));
     let binary = require("relay", binary);
     let scenario = async {
-        let service = Service::start(&db.url).await;
+        let service = Application::start(&db.url).await;
         let mut console = Command::new(binary);
         console.args(["console", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json"]).env_clear();
         console.env("OUTBOX__DATABASE__URL", &db.url).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -99,10 +134,8 @@ async fn standalone_console_publishes_no_events_while_the_service_restarts() {
         assert!(request(address, "GET /ui/", "", "").await.contains("route orders: no relay"));
         assert_eq!(db.psql("SELECT (SELECT count(*) FROM outbox.relays), count(*) FROM outbox.events").unwrap(), "0|5");
 
-        let mut service = Service::start(&db.url).await;
-        for number in 1..=5 {
-            assert!(service.events.next_line().await.unwrap().unwrap().contains(&format!(r#""payload":{number}"#)));
-        }
+        let service = Application::start(&db.url).await;
+        assert!(wait_until(TIMEOUT, || service.publisher.delivered().len() == 5));
         console.start_kill().unwrap();
         assert!(console.wait_with_output().await.unwrap().stdout.is_empty());
     };
@@ -146,13 +179,13 @@ async fn application_middleware_grants_read_or_write_access_to_the_admin_router(
     assert_eq!(db.psql("SELECT os_user, affected FROM outbox.audit").unwrap(), "ada|1");
 }
 
-/// The browser script, `console.cjs`, puts a proxy with another path prefix in front of the example's `/outbox`.
+/// The browser script, `console.cjs`, puts a proxy with another path prefix in front of `/outbox`.
 #[tokio::test(flavor = "multi_thread")]
 async fn console_works_in_a_browser_under_a_prefix() {
     const MARKUP: &str = r#""><mark>&amp;</mark>"#;
     let db = require_database("axum_console");
     let mut node = require("browser", browser::playwright(&|line| eprintln!("{line}")));
-    let service = timeout(TIMEOUT, Service::start(&db.url)).await.unwrap();
+    let service = timeout(TIMEOUT, Application::start(&db.url)).await.unwrap();
     db.psql(
         &include_str!("../../../crates/outbox-relay/tests/it/cli/console_dead_letters.sql").replace("{markup}", MARKUP),
     )

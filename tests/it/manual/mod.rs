@@ -1,5 +1,6 @@
 //! Runs the commands, scripts and example programs in the manual.
 
+mod axum_service;
 mod backup;
 mod blue_green;
 mod idempotent_consumer;

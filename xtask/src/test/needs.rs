@@ -50,6 +50,7 @@ pub(super) static NEEDS: &[Need] = &[
             (KAFKA, "relay_config::*"),
             (LAUNCHERS, "postgres::*"),
             (EXAMPLES, "*"),
+            ("outbox-examples::bin/axum-service", "*"),
             (END_TO_END, "*"),
         ]),
     },

@@ -1,0 +1,49 @@
+//! The `axum-service` example on real brokers, with only its two URLs changed.
+
+use std::process::Stdio;
+
+use outbox_fixtures::subscription::Subscription;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::Command;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::relay::binary;
+
+async fn orders_are_billed(broker: &str) {
+    let [publish, subscribe] = Subscription::provision(broker).await.urls();
+    let db = Database::shared("axum_brokers").await;
+    let mut command = Command::new(binary().with_file_name("axum-service"));
+    command.args([&db.url(), "127.0.0.1:0"]).env_clear().env("OUTBOX_TOKEN", "operator-0123456789");
+    command.envs([("PUBLISH_URL", publish), ("SUBSCRIBE_URL", subscribe)]);
+    command.envs([("AWS_REGION", "us-east-1"), ("AWS_ACCESS_KEY_ID", "demo"), ("AWS_SECRET_ACCESS_KEY", "demo")]);
+    command.env("AWS_EC2_METADATA_DISABLED", "true");
+    let mut service = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut log = BufReader::new(service.stderr.take().unwrap()).lines();
+    let address = log.next_line().await.unwrap().unwrap().replace("listening on ", "");
+    tokio::spawn(async move { while let Ok(Some(_)) = log.next_line().await {} });
+
+    for order in 1..=20 {
+        let mut stream = tokio::net::TcpStream::connect(&address).await.unwrap();
+        stream.write_all(format!("POST /orders/{order} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+        let mut response = String::new();
+        within(seconds(60), stream.read_to_string(&mut response)).await.unwrap();
+        assert!(response.contains("201 Created"), "{response}");
+    }
+    until(seconds(90), "every order is billed", async || db.number("SELECT count(*) FROM invoices").await == 20).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_rabbitmq() {
+    Box::pin(orders_are_billed("rabbitmq")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_nats() {
+    Box::pin(orders_are_billed("nats")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_sqs() {
+    Box::pin(orders_are_billed("sqs")).await;
+}
