@@ -2,7 +2,7 @@
 //!
 //! | File | Shows |
 //! |---|---|
-//! | `src/bin/axum-service.rs` | A web service with a derived event and an embedded relay |
+//! | `src/bin/axum-service.rs` | A web service that produces, relays and consumes events, with tests |
 //! | `src/orders.rs` | Business code that writes data and its event in one transaction |
 //! | `src/legacy_outbox.rs` | The same service with a Debezium outbox table, for change data capture |
 //! | `src/bin/custom-relay.rs` | A custom relay binary for any broker |
@@ -20,6 +20,10 @@ mod readme {}
 #[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/consuming.md")]
 mod consuming {}
+
+#[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/service.md")]
+mod service {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/testing.md")]

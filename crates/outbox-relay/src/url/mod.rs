@@ -2,8 +2,8 @@
 //!
 //! | Feature | Publisher | Subscriber |
 //! |---|---|---|
-//! | `rabbitmq` | `amqp[s]://host/vhost?exchange=orders` | `…?queue=billing` |
-//! | `nats` | `nats://host?topic=events.{event_type}`, or `tls://…` | `…?stream=EVENTS&consumer=billing` |
+//! | `rabbitmq` | `amqp[s]://host/vhost?exchange=orders&topic={event_type:tokens}` | `…?queue=billing` |
+//! | `nats` | `nats://host?topic=events.{event_type:tokens}`, or `tls://…` | `…?stream=EVENTS&consumer=billing` |
 //! | `kafka` | `kafka://host:9092,other:9092?topic=orders` | `…?topic=orders&group=billing` |
 //! | `redis` | `redis[s]://host?stream=orders`, or `valkey[s]://…` | `…?stream=orders&group=billing` |
 //! | `sqs` | `sqs+` and the queue's URL | The same |
@@ -20,11 +20,11 @@
 //! AWS credentials default to the default credential chain. A URL has at most 64 KiB.
 //!
 //! ```
-//! use outbox_relay::{PgRelay, RouteConfig, postgres::PgConfig, url};
+//! use outbox_relay::{PgRelay, postgres::PgConfig, url};
 //!
 //! # fn example(database: PgConfig) -> Result<PgRelay, Box<dyn std::error::Error>> {
 //! let publisher = url::publisher(&std::env::var("BROKER_URL")?)?;
-//! let relay = PgRelay::builder(database).route(RouteConfig::new("orders"), publisher).build()?;
+//! let relay = PgRelay::builder(database).publish("orders", publisher).build()?;
 //! # Ok(relay)
 //! # }
 //! ```
