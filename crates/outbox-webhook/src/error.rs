@@ -61,6 +61,18 @@ pub(crate) fn classify(end: RequestEnd, is_template: bool) -> Option<Classificat
     })
 }
 
+/// Like [`classify`], for an endpoint that reports its outages, so that any other error is the event's own.
+pub(crate) fn classify_for_handler(end: RequestEnd, is_template: bool) -> Option<Classification> {
+    let general = classify(end, is_template)?;
+    Some(match (end, general.kind) {
+        (RequestEnd::Responded { status: 422, .. }, _) => {
+            Classification { kind: ErrorKind::Rejected, is_ambiguous: false, ..general }
+        }
+        (_, ErrorKind::Failed) => Classification { is_ambiguous: false, ..general },
+        _ => general,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -94,6 +106,19 @@ mod tests {
             check(statuses(&[425, 429, 503, 507, 509, 529]), is_template, Throttled, is_template, is_template);
             check(statuses(&[408, 502, 504, 520, 524, 530, 561, 599]), is_template, Unconfirmed, false, true);
             check(statuses(&[400, 409, 415, 422, 499, 500, 506, 508, 510, 999]), is_template, Failed, false, true);
+        }
+    }
+
+    #[test]
+    fn handler_is_believed_unless_the_response_may_come_from_a_restart_or_a_proxy() {
+        let of = |end| classify_for_handler(end, false).map(|found| (found.kind, found.is_ambiguous));
+        assert_eq!(of(responded(204)), None);
+        assert_eq!(of(responded(422)), Some((Rejected, false)));
+        assert_eq!([400, 409, 500].map(responded).map(of), [Some((Failed, false)); 3]);
+        for end in
+            [RequestEnd::NotConnected, RequestEnd::NoResponse].into_iter().chain([404, 429, 502, 503].map(responded))
+        {
+            assert_eq!(classify_for_handler(end, false), classify(end, false), "{end:?}");
         }
     }
 

@@ -20,7 +20,7 @@ mod transmit;
 
 pub use config::{
     DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_IN_FLIGHT, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_REQUEST_TIMEOUT, PlainHttp,
-    PrivateAddresses, Signing, WebhookConfig,
+    PrivateAddresses, Responses, Signing, WebhookConfig,
 };
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::{TURN_PATIENCE, WebhookPublisher};

@@ -19,10 +19,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::auth::{Token, Tokens};
+use crate::config::Responses;
 use crate::config::WebhookConfig;
 use crate::connection::Connector;
 use crate::encode::{Rules, encode};
-use crate::error::{Classification, RequestEnd, classify};
+use crate::error::{Classification, RequestEnd, classify, classify_for_handler};
 use crate::probe::verify_http;
 use crate::retry_after::Delays;
 use crate::sign::Keys;
@@ -206,10 +207,15 @@ impl WebhookPublisher {
             self.delays().request(&url, delay, Instant::now());
         }
         let end = result.end;
-        let Some(Classification { kind, only_url, is_ambiguous }) = classify(end, is_template) else {
+        let classified = match self.config.responses {
+            Responses::Webhook => classify(end, is_template),
+            Responses::Handler => classify_for_handler(end, is_template),
+        };
+        let Some(Classification { kind, only_url, is_ambiguous }) = classified else {
             return Ok(Receipt::confirmed());
         };
-        let sizes = (kind == ErrorKind::Rejected).then(|| self.sizes(event)).flatten();
+        let is_too_large = matches!(end, RequestEnd::Responded { status: 413 | 431, .. });
+        let sizes = (kind == ErrorKind::Rejected && is_too_large).then(|| self.sizes(event)).flatten();
         let error = result.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
         if matches!(end, RequestEnd::NotConnected | RequestEnd::Forbidden) {
             batch.set_connect_error(&error);

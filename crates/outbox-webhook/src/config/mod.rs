@@ -48,6 +48,20 @@ pub enum Signing {
     None,
 }
 
+/// What the endpoint's error statuses mean.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Responses {
+    /// The endpoint is a third party's, so most errors may also be an outage. They use attempts only while other events
+    /// succeed. The default.
+    #[default]
+    Webhook,
+    /// The endpoint is your own handler, which answers 503 during an outage. 422 dead-letters an event at once, and other
+    /// errors, such as 500, always use an attempt.
+    Handler,
+}
+
 /// Whether connections may go to non-public IP addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -91,6 +105,8 @@ pub struct WebhookConfig {
     pub secret: String,
     /// Whether requests are signed. Default [`Signing::Standard`].
     pub signing: Signing,
+    /// What error statuses mean. Default [`Responses::Webhook`].
+    pub responses: Responses,
     /// The header `authorization` of each request, such as `Bearer …`. Default none.
     pub authorization: Option<String>,
     /// Endpoint that issues bearer tokens with the OAuth 2.0 client credentials grant. Mutually exclusive with
@@ -144,6 +160,7 @@ impl Default for WebhookConfig {
             url: String::new(),
             secret: String::new(),
             signing: Signing::Standard,
+            responses: Responses::Webhook,
             authorization: None,
             oauth_token_url: None,
             oauth_client_id: None,
@@ -172,6 +189,7 @@ impl fmt::Debug for WebhookConfig {
         f.debug_struct("WebhookConfig")
             .field("url", &url)
             .field("signing", &self.signing)
+            .field("responses", &self.responses)
             .field("headers", &self.headers.keys())
             .field("request_timeout", &self.request_timeout)
             .field("connect_timeout", &self.connect_timeout)
@@ -194,6 +212,13 @@ impl WebhookConfig {
     #[must_use]
     pub const fn unsigned(mut self) -> Self {
         self.signing = Signing::None;
+        self
+    }
+
+    /// Sets what error statuses mean.
+    #[must_use]
+    pub const fn with_responses(mut self, responses: Responses) -> Self {
+        self.responses = responses;
         self
     }
 

@@ -65,6 +65,13 @@ const KEYS: &[Key] = &[
     ),
     key(
         WEBHOOK,
+        "responses",
+        Kind::Choice(&["webhook", "handler"]),
+        Default::Absent("`handler` with `[source]`, otherwise `webhook`"),
+        "What error statuses mean. `webhook`: they may be an outage, and use attempts only while other events succeed. `handler`: [422 dead-letters the event and 500 uses an attempt](../guides/http-handlers.md#responses).",
+    ),
+    key(
+        WEBHOOK,
         "authorization",
         Kind::Secret,
         Default::Absent("none"),
