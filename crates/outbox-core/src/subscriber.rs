@@ -188,6 +188,15 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
     fn subscription(&self) -> Option<String> {
         None
     }
+
+    /// Checks the connection and the subscription, without receiving or creating anything and without disturbing other
+    /// subscribers. The default checks nothing.
+    ///
+    /// # Errors
+    /// As for [`receive`](Self::receive).
+    async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
+        Ok(())
+    }
 }
 
 #[async_trait]
@@ -210,5 +219,9 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     fn subscription(&self) -> Option<String> {
         S::subscription(self)
+    }
+
+    async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
+        S::check_subscription(self).await
     }
 }

@@ -43,7 +43,15 @@ conformance!(sqs, connected("sqs").await);
 async fn missing_destination_is_an_error_that_names_it() {
     for broker in ["rabbitmq", "nats", "kafka", "redis", "sqs"] {
         let existing = Subscription::provision(broker).await;
+        existing.subscriber().check_subscription().await.unwrap();
         let mut subscriber = Subscription { name: format!("absent{}", existing.name), ..existing }.subscriber();
+        // The first event creates a Redis stream.
+        let checked = subscriber.check_subscription().await;
+        assert_eq!(
+            checked.as_ref().is_err_and(|error| error.to_string().contains("absent")),
+            broker != "redis",
+            "{checked:?}"
+        );
         until(seconds(60), broker, async || {
             let error = subscriber.receive(1).await.err();
             error.inspect(|error| println!("{error}")).is_some_and(|error| error.to_string().contains("absent"))

@@ -132,6 +132,16 @@ impl Member {
     }
 }
 
+/// Checks that the topics exist and may be read, without joining the group.
+pub(super) async fn check_topics(
+    config: &KafkaSubscriberConfig,
+    msk_iam: Option<&AuthConfig>,
+) -> Result<(), SubscribeError> {
+    let connect = Box::pin(connect_client(&config.connection, msk_iam));
+    let client = bounded(connect, config.connection.connect_timeout * 2, "no connection to kafka").await?;
+    partition_counts(&client.admin(), config).await.map(drop)
+}
+
 /// Commits the end offsets for a group that has neither offsets nor members. Resetting to the latest offset instead
 /// would skip records after a restart, after a rebalance and in an added partition.
 async fn start_new_group_at_end(

@@ -121,6 +121,10 @@ impl Subscriber for KafkaSubscriber {
         Some(Decoding::new(self.config.format.clone()))
     }
 
+    async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
+        Box::pin(member::check_topics(&self.config, self.msk_iam.as_ref())).await
+    }
+
     fn subscription(&self) -> Option<String> {
         let KafkaSubscriberConfig { connection, topics, group, .. } = &self.config;
         let server = connection.brokers.iter().min()?;

@@ -42,6 +42,10 @@ pub(super) struct ConsumerInfo {
 }
 
 impl ConsumerInfo {
+    fn is_missing(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error.err_code == CONSUMER_NOT_FOUND)
+    }
+
     /// Returns the most messages that one pull can get. A request for more would wait until it expires.
     pub(super) fn max_batch(&self) -> usize {
         let limit = self.config["max_ack_pending"].as_u64().filter(|limit| *limit > 0);
@@ -83,11 +87,21 @@ pub(super) struct Api<'a> {
 }
 
 impl Api<'_> {
+    /// Checks that the stream exists, and the durable consumer's settings if that exists too.
+    pub(super) async fn check(&self) -> Result<(), SubscribeError> {
+        if self.info().await?.is_missing() { Ok(()) } else { self.consumer().await.map(drop) }
+    }
+
+    async fn info(&self) -> Result<ConsumerInfo, SubscribeError> {
+        let NatsSubscriberConfig { stream, consumer, .. } = self.config;
+        self.call(format!("$JS.API.CONSUMER.INFO.{stream}.{consumer}"), Bytes::new()).await
+    }
+
     /// Returns the durable consumer's state, after creating it if necessary and checking its settings.
     pub(super) async fn consumer(&self) -> Result<ConsumerInfo, SubscribeError> {
         let NatsSubscriberConfig { stream, consumer, filter_subject, ack_wait, .. } = self.config;
-        let mut info = self.call(format!("$JS.API.CONSUMER.INFO.{stream}.{consumer}"), Bytes::new()).await?;
-        if info.error.as_ref().is_some_and(|error| error.err_code == CONSUMER_NOT_FOUND) {
+        let mut info = self.info().await?;
+        if info.is_missing() {
             let mut settings = json!({
                 "durable_name": consumer,
                 "deliver_policy": "all",

@@ -118,6 +118,12 @@ impl Subscriber for NatsSubscriber {
         Some(Decoding::new(self.config.format.clone()).with_unpack(unpack))
     }
 
+    async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
+        let session = Box::pin(self.connection.session(&self.config.connection)).await;
+        let session = session.map_err(|error| SubscribeError::new(error.report()))?;
+        Box::pin(Api { session: &session, config: &self.config }.check()).await
+    }
+
     fn subscription(&self) -> Option<String> {
         let NatsSubscriberConfig { connection, stream, consumer, .. } = &self.config;
         // Only the text after the last `@` is free of credentials.

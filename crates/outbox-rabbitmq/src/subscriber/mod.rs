@@ -65,6 +65,14 @@ impl RabbitMqSubscriber {
         let subscription = format!("RabbitMQ queue `{}` at {}", config.queue, node.min().unwrap_or_default());
         Ok(Self { config, queue, subscription, nodes: Nodes::new(uris), session: None })
     }
+
+    /// Connects and looks for the queue, without consuming from it.
+    async fn open(&mut self) -> Result<Session, SubscribeError> {
+        let connected = Box::pin(self.nodes.connect(&self.config.connection)).await;
+        let (connection, socket) = connected.map_err(|error| SubscribeError::new(error.to_string()))?;
+        let open = Box::pin(Session::open(connection, socket, self.queue.clone(), self.config.prefetch));
+        within(self.config.connection.connect_timeout, &self.config.queue, open).await
+    }
 }
 
 impl fmt::Debug for RabbitMqSubscriber {
@@ -76,17 +84,10 @@ impl fmt::Debug for RabbitMqSubscriber {
 #[async_trait]
 impl Subscriber for RabbitMqSubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
-        let (queue, limit) = (self.config.queue.as_str(), self.config.connection.connect_timeout);
         // If the last batch was not acknowledged, reconnect so that it is redelivered first.
         let current = self.session.take().filter(|session| !session.may_hold_messages());
-        let mut session = if let Some(session) = current {
-            session
-        } else {
-            let connected = Box::pin(self.nodes.connect(&self.config.connection)).await;
-            let (connection, socket) = connected.map_err(|error| SubscribeError::new(error.to_string()))?;
-            within(limit, queue, Box::pin(Session::open(connection, socket, self.queue.clone(), self.config.prefetch)))
-                .await?
-        };
+        let mut session = if let Some(session) = current { session } else { self.open().await? };
+        let (queue, limit) = (self.config.queue.as_str(), self.config.connection.connect_timeout);
         within(limit, queue, Box::pin(session.claim())).await?;
         // Shutdown usually interrupts this wait. Keep the session, so that `close` can end the connection cleanly.
         let receiving = Box::pin(self.session.insert(session).receive(max));
@@ -111,6 +112,11 @@ impl Subscriber for RabbitMqSubscriber {
 
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.format.clone()))
+    }
+
+    async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
+        Box::pin(self.open().await?.close(self.config.connection.connect_timeout)).await;
+        Ok(())
     }
 
     fn subscription(&self) -> Option<String> {

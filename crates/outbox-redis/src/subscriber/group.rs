@@ -49,6 +49,15 @@ impl Group<'_> {
         Ok(oldest.map(|id| (id, count)))
     }
 
+    /// Checks the login's access to the group. The group and its stream need not exist yet.
+    pub(super) async fn check(&self) -> Result<(), SubscribeError> {
+        let command = redis::cmd("XPENDING").arg(&self.config.stream).arg(&self.config.group).take();
+        match self.send::<Summary>(&command, Duration::ZERO).await? {
+            Err(error) if error.code() == Some("NOGROUP") => Ok(()),
+            _ => self.oldest_pending().await.map(drop),
+        }
+    }
+
     /// Reads the oldest pending entries, whichever subscriber received them first.
     pub(super) async fn read_pending(&self, max: usize) -> Result<Vec<Entry>, SubscribeError> {
         self.read("0", max).await

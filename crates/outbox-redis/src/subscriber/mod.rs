@@ -116,6 +116,11 @@ impl Subscriber for RedisSubscriber {
         Some(Decoding::new(self.config.format.clone()))
     }
 
+    async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
+        let connection = self.take_connection().await?;
+        Group { connection: &connection, config: &self.config }.check().await
+    }
+
     fn subscription(&self) -> Option<String> {
         let RedisSubscriberConfig { stream, group, .. } = &self.config;
         Some(format!("Redis group `{group}` of stream `{stream}` at {}", self.endpoint.address()))

@@ -25,6 +25,7 @@ pub use self::config::{DEFAULT_VISIBILITY_TIMEOUT, SqsSubscriberConfig};
 use crate::connection;
 use crate::error::SQS;
 use crate::notification::Notification;
+use crate::probe::Probe;
 use crate::receive::without_envelope;
 
 /// The SQS limit on messages received or deleted per request.
@@ -210,6 +211,11 @@ impl Subscriber for SqsSubscriber {
 
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.queue.format.clone()).with_unpack(unpack))
+    }
+
+    async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
+        let checked = Probe::new(self.client.clone(), &self.config.queue).check(&self.config.queue).await;
+        checked.map_err(|error| SubscribeError::new(format!("{}: {}", self.context("find"), error.report())))
     }
 
     fn subscription(&self) -> Option<String> {
