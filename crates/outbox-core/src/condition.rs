@@ -107,6 +107,9 @@ pub struct RouteReport {
     /// The problems of the relay's other tasks, such as capture. Only its first route reports them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<ReportedProblem>,
+    /// The subscription from which the relay fills the outbox. Only its first route reports it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
 }
 
 /// A problem that a relay stores for other processes to see.

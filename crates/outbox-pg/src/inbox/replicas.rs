@@ -10,6 +10,8 @@ use super::Inbox;
 use super::handled::if_accessible;
 use super::queue::lock;
 use crate::SchemaName;
+use crate::db::error::store_error;
+use crate::db::schema::filled;
 use crate::db::session;
 
 /// A replica that has not renewed its claim for this long no longer counts.
@@ -34,6 +36,30 @@ impl Replicas {
     #[must_use]
     pub fn sql(&self) -> String {
         self.schema.sql(include_str!("sql/replicas_create.sql")).as_ref().to_owned()
+    }
+
+    /// Like [`sql`](Self::sql), for a database that may lack the inbox and its schema too.
+    #[must_use]
+    pub fn sql_with_inbox(&self) -> String {
+        // tidy: this text is printed, not executed
+        let schema = format!("CREATE SCHEMA IF NOT EXISTS {};\n", self.schema.quoted());
+        schema + &Inbox::new(self.schema.clone()).sql() + &self.sql()
+    }
+
+    /// Returns the SQL that gives `role`, an identifier, the privileges of an intake.
+    #[must_use]
+    pub fn grants_sql(&self, role: &str) -> String {
+        filled(&self.schema.sql(include_str!("sql/replicas_grants.sql")), &[("{role}", role)])
+    }
+
+    /// Returns the tables of an intake that are missing, or on which the role lacks a privilege.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn unusable_tables(&self, conn: &mut PgConnection) -> Result<Vec<String>, StoreError> {
+        let query = sqlx::query(include_str!("sql/replicas_unusable.sql")).bind(self.schema.as_str());
+        let rows = session::fetch_all(conn, query).await.map_err(|error| store_error("checking the inbox", error))?;
+        Ok(rows.into_iter().map(|(table,)| table).collect())
     }
 
     /// Creates the tables if they are missing and the role may.

@@ -1,5 +1,6 @@
 //! Results of admin operations. Their JSON is the output of both the API and `--output json`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -149,6 +150,9 @@ pub(crate) struct Status {
     #[schema(required)]
     pub(crate) config_in_force: Option<String>,
     pub(crate) owners: Vec<Owner>,
+    /// The subscriptions from which running relays fill the outbox. Absent if there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) sources: Vec<String>,
     /// The most urgent first. Empty if the outbox is healthy.
     #[schema(value_type = Vec<ProblemJson>)]
     pub(crate) problems: Vec<Problem>,
@@ -303,6 +307,8 @@ impl Status {
             let member = routing.members.iter().find(|member| member.id == id)?;
             rules::of_member(&routing, member).into_iter().next()
         };
+        let members = routing.members.iter();
+        let sources: BTreeSet<String> = members.filter_map(|member| member.report.as_ref()?.source.clone()).collect();
         let owner = |owner: status::RouteOwner| Owner {
             route: owner.route,
             relay: owner.name,
@@ -327,6 +333,7 @@ impl Status {
             dead_letters: count(status.dead_letters),
             unrouted,
             paused_routes,
+            sources: sources.into_iter().collect(),
             problems,
             capture,
             owners: status.owners.into_iter().map(owner).collect(),

@@ -90,7 +90,8 @@ pub(crate) enum Invocation {
 
 /// The help for `init --broker`. It lists every broker, including those that are not compiled in.
 fn broker_help() -> String {
-    let mut names: Vec<&str> = brokers::ALL.iter().map(|broker| broker.name).collect();
+    let mut names: Vec<&str> =
+        brokers::ALL.iter().filter(|broker| !broker.discards()).map(|broker| broker.name).collect();
     let last = names.pop().unwrap_or_default();
     format!("Destination: {} or {last}", names.join(", "))
 }

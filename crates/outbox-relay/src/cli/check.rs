@@ -8,7 +8,7 @@ use crate::admin::AdminService;
 use crate::admin::check::Finding;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::State;
-use crate::cli::settings::{DestinationSettings, Settings, Shown, for_admin, joined};
+use crate::cli::settings::{DestinationSettings, RouteSettings, Settings, Shown, for_admin, joined};
 
 /// The maximum number of routes that one warning names.
 const MAX_NAMES: usize = 5;
@@ -50,7 +50,14 @@ pub(crate) async fn run(
         if settings.outboxes.is_none() && report.findings.iter().any(is_reachable) {
             report.findings.extend(for_admin::capture_service(settings)?.check().await);
         }
+        if let Some(source) = &settings.source {
+            let database = settings.database.pg.as_ref().filter(|_| report.findings.iter().any(is_reachable));
+            report.findings.extend(Box::pin(super::source::check(source, database)).await?);
+        }
         for (destination, publisher) in settings.destinations().zip(&publishers) {
+            if destination.broker.discards() {
+                continue;
+            }
             report.broker(destination, publisher.as_ref()).await;
         }
     }
@@ -81,7 +88,11 @@ impl Report {
     /// Warns about routes that may split an aggregate's events between them, because order is not preserved across
     /// routes.
     fn splits(&mut self, settings: &Settings) {
-        let names = settings.routes.iter().map(|route| (&route.config.name, route.config.filter.clone()));
+        // Discarded events have no order to keep.
+        let delivers =
+            |route: &&RouteSettings| !route.destinations.iter().all(|destination| destination.broker.discards());
+        let names =
+            settings.routes.iter().filter(delivers).map(|route| (&route.config.name, route.config.filter.clone()));
         let Ok(routes) = Routes::new(names) else { return }; // configuration loading reports this error
         let name = |place: usize| routes.iter().nth(place).map(|(name, _)| name).unwrap_or_default();
         for same_first in routes.splits().chunk_by(|one, other| one.0 == other.0) {

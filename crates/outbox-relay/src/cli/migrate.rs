@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::output::{Output, print};
+use super::source;
 use crate::admin::AdminService;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
@@ -50,6 +51,10 @@ pub(crate) async fn up(
     {
         text.push_str(if enabled { "; doorbell trigger restored" } else { "; doorbell trigger removed" });
     }
+    if let (Some(_), Some(database)) = (&settings.source, &settings.database.pg) {
+        source::migrate(database).await.map_err(|error| error.context(&text))?;
+        text.push_str("; the inbox is up to date");
+    }
     let items = applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
     print(output, &text, &Items { items })
 }
@@ -70,7 +75,10 @@ pub(crate) async fn status(mut admin: AdminService, settings: &Settings, output:
 }
 
 pub(crate) fn roles(settings: &Settings, output: Output) -> Result<(), CommandError> {
-    let sql = migrate::roles_sql(&settings.database.schema);
+    let mut sql = migrate::roles_sql(&settings.database.schema);
+    if settings.source.is_some() {
+        sql = format!("{sql}\n{}", source::roles_sql(&settings.database.schema));
+    }
     print(output, &sql, &json!({ "sql": sql }))
 }
 
@@ -87,6 +95,9 @@ pub(crate) fn sql(settings: &Settings, args: &SqlArgs, output: Output) -> Result
     if args.no_doorbell {
         sql.push('\n');
         sql.push_str(&migrate::no_doorbell_sql(schema));
+    }
+    if settings.source.is_some() {
+        sql = format!("{sql}\n{}", source::tables_sql());
     }
     print(output, &sql, &json!({ "sql": sql }))
 }

@@ -36,6 +36,7 @@ mod retries;
 mod routes;
 mod scheduled;
 mod settings;
+mod source;
 mod status;
 mod wal;
 

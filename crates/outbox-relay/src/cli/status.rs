@@ -60,6 +60,10 @@ fn text(report: &Report, takes_turns: bool) -> String {
         line("fan-out", destinations.clone());
     }
     let cause_of = |codes: &[Code]| Some(&status.problems.iter().find(|problem| codes.contains(&problem.code))?.cause);
+    for source in &status.sources {
+        let state = if cause_of(&[Code::IntakeFailing]).is_some() { "not receiving" } else { "receiving" };
+        line("source", format!("{source}: {state}"));
+    }
     if let Some(capture) = &status.capture {
         let running = || format!("running, {} bytes behind", capture.lag_bytes.unwrap_or_default());
         let cause = cause_of(&[Code::CaptureHalted, Code::CaptureStopped]);

@@ -4,15 +4,15 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;
 
-use outbox_core::{Condition, Publisher, ReportedProblem, RouteReport};
+use outbox_core::{Condition, Publisher, RouteReport};
 use tokio::time::Instant;
 
 use crate::telemetry::Counters;
 use crate::{Ordering, RouteConfig};
 
-/// Supplies problems from outside the engine, for a route to store with its report.
+/// Supplies problems and other facts from outside the engine, for a route to store with its report.
 pub(crate) trait ProblemSource: Debug + Send + Sync {
-    fn reported(&self) -> Vec<ReportedProblem>;
+    fn complete(&self, report: &mut RouteReport);
 }
 
 #[derive(Debug)]

@@ -183,7 +183,9 @@ impl Route {
                 if let Command::Renew(_, condition) = &mut command {
                     condition.listener_up = wakeup.is_listening();
                     let mut report = reports.complete(pipeline.route_report(), condition, now);
-                    report.problems = problems.as_ref().map(|source| source.reported()).unwrap_or_default();
+                    if let Some(source) = &problems {
+                        source.complete(&mut report);
+                    }
                     store.set_report(&config.name, report);
                 } else if let Command::Read(_, _, None) = command {
                     wakeup.note(Activity::Reading);

@@ -61,7 +61,7 @@ families! {
     DUPLICATES = "outbox_duplicates_reported_total", Counter, ["route"],
         "Events that the broker reported as duplicates.";
     DROPPED = "outbox_events_dropped_total", Counter, ["route"],
-        "Events discarded by on_unroutable=drop. They also count as published.";
+        "Events dropped by a discard route or by on_unroutable=drop. They also count as published.";
     LATE = "outbox_late_events_total", Counter, ["route", "found_by"],
         "Events that became visible behind the read cursor. A nonzero value for found_by=full_sweep indicates a bug.";
     HISTORY_LOST = "outbox_history_lost_total", Counter, ["route"],

@@ -152,6 +152,7 @@ impl PgRelayBuilder {
     #[must_use]
     pub fn with_source(mut self, source: Source) -> Self {
         self.components.add(source.health());
+        self.components.source = Some(source.describe());
         self.source = Some(source);
         self
     }

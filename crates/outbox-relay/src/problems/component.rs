@@ -5,7 +5,7 @@ use std::panic::RefUnwindSafe;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use outbox_core::ReportedProblem;
+use outbox_core::{ReportedProblem, RouteReport};
 use tokio::time::Instant;
 
 use super::code::{Code, Severity};
@@ -41,6 +41,8 @@ impl Component for outbox_pg::wal::CaptureHealth {
 #[derive(Debug, Default)]
 pub(crate) struct Components {
     all: Vec<Arc<dyn Component>>,
+    /// Describes the relay's source, if it has one.
+    pub(crate) source: Option<String>,
     initial: Vec<Problem>,
     started: OnceLock<Instant>,
     /// When each current problem was first listed.
@@ -80,14 +82,15 @@ impl Components {
 }
 
 impl ProblemSource for Components {
-    fn reported(&self) -> Vec<ReportedProblem> {
-        let report = |problem: Problem| {
+    fn complete(&self, report: &mut RouteReport) {
+        let reported = |problem: Problem| {
             let mut reported = ReportedProblem::default();
             reported.seconds = problem.since.and_then(|since| since.elapsed().ok()).unwrap_or_default().as_secs();
             (reported.code, reported.cause) = (problem.code.as_str().to_owned(), problem.cause);
             reported
         };
-        self.problems().into_iter().map(report).collect()
+        report.problems = self.problems().into_iter().map(reported).collect();
+        report.source.clone_from(&self.source);
     }
 }
 
@@ -108,7 +111,7 @@ mod tests {
     async fn starting_component_is_unready_at_once_and_a_problem_only_later() {
         let mut components = Components::default();
         components.add(Arc::new(Connecting));
-        assert!(components.not_ready().is_some() && components.reported().is_empty());
+        assert!(components.not_ready().is_some() && components.problems().is_empty());
         tokio::time::advance(STARTUP).await;
         let listed = components.problems();
         assert!(listed[0].since.is_some());

@@ -13,7 +13,7 @@ const STARTING: &str = "not receiving yet";
 
 #[derive(Debug)]
 pub struct IntakeHealth {
-    name: String,
+    pub(super) name: String,
     received: AtomicU64,
     duplicates: AtomicU64,
     skipped: AtomicU64,

@@ -1,6 +1,7 @@
 //! Receives events from a broker into a relay's outbox, which is then a *local queue*.
 //!
-//! This is the intake of `outbox-consumer`, which is the way to use it from Rust. It is not a stable interface.
+//! This is the intake of both the binary's `[source]` and `outbox-consumer`, which is the way to use it from Rust. It
+//! is not a stable interface.
 
 mod admission;
 mod decoder;
@@ -40,8 +41,10 @@ const UNDECODABLE: TypeNames = ("undecodable", "undecodable");
 
 /// The settings of an intake.
 pub struct SourceConfig {
-    /// Events are deduplicated per name.
+    /// The label in logs and metrics.
     pub name: String,
+    /// Events are deduplicated per this name. Default: `name`.
+    pub inbox_name: String,
     pub subscriber: Box<dyn Subscriber>,
     pub mapping: Option<Mapping>,
     /// Without one, events of every type are stored.
@@ -58,6 +61,7 @@ pub struct SourceConfig {
 impl SourceConfig {
     pub fn new(name: String, subscriber: Box<dyn Subscriber>) -> Self {
         Self {
+            inbox_name: name.clone(),
             name,
             subscriber,
             mapping: None,
@@ -113,7 +117,7 @@ impl Source {
     /// Fails if the connection string is invalid.
     pub fn new(database: &PgConfig, config: SourceConfig) -> Result<Self, ConfigError> {
         let pool = Arc::new(HandlerPool::for_intake(database)?);
-        let queue = LocalQueue::new(&config.inbox, &config.name, database.schema.clone());
+        let queue = LocalQueue::new(&config.inbox, &config.inbox_name, database.schema.clone());
         let decoder = Decoder { decoding: config.subscriber.decoding(), mapping: config.mapping };
         let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
         let health = Arc::new(IntakeHealth::new(&config.name));
@@ -121,7 +125,7 @@ impl Source {
         let subscription = config.subscriber.subscription();
         let intake = Intake::new(config.subscriber, Arc::clone(&gate), config.max_backlog, store, Arc::clone(&health));
         let upkeep = Upkeep {
-            name: config.name,
+            name: config.inbox_name,
             pool: Arc::clone(&pool),
             schema: database.schema.clone(),
             admission: config.admission,
@@ -138,6 +142,12 @@ impl Source {
     #[must_use]
     pub fn health(&self) -> Arc<IntakeHealth> {
         Arc::clone(&self.health)
+    }
+
+    /// Names the source and its subscription for operators.
+    pub(crate) fn describe(&self) -> String {
+        let subscription = self.upkeep.subscription.as_deref().unwrap_or("its subscriber");
+        format!("{}, from {subscription}", self.health.name)
     }
 
     /// Returns why the two must not both run, if they would split one subscription between different names.

@@ -56,7 +56,8 @@ impl Upkeep {
             Ok(connection.close().await?)
         };
         while let Err(error) = attempt(prepare()).await {
-            self.health.report(Some(format!("creating the consumer's tables: {error}")));
+            let step = if self.migrates { "creating the consumer's tables" } else { "connecting" };
+            self.health.report(Some(format!("{step}: {error}")));
             sleep(RETRY_DELAY).await;
         }
     }

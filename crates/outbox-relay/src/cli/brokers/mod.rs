@@ -4,6 +4,7 @@
 
 mod aws;
 pub(crate) mod custom;
+mod discard;
 mod kafka;
 mod nats;
 mod rabbitmq;
@@ -35,6 +36,7 @@ pub(crate) const ALL: &[Broker] = &[
     kafka::BROKER,
     redis::BROKER,
     webhook::BROKER,
+    discard::BROKER,
 ];
 
 /// Builds one publisher per destination, in order. Must be called within a Tokio runtime.

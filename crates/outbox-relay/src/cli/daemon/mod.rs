@@ -130,7 +130,8 @@ fn invalid(errors: Errors<ConfigError>) -> CommandError {
 /// Maps the settings onto the library's builder.
 fn build_relay(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<PgRelay, CommandError> {
     let missing = || CommandError::Config(vec![InvalidInput::new("database.url", "is missing")]);
-    let mut relay = PgRelay::builder(settings.database.pg.clone().ok_or_else(missing)?)
+    let database = settings.database.pg.clone().ok_or_else(missing)?;
+    let mut relay = PgRelay::builder(database.clone())
         .with_name(&settings.name)
         .with_crash_detection(settings.crash_detection)
         .with_database_metrics(settings.admin.listen.is_some());
@@ -143,6 +144,9 @@ fn build_relay(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Resu
     }
     if let Some(keep) = settings.dead_letters {
         relay = relay.with_dead_letter_retention(keep);
+    }
+    if let Some(source) = &settings.source {
+        relay = relay.with_source(super::source::build(source, &database)?);
     }
     if let Some(capture) = &settings.capture {
         relay = relay.with_capture(capture.clone());

@@ -40,6 +40,11 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
             "--until-idle: serves one outbox, so it cannot be used with `[outboxes]`".to_owned(),
         ));
     }
+    if settings.source.is_some() {
+        return Err(CommandError::Usage(
+            "--until-idle: cannot be used with `[source]`, because a broker does not show when it is empty".to_owned(),
+        ));
+    }
     settings.admin.listen = None;
     let signal = signals::shutdown_token()?;
     let traces = Tracer::start(settings.traces.as_ref())?;

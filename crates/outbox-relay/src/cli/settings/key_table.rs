@@ -4,6 +4,7 @@ use super::keys::{Default, Field, Key, Kind, Place, key};
 
 const DATABASE: Place = Place::Table("database");
 const OUTBOXES: Place = Place::Table("outboxes");
+const SOURCE: Place = Place::Table("source");
 const RELAY: Place = Place::Table("relay");
 const BOTH: Place = Place::RelayOrRoute;
 const ROUTE: Place = Place::Table("route");
@@ -103,6 +104,34 @@ pub(crate) const KEYS: &[Key] = &[
         Kind::Duration,
         Default::Absent("2m"),
         "How long an outbox keeps its leases after its last event.",
+    ),
+    key(
+        SOURCE,
+        "name",
+        Kind::Text,
+        Default::Absent("required with `url`"),
+        "Name of the consumer in logs and metrics: 1 to 50 lowercase letters, digits, `_` or `-`.",
+    ),
+    key(
+        SOURCE,
+        "url",
+        Kind::Secret,
+        Default::Absent("no source"),
+        "[Subscriber URL](../guides/embedding.md#broker-urls), such as `nats://localhost?stream=ORDERS&consumer=billing`.",
+    ),
+    key(
+        SOURCE,
+        "max_backlog",
+        Kind::Number,
+        Default::Absent("50000"),
+        "Receiving pauses while the outbox holds this many events, so that a backlog stays in the broker. At least 1.",
+    ),
+    key(
+        SOURCE,
+        "inbox_retention",
+        Kind::OptionalDuration,
+        Default::Absent("30d"),
+        "How long received event IDs are kept to drop duplicates: at least 14d, or `off` to keep them all.",
     ),
     key(
         RELAY,

@@ -18,6 +18,7 @@ mod resolve;
 mod secret;
 mod secret_file;
 mod show;
+mod source;
 pub(crate) mod table;
 pub(crate) mod text_file;
 pub(crate) mod traces;
@@ -38,6 +39,7 @@ pub(crate) use self::keys::Value;
 pub(crate) use self::outboxes::Outboxes;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
+pub(crate) use self::source::Source;
 pub(crate) use self::table::Table;
 pub(crate) use crate::admin::failure::problem::{InvalidInput, joined};
 use crate::admin::token::Token;
@@ -78,6 +80,8 @@ pub(crate) struct Settings {
     pub(crate) database: Database,
     /// `None` if there is no `[outboxes]` section, and `database` is the only outbox.
     pub(crate) outboxes: Option<Outboxes>,
+    /// The broker from which the outbox is filled; `None` if there is no `[source]` section.
+    pub(crate) source: Option<Source>,
     /// The relay's label.
     pub(crate) name: String,
     pub(crate) wakeup: Wakeup,
@@ -233,6 +237,7 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     layers.check_route_indexes();
     let (mut values, problems) = resolve(&layers);
     destinations::choose_topics(&mut values, &layers);
+    source::choose_responses(&mut values, &layers);
     #[cfg(feature = "traces")]
     let mut otel = traces::otel::OtelVariables::new(&inputs.env);
     #[cfg(feature = "traces")]

@@ -13,7 +13,7 @@ use super::keys::{self, Field, Key, Place, Value};
 use super::lookup::Lookup;
 use super::path::Path;
 use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
-use super::{destinations, outboxes, traces};
+use super::{destinations, outboxes, source, traces};
 use crate::admin::failure::problem::InvalidInput;
 use crate::admin::token::Token;
 use crate::cli::credentials;
@@ -39,6 +39,7 @@ impl Reader<'_> {
         let all = self.all_routes(&routes, problems);
         let pg = self.database(needs.database && !outboxes::has_own_urls(self), all.as_ref(), problems);
         let outboxes = pg.as_ref().and_then(|pg| outboxes::read(self, pg, problems));
+        let source = source::read(self, &routes, all.as_ref(), problems);
         let has_url = self.text(&Path::new(None, "database.url")).is_some();
         let database = pg.map(|pg| Database { schema: pg.schema.clone(), pg: has_url.then_some(pg) });
         let admin = self.admin(database.as_ref(), problems);
@@ -48,6 +49,7 @@ impl Reader<'_> {
         Some(Settings {
             database: database?,
             outboxes,
+            source,
             name: self.text(&relay("name"))?,
             wakeup: match self.text(&relay("wakeup"))?.as_str() {
                 "poll" => Wakeup::Poll,

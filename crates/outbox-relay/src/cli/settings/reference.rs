@@ -15,6 +15,10 @@ const TABLES: &[(&str, &str)] = &[
         "outboxes",
         "Serves [many outboxes](../guides/outboxes.md) from one process. Set at least one of the first three keys.",
     ),
+    (
+        "source",
+        "Receives events from a broker into the outbox, from which the routes deliver them to [HTTP handlers](../guides/http-handlers.md) or another broker. `database.schema` must be set.",
+    ),
     ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
     (
         "history",

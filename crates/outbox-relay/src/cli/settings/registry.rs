@@ -17,7 +17,8 @@ pub(crate) struct Registry {
 
 /// The names of the brokers whose feature is enabled.
 pub(crate) fn compiled_in(brokers: &[Broker]) -> Vec<&'static str> {
-    brokers.iter().filter(|broker| !matches!(broker.state, State::Disabled)).map(|broker| broker.name).collect()
+    let is_listed = |broker: &&Broker| !matches!(broker.state, State::Disabled) && !broker.discards();
+    brokers.iter().filter(is_listed).map(|broker| broker.name).collect()
 }
 
 /// Every key, with broker keys last.
@@ -50,6 +51,7 @@ impl Registry {
         let key = path.to_string();
         let have = list(&self.compiled_in);
         match self.broker(name) {
+            Some(broker) if broker.discards() => None,
             Some(_) => {
                 let absent = InvalidInput::new(key, format!("broker `{name}` is not compiled in"));
                 (!self.compiled_in.contains(&name)).then(|| absent.remedy(format!("enable feature `{name}`")))

@@ -16,6 +16,9 @@ use super::path::Path;
 use super::{DestinationSettings, InvalidInput, Value, secret_file};
 use crate::admin::failure::{CommandError, with_causes};
 
+/// The name of the table that drops a route's events. It is no broker, so lists of brokers leave it out.
+pub(crate) const DISCARD: &str = "discard";
+
 /// An entry of the publisher registry: everything that the binary needs to know about one broker.
 #[derive(Debug, Clone)]
 pub(crate) struct Broker {
@@ -44,6 +47,12 @@ pub(crate) struct Broker {
     #[cfg_attr(not(feature = "traces"), expect(dead_code, reason = "read only when spans are exported"))]
     pub(crate) messaging_system: &'static str,
     pub(crate) state: State,
+}
+
+impl Broker {
+    pub(crate) fn discards(&self) -> bool {
+        self.name == DISCARD && !matches!(self.state, State::Custom(_))
+    }
 }
 
 pub(crate) type BuildResult = Result<Arc<dyn Publisher>, CommandError>;
@@ -90,6 +99,10 @@ pub(crate) struct Table {
 impl Table {
     pub(super) fn new(broker: &'static Broker, path: Path, values: BTreeMap<&'static str, Value>) -> Self {
         Self { broker, path, values }
+    }
+
+    pub(crate) fn discards(&self) -> bool {
+        self.broker.discards()
     }
 
     /// The table's path for messages, such as `route[0].rabbitmq`.

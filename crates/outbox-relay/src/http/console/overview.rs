@@ -60,6 +60,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
             (gauge("Backlog", |sample| sample.backlog, status.pending.rows as f64, format::rounded))
             (gauge("Oldest pending event", |sample| sample.oldest_seconds, oldest, format::duration))
         } }
+        @if !status.sources.is_empty() { (source_card(&status)) }
         (card("Routes", "", routes::list(&routes, &user)))
         @if let Some(capture) = &status.capture { (capture_card(capture, &status.problems)) }
         @if status.owners.iter().any(|owner| owner.relay.is_some()) {
@@ -88,10 +89,19 @@ fn details(problem: &Problem) -> Option<String> {
         Code::Stalled | Code::Lagging => "events?state=pending",
         Code::DeadLetters => "dead-letters",
         Code::CaptureHalted | Code::CaptureStopped => "#capture",
+        Code::IntakeFailing => "#source",
         Code::NoRoute => "routes",
         _ => return Some(Params::of("route", problem.scope.route.as_ref()?).url("route")),
     };
     Some(page.to_owned())
+}
+
+fn source_card(status: &Status) -> Markup {
+    let problem = status.problems.iter().find(|problem| problem.code == Code::IntakeFailing);
+    let row = |source: &String| {
+        [html! { (text(source)) }, problem.map_or_else(|| badge(Tone::Good, "receiving"), problems::cell)]
+    };
+    html! { #source { (card("Source", "", table(["Subscription", "State"], status.sources.iter().map(row)))) } }
 }
 
 fn capture_card(capture: &CaptureStatus, problems: &[Problem]) -> Markup {

@@ -14,7 +14,7 @@ use outbox_core::{Decoding, Delivery, Event as _, InvalidEvent, NewEvent, Payloa
 use self::cloudevent::CloudEvent;
 use crate::HandlerError;
 
-const NEEDS_MAPPING: &str = "; other producers' messages need `with_mapping`";
+const NEEDS_MAPPING: &str = "; other producers' messages need a Rust consumer's `with_mapping`";
 
 /// Stands for the aggregate type of a CloudEvent that has none and that no handler matches.
 const ANY_AGGREGATE: &str = "*";
@@ -108,8 +108,11 @@ fn foreign<'a>(
     reason: &str,
     aggregate_types: impl Fn(&str) -> Vec<&'a str>,
 ) -> Result<Decoded, String> {
-    let likely =
-        |name| format!("{reason}; the message looks like the format `{name}`: set the subscriber's `with_format`");
+    let likely = |name| {
+        format!(
+            "{reason}; the message looks like the format `{name}`: set `format` in the subscriber's URL, or its `with_format`"
+        )
+    };
     match (CloudEvent::detect(message), format) {
         (Some(event), Format::CloudEvents(_)) => {
             let declared = event.attribute("aggregatetype").map(|name| vec![name]);

@@ -1,0 +1,53 @@
+//! The route that drops the events which a source receives and the service does not want.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use outbox_core::{Capabilities, Envelope, PublishError, PublishReport, Publisher, Receipt};
+
+use super::{Broker, State};
+use crate::cli::settings::table::DISCARD;
+
+pub(super) const BROKER: Broker = Broker {
+    name: DISCARD,
+    about: "Drops the events that a `[source]` receives and the service does not want, and counts them in `outbox_events_dropped_total`. Has no keys. Undecodable messages still become dead letters.",
+    keys: &[],
+    destination_keys: &[],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: String::new,
+    log_targets: &[],
+    muted_log_targets: &[],
+    messaging_system: DISCARD,
+    state: State::Enabled { check: |_, _| Vec::new(), connect: |_, _| Ok(Arc::new(Discard)), examine: None },
+};
+
+#[derive(Debug)]
+struct Discard;
+
+#[async_trait]
+impl Publisher for Discard {
+    fn describe(&self) -> String {
+        "None; events are discarded".to_owned()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::CAUTIOUS.keeping_order_in_batch()
+    }
+
+    fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
+        Cow::Borrowed(DISCARD)
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        events.iter().map(|_| Ok(Receipt::dropped())).collect()
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        Ok(())
+    }
+
+    async fn close(&self) {}
+}

@@ -1,0 +1,82 @@
+//! The parts of `run`, `migrate` and `check` that concern `[source]`.
+
+mod reloading;
+
+use outbox_core::Subscriber;
+use outbox_pg::inbox::{Inbox, Replicas};
+use outbox_pg::{PgConfig, Role, SchemaName};
+
+use self::reloading::Reloading;
+use crate::admin::check::Finding;
+use crate::admin::failure::{CommandError, with_causes};
+use crate::cli::settings::{self, InvalidInput};
+use crate::source::{Source, SourceConfig};
+
+fn subscriber(settings: &settings::Source) -> Result<Reloading, CommandError> {
+    Reloading::new(settings.url.clone()).map_err(|errors| {
+        CommandError::Config(
+            errors.into_iter().map(|error| InvalidInput::new("source.url", error.to_string())).collect(),
+        )
+    })
+}
+
+pub(super) fn build(settings: &settings::Source, database: &PgConfig) -> Result<Source, CommandError> {
+    let mut config = SourceConfig::new(settings.name.clone(), Box::new(subscriber(settings)?));
+    // A handler records event IDs too, perhaps in the same table and under the source's name. It would then take every
+    // event for a duplicate.
+    config.inbox_name = format!("source:{}", database.schema.as_str());
+    config.max_backlog = settings.max_backlog;
+    config.retention = settings.inbox_retention;
+    config.migrates = false;
+    Source::new(database, config).map_err(|error| CommandError::failed(&error))
+}
+
+/// Creates the inbox's tables if they are missing.
+pub(super) async fn migrate(database: &PgConfig) -> Result<(), CommandError> {
+    let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
+    let inbox = Inbox::default();
+    inbox.create(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
+    Replicas::new(&inbox).create(&mut connection).await.map_err(|error| CommandError::failed(&error))
+}
+
+/// Returns the SQL that creates the inbox's tables if they are missing.
+pub(super) fn tables_sql() -> String {
+    Replicas::new(&Inbox::default()).sql_with_inbox()
+}
+
+/// Returns the SQL that lets the relays of the outbox in `schema` use the inbox.
+pub(super) fn roles_sql(schema: &SchemaName) -> String {
+    tables_sql() + &Replicas::new(&Inbox::default()).grants_sql(&Role::Relay.of(schema))
+}
+
+/// Checks the inbox, if there is a database to check, and the subscription.
+pub(super) async fn check(
+    settings: &settings::Source,
+    database: Option<&PgConfig>,
+) -> Result<Vec<Finding>, CommandError> {
+    let mut findings = Vec::new();
+    if let Some(database) = database {
+        findings.extend(check_inbox(database).await.err().map(|text| Finding::new("database", "error", text)));
+    }
+    let mut subscriber = subscriber(settings)?;
+    let subscription = subscriber.subscription().unwrap_or_default();
+    findings.push(match subscriber.check_subscription().await {
+        Ok(()) => Finding::new("source", "ok", format!("{subscription} is reachable")),
+        Err(error) => Finding::new("source", "error", format!("{subscription}: {error}")),
+    });
+    subscriber.close().await;
+    Ok(findings)
+}
+
+async fn check_inbox(database: &PgConfig) -> Result<(), String> {
+    let mut connection = database.connect().await.map_err(|error| with_causes(&error))?;
+    let unusable = Replicas::new(&Inbox::default()).unusable_tables(&mut connection).await;
+    match &unusable.map_err(|error| with_causes(&error))?[..] {
+        [] => Ok(()),
+        tables => Err(format!(
+            "`[source]` needs these tables of schema inbox, which are missing or not writable for this role: {}; run \
+             `outbox-relay migrate up`, and apply the SQL from `outbox-relay migrate roles`",
+            tables.join(", ")
+        )),
+    }
+}
