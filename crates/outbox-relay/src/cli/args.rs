@@ -77,10 +77,13 @@ pub(crate) enum Invocation {
     /// Create a starter configuration file
     ///
     /// Writes outbox.toml, or the file given by --config. An existing file is never overwritten.
-    #[command(after_help = "Example:\n  outbox-relay init --broker rabbitmq")]
+    #[command(after_help = "Examples:\n  outbox-relay init --broker rabbitmq\n  outbox-relay init --source rabbitmq")]
     Init {
-        #[arg(long, value_name = "NAME", help = broker_help())]
-        broker: String,
+        #[arg(long, value_name = "NAME", help = broker_help(), required_unless_present = "source")]
+        broker: Option<String>,
+        /// Receive from rabbitmq, nats, kafka, redis or sqs, and deliver to an HTTP handler or to --broker
+        #[arg(long, value_name = "NAME")]
+        source: Option<String>,
     },
     #[command(flatten)]
     Command(Box<Command>),
