@@ -20,12 +20,14 @@ const PROGRAMS: [&str; 5] = [
     "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome",
 ];
 
-const NODE_PACKAGES: [&str; 7] = [
+const NODE_PACKAGES: [&str; 9] = [
     "axe-core@4.11.0",
     "playwright-core@1.64.1",
     "eslint@9.39.1",
     "@eslint/js@9.39.1",
     "@eslint/css@0.14.1",
+    "@types/node@20.19.9",
+    "@types/pg@8.15.5",
     "globals@14.0.0",
     "typescript@5.9.3",
 ];
@@ -35,7 +37,7 @@ const NODE_PACKAGES: [&str; 7] = [
 /// # Errors
 /// Fails if npm is not installed or the download fails.
 pub fn node_modules(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    npm("console-tools-2", &NODE_PACKAGES, progress)
+    npm("console-tools-3", &NODE_PACKAGES, progress)
 }
 
 /// Returns a `node` command whose script can load `playwright-core` and finds the browser in `OUTBOX_TEST_CHROMIUM`.

@@ -3,18 +3,19 @@
 //! The language runtimes must already be installed. The drivers, a few megabytes in total, are downloaded as described
 //! in [`install`](crate::install).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cache::make_base_dir;
-use crate::packages::{debian, npm, pip_install};
+use crate::packages::{debian, npm, pip_install, python};
 use crate::process::{on_path, run};
 use crate::{Result, ServiceError, java};
 
 /// The Python driver, with a bundled libpq.
 const PSYCOPG: [&str; 2] = ["psycopg==3.3.10", "psycopg-binary==3.3.10"];
 
-const PIKA: &str = "pika==1.3.2";
+const MYPY: &str = "mypy==1.18.2";
+const RUFF: &str = "ruff==0.14.0";
 
 /// The Node.js driver.
 const NODE_PG: &str = "pg@8.23.1";
@@ -33,12 +34,29 @@ pub fn psycopg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     pip("psycopg", &PSYCOPG, progress)
 }
 
-/// Like [`psycopg`], for the Python consumer's RabbitMQ client.
+/// Lints a program that uses psycopg with Ruff, and type-checks it with `mypy --strict`.
 ///
 /// # Errors
-/// See [`psycopg`].
-pub fn pika(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    pip("pika", &[PIKA], progress)
+/// Fails if the tools cannot be downloaded, or report a problem.
+pub fn check_python(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
+    let ruff = python(RUFF, "about 15 MB", progress)?.join("bin/ruff");
+    run(Command::new(ruff).args(["check", "--no-cache"]).arg(source))?;
+    check_python_types(source, psycopg(progress)?, progress)
+}
+
+/// Runs `mypy --strict` on a program that imports the packages in `imports`.
+pub(crate) fn check_python_types(source: &Path, imports: PathBuf, progress: &dyn Fn(&str)) -> Result<()> {
+    let mut mypy = python_with(&[python(MYPY, "about 15 MB", progress)?, imports])?;
+    let cache = make_base_dir()?.join("mypy-cache");
+    run(mypy.args(["-m", "mypy", "--strict", "--cache-dir"]).arg(cache).arg(source)).map(drop)
+}
+
+pub(crate) fn python_with(packages: &[PathBuf]) -> Result<Command> {
+    let path =
+        std::env::join_paths(packages).map_err(|error| ServiceError::with_context("can't set PYTHONPATH", error))?;
+    let mut command = Command::new("python3");
+    command.env("PYTHONPATH", path);
+    Ok(command)
 }
 
 fn pip(module: &str, packages: &[&str], progress: &dyn Fn(&str)) -> Result<PathBuf> {

@@ -35,6 +35,19 @@ enum Access {
     Failover,
 }
 
+/// Adds the route to the subscription's destination.
+pub(super) fn publishing_to(config: RelayConfig, Subscription { broker, url, name }: &Subscription) -> RelayConfig {
+    match broker.as_str() {
+        "rabbitmq" => config.with_rabbitmq(url, name),
+        "nats" => config
+            .with("route.0.nats.url", url)
+            .with("route.0.nats.topic", &outbox_fixtures::nats::topic_template(name)),
+        "redis" => config.with("route.0.redis.url", url).with("route.0.redis.stream", name),
+        _ => config.with("route.0.kafka.brokers", authority(url)).with("route.0.kafka.topic", name),
+    }
+    .with_short_lease()
+}
+
 async fn ledger_is_exact(broker: &str, access: Access) {
     let direct = Subscription::provision(broker).await;
     let source = Database::shared("chaos_source").await;
@@ -54,16 +67,9 @@ async fn ledger_is_exact(broker: &str, access: Access) {
     source.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
     sink.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let proxy = FaultProxy::start(authority(&direct.url)).await.unwrap();
-    let Subscription { url, name, .. } = Subscription { url: proxy.url_for(&direct.url), ..direct };
-    let config = match broker {
-        "rabbitmq" => config.with_rabbitmq(&url, &name),
-        "nats" => config
-            .with("route.0.nats.url", &url)
-            .with("route.0.nats.topic", &outbox_fixtures::nats::topic_template(&name)),
-        "redis" => config.with("route.0.redis.url", &url).with("route.0.redis.stream", &name),
-        _ => config.with("route.0.kafka.brokers", authority(&url)).with("route.0.kafka.topic", &name),
-    }
-    .with_short_lease();
+    let subscription = Subscription { url: proxy.url_for(&direct.url), ..direct };
+    let config = publishing_to(config, &subscription);
+    let Subscription { url, name, .. } = subscription;
     let consumer = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
         command.args([&sink_url, broker, &url, &name]).kill_on_drop(true).spawn().unwrap()

@@ -1,10 +1,10 @@
-//! Subscribers, typed consumers and the Python example.
+//! Subscribers, typed consumers, and sources with HTTP handlers.
 
 mod chaos;
 mod conformance;
 mod deploys;
 mod handlers;
 mod moving;
-mod python;
 mod redis;
+mod source;
 mod subscriptions;

@@ -107,7 +107,7 @@ pub(super) static NEEDS: &[Need] = &[
             (LAUNCHERS, "rabbitmq::*"),
             (
                 END_TO_END,
-                "*rabbitmq* brokers::formats::* chaos::* consumers::conformance::missing_* consumers::python::* \
+                "*rabbitmq* brokers::formats::* chaos::* consumers::conformance::missing_* \
                  database::failover::* delivery::large_events::* delivery::names_and_ids::* delivery::routes::* \
                  failures::* manual::* operations::* ownership::* security::secrets::*",
             ),
@@ -236,9 +236,7 @@ pub(super) static NEEDS: &[Need] = &[
     },
     Need {
         key: "python",
-        source: Source::Tool(&["python3"], || {
-            drivers::psycopg(&progress).and_then(|_| drivers::pika(&progress)).map(drop)
-        }),
+        source: Source::Tool(&["python3"], || drivers::psycopg(&progress).map(drop)),
         prerequisite: PYTHON,
         tests: Scope(&[(END_TO_END, "*python*")]),
     },
@@ -246,7 +244,7 @@ pub(super) static NEEDS: &[Need] = &[
         key: "node",
         source: Source::Tool(&["node"], || drivers::node_pg(&progress).map(drop)),
         prerequisite: NODE,
-        tests: Scope(&[(END_TO_END, "manual::producers::node_*")]),
+        tests: Scope(&[(END_TO_END, "manual::producers::node_* consumers::source::*node*")]),
     },
     Need {
         key: "java",

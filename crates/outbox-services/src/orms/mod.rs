@@ -11,7 +11,6 @@ use crate::{Result, ServiceError, drivers, java};
 const HIBERNATE: &str = "6.6.29.Final";
 const DJANGO: &str = "django==5.2.20";
 const DJANGO_STUBS: &str = "django-stubs==5.2.7";
-const MYPY: &str = "mypy==1.18.2";
 
 /// Downloads Hibernate and the JDBC driver unless they are cached, and returns the directory of their JAR files.
 ///
@@ -48,7 +47,7 @@ pub fn compile_with_hibernate(source: &Path, classes: &Path, progress: &dyn Fn(&
 /// # Errors
 /// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
 pub fn django(progress: &dyn Fn(&str)) -> Result<Command> {
-    python_with(&[python(DJANGO, "about 9 MB", progress)?, drivers::psycopg(progress)?])
+    drivers::python_with(&[python(DJANGO, "about 9 MB", progress)?, drivers::psycopg(progress)?])
 }
 
 /// Type-checks a Django program with `mypy --strict`.
@@ -56,15 +55,5 @@ pub fn django(progress: &dyn Fn(&str)) -> Result<Command> {
 /// # Errors
 /// Fails if the tools cannot be downloaded, or mypy reports an error.
 pub fn check_django_types(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
-    let packages = [python(MYPY, "about 15 MB", progress)?, python(DJANGO_STUBS, "about 10 MB", progress)?];
-    let cache = make_base_dir()?.join("mypy-cache");
-    run(python_with(&packages)?.args(["-m", "mypy", "--strict", "--cache-dir"]).arg(cache).arg(source)).map(drop)
-}
-
-fn python_with(packages: &[PathBuf]) -> Result<Command> {
-    let path =
-        std::env::join_paths(packages).map_err(|error| ServiceError::with_context("can't set PYTHONPATH", error))?;
-    let mut command = Command::new("python3");
-    command.env("PYTHONPATH", path);
-    Ok(command)
+    drivers::check_python_types(source, python(DJANGO_STUBS, "about 10 MB", progress)?, progress)
 }

@@ -1,0 +1,56 @@
+"""Bills each order once. `outbox-relay` with a `[source]` calls it on PORT (8080). DATABASE_URL names the database."""
+
+import json
+import os
+import traceback
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import psycopg
+
+BILLED = {"order.placed", "order.paid"}
+
+
+def bill(db: psycopg.Connection, event_id: str, order: int) -> None:
+    with db.transaction():
+        # An event can arrive twice. Only the first delivery inserts a row here.
+        if db.execute("INSERT INTO processed_events VALUES (%s) ON CONFLICT DO NOTHING", [event_id]).rowcount:
+            db.execute("INSERT INTO invoices (order_id) VALUES (%s)", [order])
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"  # the relay reuses its connections, and each has its own database connection
+    db: psycopg.Connection | None = None
+
+    def handle_event(self, body: bytes) -> int:
+        if self.headers["event-type"] not in BILLED:
+            return 204
+        try:
+            order = int(json.loads(body)["order"])
+        except (KeyError, TypeError, ValueError):
+            return 422  # reject: the event becomes a dead letter
+        try:
+            if self.db is None or self.db.closed:
+                self.db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
+            bill(self.db, self.headers["event-id"], order)
+        except psycopg.OperationalError:
+            traceback.print_exc()
+            return 503  # an outage: everything waits, and no attempt is used
+        except Exception:
+            traceback.print_exc()
+            return 500  # a failure of this event: it is retried, and then becomes a dead letter
+        return 204
+
+    def do_POST(self) -> None:
+        status = self.handle_event(self.rfile.read(int(self.headers.get("content-length", 0))))
+        self.send_response_only(status)
+        self.send_header("content-length", "0")
+        self.end_headers()
+
+    def finish(self) -> None:
+        super().finish()
+        if self.db is not None:
+            self.db.close()
+
+
+ThreadingHTTPServer.request_queue_size = 64
+ThreadingHTTPServer(("127.0.0.1", int(os.environ.get("PORT", "8080"))), Handler).serve_forever()

@@ -1,0 +1,113 @@
+//! Setting up and operating a source.
+
+use outbox_fixtures::redis::private_server_with;
+use outbox_fixtures::subscription::Subscription;
+use outbox_testkit::proxy::FaultProxy;
+
+use super::{call, placed, publish, source, wait_for};
+use crate::fixtures::database::{Database, authority};
+use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::relay::RelayConfig;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() {
+    let (direct, db) = (Subscription::provision("nats").await, Database::own().await);
+    let proxy = FaultProxy::start(authority(&direct.url)).await.unwrap();
+    let subscription = Subscription { url: proxy.url_for(&direct.url), ..direct.clone() };
+    let admin = source(&db, &subscription).with("route.0.stdout", "{}").with_short_lease();
+    db.psql(&call(&admin, &["migrate", "roles"], 0));
+    db.psql("CREATE ROLE billing LOGIN IN ROLE consumer_billing_relay; REVOKE INSERT ON inbox.processed_events FROM consumer_billing_relay");
+    let config = admin.clone().with("database.url", &format!("postgres://billing@{}/postgres", db.authority()));
+    assert!(call(&config, &["check", "--connect"], 1).contains("not writable for this role: processed_events;"));
+    db.psql(&call(&admin, &["migrate", "roles"], 0));
+    assert!(call(&config, &["check", "--connect"], 0).contains("source: ok: NATS consumer `example`"));
+
+    let relay = config.start_with(&[]).await;
+    publish(&direct, &[placed(1, 7)]).await;
+    until(seconds(60), "the event is delivered", async || relay.output().contains(r#""order": 7"#)).await;
+    until(seconds(60), "status names the source", async || call(&config, &["status"], 0).contains(": receiving")).await;
+    assert!(relay.scrape().await.contains(r#"outbox_consumer_received_total{route="billing"} 1"#));
+    assert_eq!(db.psql("SELECT count(*) FROM inbox.replicas"), "1");
+
+    drop(proxy);
+    assert!(call(&config, &["check", "--connect"], 1).contains("source: error: NATS consumer"));
+    until(seconds(60), "status says why", async || call(&config, &["status"], 0).contains("intake_failing")).await;
+    let (status, ready) = relay.probe("/readyz").await;
+    assert!(status == 503 && ready["reason"].as_str().unwrap().contains("intake_failing"), "{ready}");
+    let page = relay.http_get("/ui/", "").await.1;
+    assert!(page.contains("The consumer is not receiving") && page.contains("billing, from NATS consumer"), "{page}");
+    assert!(relay.scrape().await.contains(r#"outbox_consumer_receiving{route="billing"} 0"#));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rotated_redis_password_is_read_from_the_url_file() {
+    let (server, db) = (private_server_with(&[]), Database::shared("source_rotation").await);
+    let subscription = Subscription { broker: "redis".to_owned(), url: server.url(), name: "orders".to_owned() };
+    let mut admin = redis::Client::open(server.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
+    let mut run = async |line: &str| {
+        let mut command = redis::Cmd::new();
+        command.arg(line.split(' ').collect::<Vec<_>>()).exec_async(&mut admin).await.unwrap();
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let [_, url] = subscription.urls();
+    let write = |password| std::fs::write(&file, url.replace("://", &format!("://billing:{password}@"))).unwrap();
+    write("first-secret");
+    run("ACL SETUSER billing on >first-secret ~* +@all").await;
+    let config = source(&db, &subscription).with_file("source.url", file.path()).with("route.0.stdout", "{}");
+    let relay = config.start_with(&[]).await;
+    let received = "SELECT count(*) FROM inbox.processed_events";
+    publish(&subscription, &[placed(1, 1)]).await;
+    wait_for(&db, received, "1").await;
+
+    write("second-secret");
+    run("ACL SETUSER billing >second-secret <first-secret").await;
+    run("CLIENT KILL USER billing").await;
+    publish(&subscription, &[placed(1, 2)]).await;
+    wait_for(&db, received, "2").await;
+    assert!(!(relay.log_text() + &call(&config, &["check", "--show"], 0)).contains("-secret"));
+}
+
+#[test]
+fn init_writes_a_valid_file_for_each_source_and_impossible_settings_are_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let base = RelayConfig::new("postgres://127.0.0.1:1/app");
+    let init = |name: &str, arguments: &[&str]| {
+        let config = base.clone().with_config_file(&directory.path().join(name));
+        call(&config, &[&["init"], arguments].concat(), 0);
+        config
+    };
+    for broker in ["rabbitmq", "nats", "kafka", "redis", "sqs"] {
+        let shown = call(&init(broker, &["--source", broker]), &["check", "--show"], 0);
+        assert!(shown.contains("route[0].webhook.responses = handler") && !shown.contains("warning"), "{shown}");
+    }
+    let config = init("bridge", &["--source", "nats", "--broker", "kafka"]);
+    assert!(call(&config, &["run", "--until-idle"], 2).contains("cannot be used with `[source]`"));
+    for (key, value, reason) in [
+        ("source.url", "sns+arn:aws:sns:us-east-1:1:t", "sns has no subscriber"),
+        ("source.url", "memory:", "only within a Rust program"),
+        ("source.url", "nats://localhost?stream=A", "option consumer: is missing"),
+        ("source.name", "Billing", "source.name"),
+        ("source.inbox_retention", "1d", "at least 14 days"),
+        ("outboxes.schemas", "tenant_*", "a source fills one outbox"),
+        ("capture.slot", "app", "separate relay for capture"),
+        ("route.0.match.event_type", "order.*", "`[route.discard]`"),
+    ] {
+        let text = call(&config.clone().with(key, value), &["check"], 2);
+        assert!(text.contains(reason), "{key}: {text}");
+    }
+    let unnamed = base.clone().with("source.url", "redis://localhost?stream=a&group=b").with("route.0.stdout", "{}");
+    let text = call(&unnamed, &["check"], 2);
+    assert!(text.contains("database.schema: must be set") && text.contains("source.name: is missing"), "{text}");
+    assert!(call(&base.clone().with("route.0.discard", "{}"), &["check"], 2).contains("requires `[source]`"));
+    assert!(call(&base, &["init", "--source", "webhook"], 2).contains("cannot be a source"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inbox_commands_create_and_purge_the_table() {
+    let db = Database::shared("inbox_commands").await;
+    let config = RelayConfig::new(&db.url());
+    db.psql(&call(&config, &["inbox", "sql"], 0));
+    db.psql("INSERT INTO inbox.processed_events SELECT 'billing', gen_random_uuid(), now() - days * interval '1 day' FROM unnest('{1,31}'::int[]) AS days");
+    call(&config, &["inbox", "purge", "--keep", "1d"], 2);
+    assert_eq!(call(&config, &["inbox", "purge"], 0), "event IDs deleted: 1\n");
+}

@@ -1,0 +1,107 @@
+//! What each response of a handler does, and what a source drops or keeps.
+
+use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_testkit::subscriber_suite::Subscription as _;
+
+use super::{Handler, INVOICES, Language, TABLES, call, event, placed, publish, source, wait_for};
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until};
+
+const DEAD: &str = "SELECT string_agg(reason_kind, ' ' ORDER BY reason_kind) FROM consumer_billing.dead_letters";
+
+async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
+    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("source_handler").await);
+    db.psql(&format!("{TABLES}; ALTER TABLE invoices ADD CONSTRAINT unlucky CHECK (order_id <> 13)"));
+    let handler = Handler::new(language);
+    let config = handler.route(source(&db, &subscription)).with_short_lease().with("relay.max_attempts", "1");
+    let config = config.with("route.0.match.event_type", "order.p*").with("route.1.name", "rest");
+    let config = config.with("route.1.discard", "{}");
+    let first = placed(1, 1);
+    publish(&subscription, &[first.clone(), first, event(1, "order.imported", "{}"), placed(1, 2)]).await;
+    let relay = config.start_with(&[]).await;
+
+    // One failed attempt would make a dead letter. First the handler is down, and then its database.
+    until(seconds(60), "the handler is missed", async || relay.reason().await.contains("no connection")).await;
+    let mut process = handler.start("postgres://postgres@127.0.0.1:1/absent");
+    until(seconds(60), "the outage is reported", async || {
+        relay.logged("503") > 0 || relay.reason().await.contains("503")
+    })
+    .await;
+    process.kill().await.unwrap();
+    let _process = handler.start(&db.url());
+    wait_for(&db, INVOICES, "1 2").await;
+    let is_counted = async || relay.scrape().await.contains(r#"outbox_events_dropped_total{route="rest"} 1"#);
+    until(seconds(60), "the unwanted event is counted", is_counted).await;
+
+    publish(&subscription, &[placed(2, 13)]).await;
+    wait_for(&db, DEAD, "failed").await;
+    publish(&subscription, &[event(3, "order.placed", "{}")]).await;
+    Connected(subscription.clone(), subscription.publisher()).publish_raw("not an event").await;
+    wait_for(&db, DEAD, "failed rejected undecodable").await;
+
+    db.psql("ALTER TABLE invoices DROP CONSTRAINT unlucky");
+    call(&config, &["dead-letters", "redrive", "--all"], 0);
+    wait_for(&db, INVOICES, "1 2 13").await;
+    wait_for(&db, DEAD, "rejected undecodable").await;
+    assert_eq!(relay.stop().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_on_redis() {
+    Box::pin(handler_bills_rejects_and_waits(Language::Python, "redis")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_on_the_sqs_emulator() {
+    Box::pin(handler_bills_rejects_and_waits(Language::Python, "sqs")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_on_rabbitmq() {
+    Box::pin(handler_bills_rejects_and_waits(Language::Node, "rabbitmq")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_bug_on_a_quiet_route_is_a_retry_at_once_on_nats() {
+    let (subscription, db) = (Subscription::provision("nats").await, Database::shared("source_bug").await);
+    let handler = Handler::new(Language::Python);
+    let config =
+        handler.route(source(&db, &subscription)).with("relay.retry_initial", "1h").with("relay.retry_max", "1h");
+    // The handler's tables are missing.
+    let (relay, _process) = (config.start_with(&[]).await, handler.start(&db.url()));
+    publish(&subscription, &[placed(1, 1)]).await;
+    wait_for(&db, "SELECT attempts FROM consumer_billing.retries", "1").await;
+    assert!(call(&config, &["status"], 0).contains("retrying: 1 event"));
+    assert!(call(&config, &["retries", "list"], 0).contains("500"));
+    assert_eq!(relay.reason().await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_queue_leaves_the_backlog_in_nats_and_a_bridge_to_redis_keeps_its_order() {
+    let (from, to) = (Subscription::provision("nats").await, Subscription::provision("redis").await);
+    let db = Database::shared("source_bridge").await;
+    let config = source(&db, &from).with("source.max_backlog", "10").with("route.0.name", "bridge");
+    let config = config.with("route.0.redis.stream", &to.name).with_short_lease();
+    let events: Vec<_> = (1..=40).map(|order| placed(1, order)).collect();
+    publish(&from, &events).await;
+    let stuck = config.clone().with("route.0.redis.url", "redis://127.0.0.1:1").start_with(&[]).await;
+    wait_for(&db, "SELECT count(*) FROM consumer_billing.events", "10").await;
+    assert_eq!(stuck.stop().await, Some(0));
+    assert_eq!(
+        db.psql("SELECT consumer, count(*) FROM inbox.processed_events GROUP BY 1"),
+        "source:consumer_billing|10"
+    );
+
+    let _relay = config.with("route.0.redis.url", &to.url).start_with(&[]).await;
+    let (mut subscriber, mut bridged) = (to.subscriber(), Vec::new());
+    until(seconds(90), "every event is bridged", async || {
+        for delivery in subscriber.receive(100).await.unwrap_or_default() {
+            let outbox_core::Delivery::Event(event) = delivery else { panic!("{delivery:?}") };
+            bridged.push(event.event_id);
+        }
+        subscriber.acknowledge().await.unwrap();
+        bridged.len() >= events.len()
+    })
+    .await;
+    assert_eq!(bridged, events.iter().map(|event| event.event_id).collect::<Vec<_>>());
+}
