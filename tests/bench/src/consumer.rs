@@ -1,11 +1,11 @@
-//! `outbox-consumer` against a hand-written loop with one transaction per message.
+//! `outbox-consumer` against a hand-written loop, and the binary's `[source]` against both of its halves.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::consumer::{PullConsumer, pull};
 use futures_util::StreamExt as _;
-use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig};
+use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, Service};
 use outbox_core::wire::{Format, Unreadable};
 use outbox_core::{Decode, Envelope, Payload, TypeNames};
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
@@ -18,8 +18,9 @@ use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::brokers::Destination as _;
 use crate::brokers::nats::{NAME, Stream};
-use crate::relay_process::peak_megabytes;
-use crate::report::{Contestant, EVENTS_PER_SECOND, Measure, Report};
+use crate::brokers::webhook::Receiver;
+use crate::relay_process::{self, RelayProcess, peak_megabytes};
+use crate::report::{Contestant, EVENTS_PER_SECOND, Figures, Measure, Report};
 use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
@@ -29,13 +30,19 @@ pub(crate) const CHILD: &str = "--consumer";
 const ABOUT: &str = "\
 A process consumes a backlog from NATS JetStream and inserts one row per event. The time runs from its start until the last row
 is committed. The loop prefetches messages and, for each, commits the inbox record and the row and then acknowledges without
-waiting. The consumer has default settings, so it runs 8 handlers at once.";
+waiting. The consumer has default settings, so it runs 8 handlers at once.
 
-const CONTESTANTS: [Contestant; 4] = [
+The source is the binary with default settings. It receives the same backlog and posts each event to an HTTP handler that responds
+immediately. The webhook route alone posts a backlog that is already in the outbox.";
+
+const CONTESTANTS: [Contestant; 7] = [
     Contestant::new("loop", "a hand-written loop"),
     Contestant::new("consumer", "`outbox-consumer`").against(&["loop"]),
     Contestant::new("consumer-10x", "`outbox-consumer` with ten times the backlog").against(&["loop"]),
     Contestant::new(LARGE, "`outbox-consumer` with 2,000 incompressible events of 256 KiB"),
+    Contestant::new("webhook", "a webhook route alone"),
+    Contestant::new("source", "`[source]` and a webhook route").against(&["consumer", "webhook"]),
+    Contestant::new("source-10x", "the same with ten times the backlog").against(&["consumer", "webhook"]),
 ];
 
 const LARGE: &str = "consumer-256k";
@@ -71,8 +78,12 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     backlog.record_settings(&mut report);
     let mut connection = PgConnection::connect(&url).await?;
     let run_one = async |name: &'static str| {
+        if name == "webhook" {
+            backlog.write(&url).await?;
+            return post_all(&url, "", backlog.events).await;
+        }
         let (events, batch_size) = match name {
-            "consumer-10x" => (backlog.events * 10, 1_000),
+            "consumer-10x" | "source-10x" => (backlog.events * 10, 1_000),
             LARGE => (settings.events(LARGE_EVENTS).min(LARGE_EVENTS), 20),
             _ => (backlog.events, 1_000),
         };
@@ -91,6 +102,16 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
                 .try_for_each(|outcome| outcome.map(drop))?;
         }
         sqlx::raw_sql(RESET).execute(&mut connection).await?;
+        if name.starts_with("source") {
+            let source = format!(
+                "[database]\nschema = 'consumer_bench'\n[source]\nname = 'bench'\nurl = '{}?stream={NAME}&consumer=bench'\n",
+                servers.nats()?.url()
+            );
+            relay_process::call(&url, &source, &["migrate", "up"])?;
+            let figures = post_all(&url, &source, events).await?;
+            stream.finish(events).await?;
+            return Ok(figures);
+        }
         let (mut command, started) = (Command::new(std::env::current_exe()?), Instant::now());
         command.args([CHILD, name, &url, &servers.nats()?.url()]).stdin(Stdio::null()).kill_on_drop(true);
         let mut child = command.spawn()?;
@@ -112,6 +133,27 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     Ok(report)
 }
 
+/// Runs the binary with `config` and a webhook route until it has posted `events`.
+async fn post_all(database: &str, config: &str, events: i64) -> Outcome<Figures> {
+    let handler = Receiver::start()?;
+    let config = format!("{config}[[route]]\n[route.webhook]\nurl = '{}'\nsigning = 'none'\n", handler.url);
+    let started = Instant::now();
+    let relay = RelayProcess::start_with_config(database, &config)?;
+    // The request fails until the relay listens.
+    while relay_process::metric(relay.port, "outbox_events_published_total").await.unwrap_or(0.0) < events as f64 {
+        if !relay.identity().is_alive() {
+            return Err(format!("the relay has exited:\n{}", relay.log()).into());
+        }
+        // tidy: the polling interval
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let rate = events as f64 / started.elapsed().as_secs_f64();
+    let memory = relay.peak_megabytes()?;
+    relay.stop()?;
+    handler.finish(events).await?;
+    Ok(vec![(EVENTS_PER_SECOND, rate), (PEAK_MEMORY, memory)])
+}
+
 /// Replaces the payload with a large one of random characters, which PostgreSQL cannot compress.
 fn enlarge(event: &mut Envelope) {
     let mut random = fastrand::Rng::with_seed(event.id.unsigned_abs());
@@ -129,8 +171,8 @@ pub(crate) async fn consume() -> Outcome {
         return Box::pin(hand_written(database, nats)).await;
     }
     let subscriber = NatsSubscriber::connect(NatsSubscriberConfig::new(nats, NAME, "bench"))?;
-    let consumer = Consumer::builder("bench", PgConfig::new(database), subscriber).on(insert).build()?;
-    Ok(consumer.run(std::future::pending()).await?)
+    let consumer = Consumer::builder("bench", PgConfig::new(database), subscriber).handle(insert);
+    Ok(Service::builder().consumer(consumer).build()?.run(std::future::pending::<()>()).await?)
 }
 
 async fn insert(event: Placed, cx: &mut Context) -> HandlerResult {

@@ -205,7 +205,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "consumer",
-        about: "a typed consumer against a hand-written loop",
+        about: "a typed consumer and a source against simpler programs",
         run: |settings, servers| Box::pin(consumer::run(settings, servers)),
     },
     Scenario {
