@@ -191,6 +191,15 @@ groups:
           summary: A new history partition would stop logical replication
           description: Run `outbox-relay status`, which names the publication and the steps.
 
+      - alert: OutboxNotReceiving
+        expr: max by (job) (outbox_problems{code="intake_failing"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxNotReceiving.md
+          summary: A consumer is not receiving events
+          description: Messages wait at the broker. `outbox-relay status` on the consumer's schema gives the cause.
+
       - alert: OutboxFailing
         expr: max by (job, outbox) (outbox_named_failing) == 1
         for: 2m

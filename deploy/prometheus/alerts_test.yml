@@ -163,3 +163,15 @@ tests:
         eval_time: 10m
         exp_samples:
           - { labels: '{alertname="OutboxReplicationAtRisk",job="published"}', value: 1 }
+
+  - name: a consumer that cannot receive alerts once, and one that restarts does not
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="restarted",instance="a",route="*",code="intake_failing",severity="error"}', values: '0x36 1x2 0x40' }
+      - { series: 'outbox_problems{job="refused",instance="a",route="*",code="intake_failing",severity="error"}', values: '1x80' }
+      - { series: 'outbox_problems{job="refused",instance="b",route="*",code="intake_failing",severity="error"}', values: '1x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 9m45s
+        exp_samples:
+          - { labels: '{alertname="OutboxNotReceiving",job="refused"}', value: 1 }
