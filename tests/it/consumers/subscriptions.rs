@@ -3,6 +3,7 @@
 use outbox_consumer::{Consumer, ConsumerHealth, Context, PgConfig, RunError};
 use outbox_core::{Envelope, NewEvent, Payload, Subscriber};
 use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_pg::inbox::{Inbox, Replicas};
 use outbox_testkit::subscriber_suite::Subscription as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -59,7 +60,7 @@ async fn until_seen(db: &Database, consumer: &str, expected: &str) {
     until(seconds(90), expected, async || db.psql(&seen) == expected).await;
 }
 
-async fn second_name_receives_nothing_until_the_first_has_stopped(broker: &str) {
+async fn second_name_receives_only_if_it_starts_after_the_first_has_stopped(broker: &str) {
     let (subscription, db) = setup(broker).await;
     let first = Running::start("first", &db, subscription.subscriber());
     until(seconds(60), "the first consumer receives", async || first.health.is_ready()).await;
@@ -69,6 +70,8 @@ async fn second_name_receives_nothing_until_the_first_has_stopped(broker: &str) 
     publish(&subscription, 1..=6).await;
     until_seen(&db, "first", "1 2 3 4 5 6").await;
     first.stop().await;
+    second.stop().await;
+    let _replacement = Running::start("second", &db, subscription.subscriber());
     publish(&subscription, 7..=8).await;
     until_seen(&db, "second", "7 8").await;
 }
@@ -96,6 +99,23 @@ async fn new_name_and_subscription_receive_the_past_and_the_future(broker: &str)
     until_seen(&db, "totals_v2", "1 2 3 4 5 6").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_name_does_not_take_over_while_the_owner_restarts() {
+    let db = Database::shared("claims").await;
+    let (mut conn, inbox) = (db.connect().await, Inbox::default());
+    inbox.create(&mut conn).await.unwrap();
+    let [owner, restarted, other] = [(); 3].map(|()| Replicas::new(&inbox));
+    owner.create(&mut conn).await.unwrap();
+    assert_eq!(owner.claim(&mut conn, "first", "queue", false).await.unwrap(), None);
+    assert_eq!(other.claim(&mut conn, "second", "queue", false).await.unwrap().unwrap(), "first");
+    owner.release(&mut conn).await.unwrap();
+    assert_eq!(other.claim(&mut conn, "second", "queue", true).await.unwrap().unwrap(), "first");
+    assert_eq!(restarted.claim(&mut conn, "first", "queue", false).await.unwrap(), None);
+    db.psql("UPDATE inbox.replicas SET seen_at = now() - interval '2 hours'");
+    assert_eq!(other.claim(&mut conn, "second", "queue", true).await.unwrap(), None);
+    assert_eq!(db.psql("SELECT consumer FROM inbox.replicas"), "second");
+}
+
 macro_rules! on_brokers {
     ($scenario:ident: $($test:ident = $broker:literal),*) => {$(
         #[tokio::test(flavor = "multi_thread")]
@@ -105,7 +125,7 @@ macro_rules! on_brokers {
     )*};
 }
 
-on_brokers!(second_name_receives_nothing_until_the_first_has_stopped:
+on_brokers!(second_name_receives_only_if_it_starts_after_the_first_has_stopped:
     shared_subscription_is_refused_on_rabbitmq = "rabbitmq",
     shared_subscription_is_refused_on_nats = "nats",
     shared_subscription_is_refused_on_kafka = "kafka",

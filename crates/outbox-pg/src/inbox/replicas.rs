@@ -14,8 +14,12 @@ use crate::db::error::store_error;
 use crate::db::schema::filled;
 use crate::db::session;
 
-/// A replica that has not renewed its claim for this long no longer counts.
+/// A replica that has not renewed its claim for this long is not running.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(90);
+
+/// A consumer that has been refused waits this long after the other's last renewal. Otherwise it would take the
+/// subscription whenever its owner restarts.
+const WAIT_AFTER_REFUSAL: Duration = Duration::from_secs(3_600);
 
 /// One replica's entry in the table `replicas` beside an [`Inbox`]. It is part of the storage of the `outbox-consumer`
 /// crate. Without the table, or the privileges on it, nothing is recorded or checked.
@@ -75,7 +79,8 @@ impl Replicas {
         if_accessible("creating the table replicas", create.await).map(drop)
     }
 
-    /// Records for 90 s that this replica receives from `subscription`, or returns the name of another consumer that does.
+    /// Records that this replica receives from `subscription`, or returns the name of another consumer that does.
+    /// `was_refused` is whether the previous call did that.
     ///
     /// # Errors
     /// Returns the database error.
@@ -84,9 +89,12 @@ impl Replicas {
         conn: &mut PgConnection,
         consumer: &str,
         subscription: &str,
+        was_refused: bool,
     ) -> Result<Option<String>, StoreError> {
         let query = sqlx::query_scalar(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_claim.sql"))));
-        let query = query.bind(self.id).bind(consumer).bind(subscription).bind(CLAIM_LIFETIME.as_secs_f64());
+        let lifetime = if was_refused { WAIT_AFTER_REFUSAL } else { CLAIM_LIFETIME };
+        let query = query.bind(self.id).bind(consumer).bind(subscription).bind(lifetime.as_secs_f64());
+        let query = query.bind(WAIT_AFTER_REFUSAL.as_secs_f64());
         let claim = async {
             let mut tx = lock(conn, &self.schema).await?;
             let other = query.persistent(false).fetch_optional(&mut *tx).await?;
@@ -95,12 +103,13 @@ impl Replicas {
         Ok(if_accessible("recording the subscription", claim.await)?.flatten())
     }
 
-    /// Ends this replica's claim.
+    /// Ends this replica's claim, for any consumer that has not been refused.
     ///
     /// # Errors
     /// Returns the database error.
     pub async fn release(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
-        let query = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_release.sql")))).bind(self.id);
+        let query = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_release.sql"))));
+        let query = query.bind(self.id).bind(CLAIM_LIFETIME.as_secs_f64());
         if_accessible("releasing the subscription", session::fetch_all::<()>(conn, query).await).map(drop)
     }
 }

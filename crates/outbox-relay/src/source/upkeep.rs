@@ -23,6 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// How long shutdown waits to release the subscription. Otherwise the claim expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
+const AFTER_RENAMING: &str = "; if this consumer replaces the other, restart it once the other has stopped";
+
 type UpkeepError = Box<dyn Error + Send + Sync>;
 
 #[derive(Debug)]
@@ -67,7 +69,7 @@ impl Upkeep {
         let interval = self.admission.as_ref().map(|admission| admission.announce_interval());
         let interval = interval.unwrap_or(ANNOUNCE_INTERVAL).min(ANNOUNCE_INTERVAL);
         loop {
-            sleep(if self.health.conflict().is_some() { interval.min(RETRY_DELAY) } else { interval }).await;
+            sleep(interval).await;
             let announce = async {
                 let mut connection = self.pool.connect().await?;
                 self.record(&mut connection, false).await?;
@@ -84,13 +86,14 @@ impl Upkeep {
             admission.announce(connection, may_create).await?;
         }
         if let Some(subscription) = &self.subscription {
-            let other = self.replicas.claim(connection, &self.name, subscription).await?;
-            self.health.set_conflict(other.map(|other| conflict(&other, subscription)));
+            let was_refused = self.health.conflict().is_some();
+            let other = self.replicas.claim(connection, &self.name, subscription, was_refused).await?;
+            self.health.set_conflict(other.map(|other| conflict(&other, subscription) + AFTER_RENAMING));
         }
         Ok(())
     }
 
-    /// Lets a consumer with another name take over the subscription at once.
+    /// Lets a consumer with another name that starts later take over the subscription at once.
     pub(super) async fn release(&self) {
         if self.subscription.is_none() {
             return;

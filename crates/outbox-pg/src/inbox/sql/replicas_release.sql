@@ -1,3 +1,3 @@
--- Called by: Replicas::release. $1 the replica.
+-- Called by: Replicas::release. Makes the replica $1 look as if it had been silent for $2 seconds.
 -- Index: the primary key. Locks: that row.
-DELETE FROM {schema}.replicas WHERE id = $1
+UPDATE {schema}.replicas SET seen_at = now() - make_interval(secs => $2) WHERE id = $1
