@@ -57,11 +57,23 @@ pub(super) async fn run(settings: &Settings, command: HandlersCommand, output: O
             print(output, &text, &json!({ "items": types.iter().map(item).collect::<Value>() }))
         }
         HandlersCommand::Expire { aggregate_type, event_type } => {
+            let types = table.list(&mut connection).await.map_err(failed)?;
+            let is_named =
+                |known: &&HandledType| known.aggregate_type == aggregate_type && known.event_type == event_type;
+            let was_running = types.iter().filter(is_named).any(|known| known.is_live);
             if !table.expire(&mut connection, (&aggregate_type, &event_type)).await.map_err(failed)? {
                 let unknown = "no version of the consumer has this handler; see `outbox-relay handlers list`";
                 return Err(CommandError::Failed(unknown.to_owned()));
             }
-            print(output, "the handler has expired; its waiting events become dead letters", &json!({ "affected": 1 }))
+            let mut text =
+                "the handler has expired; its waiting events become dead letters, and later events overtake them"
+                    .to_owned();
+            if was_running {
+                text.push_str(
+                    "\nwarning: a replica had the handler within the last minute, and undoes this if it still runs",
+                );
+            }
+            print(output, &text, &json!({ "affected": 1 }))
         }
     }
 }

@@ -75,7 +75,7 @@ codes! {
     NoRelay = "no_relay", Error, "No relay",
         "Start a relay with this route. If one is running, it takes over within one lease period.";
     BrokerUnavailable = "broker_unavailable", Error, "Broker unavailable",
-        "Restore the broker or the connection to it. Delivery resumes automatically and uses no attempts.";
+        "Restore the broker, or for a handler, what it reports as unavailable. Delivery resumes automatically and uses no attempts.";
     DatabaseError = "database_error", Error, "Database error",
         "Run `outbox-relay check --connect` with the relay's configuration.";
     TopicPaused = "topic_paused", Error, "A topic of the route is paused",
