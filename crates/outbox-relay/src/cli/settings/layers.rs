@@ -391,7 +391,9 @@ pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> InvalidInput 
     let route = name.strip_prefix(ENV_PREFIX).and_then(|rest| rest.strip_prefix("ROUTE__"));
     let number = |part: usize| route?.split("__").nth(part)?.parse::<usize>().ok();
     let variable = |key: &String| Path { route: number(0), destination: number(2), key: key.clone() }.variable();
-    let known: Vec<String> = known_keys(registry).iter().map(variable).collect();
+    let mut keys = known_keys(registry);
+    keys.retain(|key| route.is_none() || key.starts_with("route."));
+    let known: Vec<String> = keys.iter().map(variable).collect();
     InvalidInput::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
 }
 
