@@ -5,10 +5,10 @@ use std::time::Duration;
 use outbox_core::{StoreError, TypeNames};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 
-use super::queue::lock;
+use super::queue::{if_accessible, lock};
 use crate::SchemaName;
 use crate::db::error::store_error;
-use crate::db::{session, sqlstate};
+use crate::db::session;
 
 /// The table `handled_types` beside a [`LocalQueue`](super::LocalQueue). It is part of the storage of the
 /// `outbox-consumer` crate.
@@ -95,15 +95,5 @@ impl HandledTypes {
         Ok(rows
             .map(|(aggregate_type, event_type, is_live)| HandledType { aggregate_type, event_type, is_live })
             .collect())
-    }
-}
-
-/// Returns `None` if the statement's table is missing or the role may not use it.
-pub(super) fn if_accessible<T>(operation: &str, result: sqlx::Result<T>) -> Result<Option<T>, StoreError> {
-    match result {
-        Err(error) if sqlstate::MISSING_OBJECT.matches(&error) || sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => {
-            Ok(None)
-        }
-        other => other.map(Some).map_err(|error| store_error(operation, error)),
     }
 }

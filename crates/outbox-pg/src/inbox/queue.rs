@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction};
 use uuid::Uuid;
 
-use super::handled::if_accessible;
 use super::{Inbox, undecodable};
 use crate::SchemaName;
 use crate::admin::operator::micros;
@@ -209,6 +208,16 @@ impl LocalQueue {
         let stored = tx.execute(query).await?.rows_affected();
         tx.commit().await?;
         Ok(stored)
+    }
+}
+
+/// Returns `None` if the statement's table is missing or the role may not use it.
+pub(super) fn if_accessible<T>(operation: &str, result: sqlx::Result<T>) -> Result<Option<T>, StoreError> {
+    match result {
+        Err(error) if sqlstate::MISSING_OBJECT.matches(&error) || sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => {
+            Ok(None)
+        }
+        other => other.map(Some).map_err(|error| store_error(operation, error)),
     }
 }
 

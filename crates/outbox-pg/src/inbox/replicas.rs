@@ -7,8 +7,7 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 use uuid::Uuid;
 
 use super::Inbox;
-use super::handled::if_accessible;
-use super::queue::lock;
+use super::queue::{if_accessible, lock};
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::schema::filled;
