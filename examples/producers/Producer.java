@@ -30,7 +30,7 @@ class Producer {
         try (Connection conn = DriverManager.getConnection(System.getenv("JDBC_URL"));
                 Statement statement = conn.createStatement()) {
             conn.setAutoCommit(false); // otherwise each statement commits separately
-            statement.execute("INSERT INTO orders (id, state) VALUES (17, 'paid')");
+            statement.execute("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
             String paid = "{\"order\": 17, \"customer\": \"Zo\u00eb\"}"; // from a JSON library
             String eventId = write(conn, ENQUEUE, "17", "order.paid", paid, "{\"tenant\": \"acme\"}");
             write(conn, SCHEDULE, "17", "order.review", "{\"order\": 17}", "7 days");
@@ -52,7 +52,7 @@ class Producer {
             }
             conn.commit();
 
-            statement.execute("INSERT INTO orders (id, state) VALUES (18, 'paid')");
+            statement.execute("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
             write(conn, ENQUEUE, "18", "order.paid", "{\"order\": 18}", null);
             conn.rollback(); // discards the order and the event
             System.out.println("enqueued: " + eventId);

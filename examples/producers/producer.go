@@ -24,7 +24,7 @@ func pay(db *sql.DB) (eventID string, err error) {
 	}
 	defer tx.Rollback() // a no-op after Commit
 
-	if _, err = tx.Exec(`INSERT INTO orders (id, state) VALUES (17, 'paid')`); err != nil {
+	if _, err = tx.Exec(`INSERT INTO orders (id, total_cents) VALUES (17, 4200)`); err != nil {
 		return "", err
 	}
 	paid := `{"order": 17, "customer": "Zoë"}` // from json.Marshal, as a string

@@ -27,7 +27,7 @@ async function main() {
   await client.connect();
 
   const eventId = await transaction(client, async () => {
-    await client.query("INSERT INTO orders (id, state) VALUES (17, 'paid')");
+    await client.query("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
     const paid = { order: 17, customer: "Zoë" };
     const { rows } = await client.query(ENQUEUE, ["17", "order.paid", paid, { tenant: "acme" }]);
     await client.query(SCHEDULE, ["17", "order.review", { order: 17 }, "7 days"]);
@@ -49,7 +49,7 @@ async function main() {
   });
 
   await transaction(client, async () => {
-    await client.query("INSERT INTO orders (id, state) VALUES (18, 'paid')");
+    await client.query("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
     await client.query(ENQUEUE, ["18", "order.paid", { order: 18 }, null]);
     throw new Error("the card was refused"); // discards the order and the event
   }).catch((error) => console.log("rolled back:", error.message));

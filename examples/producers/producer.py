@@ -15,7 +15,7 @@ IMPORT = """INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type,
 
 with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
     with conn.transaction():  # commits when the block exits
-        conn.execute("INSERT INTO orders (id, state) VALUES (17, 'paid')")
+        conn.execute("INSERT INTO orders (id, total_cents) VALUES (17, 4200)")
         paid = {"order": 17, "customer": "Zoë"}
         event_id = conn.execute(ENQUEUE, [17, "order.paid", Json(paid), Json({"tenant": "acme"})]).fetchone()[0]
         conn.execute(SCHEDULE, ["17", "order.review", Json({"order": 17}), "7 days"])
@@ -32,7 +32,7 @@ with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
 
     try:
         with conn.transaction():  # an exception rolls back the order and the event
-            conn.execute("INSERT INTO orders (id, state) VALUES (18, 'paid')")
+            conn.execute("INSERT INTO orders (id, total_cents) VALUES (18, 4200)")
             conn.execute(ENQUEUE, [18, "order.paid", Json({"order": 18}), None])
             raise RuntimeError("the card was refused")
     except RuntimeError as error:

@@ -1,7 +1,7 @@
 -- Usage: psql "$DATABASE_URL" -f producer.sql
 \set ON_ERROR_STOP on
 BEGIN;
-INSERT INTO orders (id, state) VALUES (17, 'paid');
+INSERT INTO orders (id, total_cents) VALUES (17, 4200);
 SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 17::text, event_type => 'order.paid',
                       payload => '{"order": 17, "customer": "Zoë"}', headers => '{"tenant": "acme"}') AS event_id \gset
 INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
@@ -21,7 +21,7 @@ ROLLBACK TO SAVEPOINT event;
 COMMIT;
 
 BEGIN;
-INSERT INTO orders (id, state) VALUES (18, 'paid');
+INSERT INTO orders (id, total_cents) VALUES (18, 4200);
 SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 18::text, event_type => 'order.paid', payload => '{}');
 ROLLBACK; -- discards the order and the event
 \echo enqueued: :event_id

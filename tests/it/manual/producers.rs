@@ -63,7 +63,7 @@ async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str) -> Even
     let config = RelayConfig::new(&db.url());
     within(seconds(100), async {
         let mut conn = db.connect().await;
-        run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, state text NOT NULL)").await;
+        run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, total_cents bigint NOT NULL)").await;
         let theirs = produce(&db.url()).await;
         assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "one order was rolled back");
         // The bulk insert preserves the order of its 20,000 events, which would exceed PostgreSQL's parameter limit if
