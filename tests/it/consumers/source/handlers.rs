@@ -21,12 +21,12 @@ async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
     let relay = config.start_with(&[]).await;
 
     // One failed attempt would make a dead letter. First the handler is down, and then its database.
-    until(seconds(60), "the handler is missed", async || relay.reason().await.contains("no connection")).await;
+    // The routes become ready independently, so read the reasons of both.
+    let reasons = async || relay.probe("/readyz").await.1.to_string();
+    until(seconds(60), "the handler is missed", async || reasons().await.contains("no connection")).await;
     let mut process = handler.start("postgres://postgres@127.0.0.1:1/absent");
-    until(seconds(60), "the outage is reported", async || {
-        relay.logged("503") > 0 || relay.reason().await.contains("503")
-    })
-    .await;
+    until(seconds(60), "the outage is reported", async || relay.logged("503") > 0 || reasons().await.contains("503"))
+        .await;
     process.kill().await.unwrap();
     let _process = handler.start(&db.url());
     wait_for(&db, INVOICES, "1 2").await;
