@@ -168,6 +168,10 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> InvalidInput {
     if let Some(near) = nearest(name, siblings.iter().copied()) {
         return problem.remedy(format!("did you mean `{}`?", path.sibling(format!("{table}.{near}"))));
     }
+    if table == "source" {
+        return problem
+            .remedy(format!("options such as `format` go in `source.url`; the keys are {}", list(&siblings)));
+    }
     // A key of another broker is never what the user meant.
     let is_broker = |table: &str| table.strip_prefix("route.").is_some_and(|name| registry.broker(name).is_some());
     let is_other_broker = |place: &Place| is_broker(table) && matches!(place, Place::Table(other) if is_broker(other));
