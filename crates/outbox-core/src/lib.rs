@@ -61,6 +61,7 @@
 //! | Classify errors | [`PublishError`], [`ErrorKind`] |
 //! | Render topics and messages | [`TopicTemplate`], [`wire`] |
 //! | Subscribe | [`Subscriber`], [`Delivery`], [`Decoding`], [`SubscribeError`] |
+//! | Create queues, streams and topics | [`Provision`], [`BrokerObject`], [`ProvisionError`] |
 //! | Validate settings and hide secrets | [`ConfigError`], [`units`], [`SecretSource`], [`Redactor`] |
 //!
 //! ## In a store for another database
@@ -86,6 +87,7 @@ mod headers;
 mod lane;
 mod ownership;
 mod percent;
+mod provision;
 mod publisher;
 mod routes;
 mod secret;
@@ -132,6 +134,7 @@ pub use lane::{Claimed, Lane, ReadBatch, ReadRequest, ReadScope, Retrying, Sweep
 pub use outbox_derive::Event;
 pub use ownership::{Acquisition, Ownership, Renewal, Standing};
 pub use percent::is_percent_encoded;
+pub use provision::{BrokerObject, ObjectState, Provision, ProvisionError};
 pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishReport, Publisher, Receipt};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};

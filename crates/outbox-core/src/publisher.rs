@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::{DestinationStats, Envelope, ErrorKind, PublishError};
+use crate::{BrokerObject, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError, PublishError};
 
 /// The ordering guarantees, deduplication support and size limit of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -298,6 +298,18 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns `Unavailable`, `Throttled` or `Misconfigured`.
     async fn check(&self) -> Result<(), PublishError>;
+
+    /// Lists what the destination needs at the broker, and with [`Provision::Create`] creates what is missing.
+    ///
+    /// It never changes or deletes an object, and may be repeated or run in several processes at once. A relay does not
+    /// call it, because a recreated, empty queue would hide a loss. The default needs nothing.
+    ///
+    /// # Errors
+    /// Fails if the broker is unreachable or refuses. The error names a missing permission.
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let _ = mode;
+        Ok(Vec::new())
+    }
 
     /// Flushes and disconnects. Idempotent. Afterwards, `publish` returns `Unavailable` for every event.
     async fn close(&self);

@@ -5,9 +5,9 @@ use std::fmt;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::Headers;
 use crate::error::{MAX_ERROR_BYTES, sanitize};
 use crate::wire::{Format, Received, Unreadable};
+use crate::{BrokerObject, Headers, Provision, ProvisionError};
 
 /// The size at which a [`Subscriber`] ends a batch. A consumer holds several copies of a batch while it stores it.
 pub const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
@@ -197,6 +197,16 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         Ok(())
     }
+
+    /// Like [`Publisher::provision`](crate::Publisher::provision), for the objects that this subscriber reads from. The
+    /// default needs nothing.
+    ///
+    /// # Errors
+    /// Fails if the broker is unreachable or refuses. The error names a missing permission.
+    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let _ = mode;
+        Ok(Vec::new())
+    }
 }
 
 #[async_trait]
@@ -223,5 +233,9 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         S::check_subscription(self).await
+    }
+
+    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        S::provision(self, mode).await
     }
 }

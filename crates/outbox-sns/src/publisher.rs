@@ -7,7 +7,10 @@ use async_trait::async_trait;
 use aws_sdk_sns::Client;
 use aws_sdk_sns::config::{ProvideCredentials, SharedCredentialsProvider};
 use outbox_aws::sender::{Encoded, Sender};
-use outbox_core::{Capabilities, ConfigError, Envelope, ErrorKind, Errors, PublishError, PublishReport, Publisher};
+use outbox_core::{
+    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Provision, ProvisionError,
+    PublishError, PublishReport, Publisher,
+};
 
 use crate::config::SnsConfig;
 use crate::connection;
@@ -119,6 +122,11 @@ impl Publisher for SnsPublisher {
     async fn check(&self) -> Result<(), PublishError> {
         self.sender.check_open()?;
         self.probe.check(&self.config, &self.topics).await
+    }
+
+    async fn provision(&self, _: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let advice = "create it and its subscriptions in AWS; order needs a FIFO topic and FIFO queues";
+        Ok(vec![BrokerObject::new("topic", self.topics.name(), ObjectState::Manual).with_detail(advice)])
     }
 
     async fn close(&self) {

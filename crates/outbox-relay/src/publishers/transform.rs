@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Capabilities, DestinationStats, Envelope, Headers, Outcome, Payload, PublishError, PublishReport, Publisher,
+    BrokerObject, Capabilities, DestinationStats, Envelope, Headers, Outcome, Payload, Provision, ProvisionError,
+    PublishError, PublishReport, Publisher,
 };
 
 use super::handler::{HandlerError, classify};
@@ -130,6 +131,10 @@ impl Publisher for Transform {
 
     async fn check(&self) -> Result<(), PublishError> {
         self.inner.check().await
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision(mode).await
     }
 
     async fn close(&self) {

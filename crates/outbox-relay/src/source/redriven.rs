@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Capabilities, Delivery, DestinationStats, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt,
-    StoreError,
+    BrokerObject, Capabilities, Delivery, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError,
+    PublishError, PublishReport, Publisher, Receipt, StoreError,
 };
 use outbox_pg::inbox::{HandlerPool, LocalQueue};
 use tokio::sync::Mutex;
@@ -112,6 +112,10 @@ impl Publisher for Redecoder {
 
     async fn check(&self) -> Result<(), PublishError> {
         self.inner.check().await
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision(mode).await
     }
 
     async fn close(&self) {

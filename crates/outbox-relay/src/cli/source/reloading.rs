@@ -3,7 +3,10 @@
 use std::fmt;
 
 use async_trait::async_trait;
-use outbox_core::{ConfigError, Decoding, Delivery, Errors, SecretSource, SubscribeError, Subscriber};
+use outbox_core::{
+    BrokerObject, ConfigError, Decoding, Delivery, Errors, Provision, ProvisionError, SecretSource, SubscribeError,
+    Subscriber,
+};
 
 use crate::url;
 
@@ -79,6 +82,10 @@ impl Subscriber for Reloading {
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         self.inner.check_subscription().await
+    }
+
+    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision(mode).await
     }
 
     fn subscription(&self) -> Option<String> {

@@ -13,7 +13,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use outbox_core::{
-    Capabilities, ConfigError, DestinationStats, Envelope, Outcome, PublishError, PublishReport, Publisher, Receipt,
+    BrokerObject, Capabilities, ConfigError, DestinationStats, Envelope, Outcome, Provision, ProvisionError,
+    PublishError, PublishReport, Publisher, Receipt,
 };
 
 use self::destination::Destination;
@@ -226,6 +227,15 @@ impl Publisher for FanOut {
         let limit = self.timeout.unwrap_or(Duration::MAX).min(MAX_PROBE_TIMEOUT).saturating_sub(TIMEOUT_MARGIN);
         let results = join_all(self.destinations.iter().map(|destination| destination.check(limit))).await;
         combine::errors(results.into_iter().filter_map(Result::err).collect()).map_or(Ok(()), Err)
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let mut objects = Vec::new();
+        for destination in &self.destinations {
+            let named = |error| ProvisionError::new(format!("destination `{}`: {error}", destination.name()));
+            objects.extend(destination.publisher.provision(mode).await.map_err(named)?);
+        }
+        Ok(objects)
     }
 
     async fn close(&self) {

@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use outbox_core::{
-    Capabilities, DestinationStats, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher,
+    BrokerObject, Capabilities, DestinationStats, Envelope, ErrorKind, Outcome, Provision, ProvisionError,
+    PublishError, PublishReport, Publisher,
 };
 use tokio::time::Instant;
 
@@ -78,6 +79,10 @@ impl Publisher for TracedPublisher {
 
     async fn check(&self) -> Result<(), PublishError> {
         self.inner.check().await
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision(mode).await
     }
 
     async fn close(&self) {

@@ -10,7 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Redactor};
+use outbox_core::{
+    BrokerObject, Capabilities, Envelope, ErrorKind, Outcome, Provision, ProvisionError, PublishError, PublishReport,
+    Publisher, Redactor,
+};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -282,6 +285,12 @@ impl Publisher for Reloading {
             Some(candidate) => candidate.check().await.inspect_err(|error| self.rotation.suspend(&candidate, error)),
             None => self.rotation.current().check().await,
         }
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let client = self.rotation.current();
+        let redact = |error: ProvisionError| ProvisionError::new(client.redactor.redact(&error.to_string()));
+        client.publisher.provision(mode).await.map_err(redact)
     }
 
     async fn close(&self) {

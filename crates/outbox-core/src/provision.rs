@@ -1,0 +1,118 @@
+//! What a publisher or subscriber needs at its broker, and whether that exists.
+
+use std::fmt;
+
+use crate::PublishError;
+use crate::error::{MAX_ERROR_BYTES, sanitize};
+
+/// What a call of `provision` may do. Neither mode changes or deletes an existing object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Provision {
+    /// Only report what exists.
+    Inspect,
+    /// Also create what is missing.
+    Create,
+}
+
+/// Whether a [`BrokerObject`] exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ObjectState {
+    /// It exists.
+    Exists,
+    /// It does not exist, and [`Provision::Create`] would create it.
+    Missing,
+    /// This call created it, or a concurrent one did.
+    Created,
+    /// The broker does not show whether it exists. [`Provision::Create`] makes sure that it does.
+    Unknown,
+    /// It must be created in another way, and was not looked for.
+    Manual,
+}
+
+impl ObjectState {
+    /// Returns the name in lowercase.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Exists => "exists",
+            Self::Missing => "missing",
+            Self::Created => "created",
+            Self::Unknown => "unknown",
+            Self::Manual => "manual",
+        }
+    }
+}
+
+/// An exchange, queue, binding, stream or topic. Its texts are shown to operators, and contain no secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BrokerObject {
+    /// The broker's word for it, such as `queue`.
+    pub kind: &'static str,
+    /// Its name.
+    pub name: String,
+    /// Whether it exists.
+    pub state: ObjectState,
+    /// The settings that it has or will get, or what to do by hand. May be empty.
+    pub detail: String,
+    /// Harmless ways in which it differs from an object that `provision` creates.
+    pub differences: Vec<String>,
+    /// Its settings that can lose or reorder events.
+    pub risks: Vec<String>,
+}
+
+impl BrokerObject {
+    /// Describes an object without details, differences or risks.
+    pub fn new(kind: &'static str, name: impl Into<String>, state: ObjectState) -> Self {
+        let name = printable(name);
+        Self { kind, name, state, detail: String::new(), differences: Vec::new(), risks: Vec::new() }
+    }
+
+    /// Sets [`detail`](Self::detail).
+    #[must_use]
+    pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
+        self.detail = printable(detail);
+        self
+    }
+
+    /// Adds to [`differences`](Self::differences).
+    pub fn add_difference(&mut self, difference: impl Into<String>) {
+        self.differences.push(printable(difference));
+    }
+
+    /// Adds to [`risks`](Self::risks). Name the setting and its consequence.
+    pub fn add_risk(&mut self, risk: impl Into<String>) {
+        self.risks.push(printable(risk));
+    }
+}
+
+/// Shows the kind and name.
+impl fmt::Display for BrokerObject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} `{}`", self.kind, self.name)
+    }
+}
+
+/// The reason that an object could not be looked up or created. Objects that were created before it remain.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ProvisionError(String);
+
+impl ProvisionError {
+    /// Creates an error. `detail` is shown to operators: name the cause and the fix, and omit secrets.
+    pub fn new(detail: impl Into<String>) -> Self {
+        Self(printable(detail))
+    }
+}
+
+impl From<PublishError> for ProvisionError {
+    fn from(error: PublishError) -> Self {
+        Self::new(error.report())
+    }
+}
+
+fn printable(text: impl Into<String>) -> String {
+    sanitize(text.into(), MAX_ERROR_BYTES)
+}
