@@ -10,6 +10,7 @@ use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
 
 use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES, MAX_SHORT_STRING_BYTES};
+use crate::provision::split_binding;
 use crate::unroutable::OnUnroutable;
 
 /// The default broker URL: the standard port on localhost, with the virtual host `/`.
@@ -46,9 +47,12 @@ pub struct RabbitMqConfig {
     /// `amqp://user:password@host:port/vhost`, or `amqps://` with feature `tls`. The virtual host is URL-encoded:
     /// `%2f` is `/`. Separate the URLs of several cluster nodes with commas. Default [`DEFAULT_URL`].
     pub url: String,
-    /// The exchange. It must exist: the publisher never declares topology. `""` is the default exchange, whose
-    /// routing key is a queue's name. Default `""`.
+    /// The exchange. Only `provision` declares it. `""` is the default exchange, whose routing key is a queue's name.
+    /// Default `""`.
     pub exchange: String,
+    /// The queues that `provision` creates and binds to the exchange, each as `QUEUE=KEY`, such as `billing=order.*`. A
+    /// queue without a key receives every event. Default none.
+    pub bindings: Vec<String>,
     /// Template of the routing key, at most 255 bytes when rendered. Default [`DEFAULT_TOPIC`].
     pub topic: String,
     /// How to handle an event that matches no queue. Default [`OnUnroutable::Pause`].
@@ -95,6 +99,7 @@ impl Default for RabbitMqConfig {
         Self {
             url: DEFAULT_URL.to_owned(),
             exchange: String::new(),
+            bindings: Vec::new(),
             topic: DEFAULT_TOPIC.to_owned(),
             on_unroutable: OnUnroutable::default(),
             channels: DEFAULT_CHANNELS,
@@ -139,6 +144,13 @@ impl RabbitMqConfig {
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = topic.into();
+        self
+    }
+
+    /// Adds a queue that `provision` creates and binds with `key`. The queue's name must not contain `=`.
+    #[must_use]
+    pub fn with_binding(mut self, queue: &str, key: &str) -> Self {
+        self.bindings.push(format!("{queue}={key}"));
         self
     }
 
@@ -233,6 +245,14 @@ impl RabbitMqConfig {
             "exchange",
             format!("must be at most {MAX_SHORT_STRING_BYTES} bytes, got {}", self.exchange.len()),
         );
+        let is_name = |name: &str| (1..=MAX_SHORT_STRING_BYTES).contains(&name.len()) && name.trim() == name;
+        for binding in &self.bindings {
+            let (queue, key) = split_binding(binding);
+            let problem = format!("{binding:?} must be QUEUE or QUEUE=KEY, each 1 to 255 bytes without outer spaces");
+            require(is_name(queue) && is_name(key), "bindings", problem);
+        }
+        let can_bind = self.bindings.is_empty() || !self.exchange.is_empty();
+        require(can_bind, "bindings", "needs an `exchange`; the default one cannot have bindings".to_owned());
         require(
             (1..=MAX_CHANNELS).contains(&self.channels),
             "channels",

@@ -55,9 +55,9 @@ pub(crate) struct Classification {
     pub(crate) only_topic: bool,
 }
 
-const NOT_FOUND: ReplyCode = 404;
+pub(crate) const NOT_FOUND: ReplyCode = 404;
 pub(crate) const ACCESS_REFUSED: ReplyCode = 403;
-const PRECONDITION_FAILED: ReplyCode = 406;
+pub(crate) const PRECONDITION_FAILED: ReplyCode = 406;
 const CONTENT_TOO_LARGE: ReplyCode = 311;
 
 /// Maps a fault to its error kind and scope.

@@ -5,6 +5,7 @@ mod connection;
 mod encode;
 mod error;
 mod job_queue;
+mod provision;
 mod publisher;
 mod receive;
 mod response;

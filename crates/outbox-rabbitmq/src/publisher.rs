@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use lapin::types::ShortString;
 use outbox_core::{
-    Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher,
-    TopicTemplate,
+    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Outcome, Provision,
+    ProvisionError, PublishError, PublishReport, Publisher, TopicTemplate,
 };
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -18,6 +18,7 @@ use crate::config::RabbitMqConfig;
 use crate::connection::{ConnectionManager, blocked, unavailable};
 use crate::encode::{Message, encode, properties, rejected};
 use crate::job_queue::{Job, JobQueue};
+use crate::provision::{Provisioner, split_binding};
 use crate::transmit::transmit;
 use crate::unroutable::DropLog;
 
@@ -198,6 +199,29 @@ impl Publisher for RabbitMqPublisher {
             return Err(blocked());
         }
         session.check_exchange(&self.shared.config, 0).await
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        if self.shared.queue.is_closed() {
+            return Err(closed().into());
+        }
+        let config = &self.shared.config;
+        let session = self.shared.connections.session(config).await?;
+        let provisioner = Provisioner { connection: session.connection(), mode, limit: config.connect_timeout };
+        let by_hand =
+            |name: &str, advice: &str| BrokerObject::new("queue", name, ObjectState::Manual).with_detail(advice);
+        if config.exchange.is_empty() {
+            return Ok(vec![match self.topic.is_static() {
+                true => provisioner.queue(self.topic.as_str()).await?,
+                false => by_hand(self.topic.as_str(), "provision each queue from its consumer"),
+            }]);
+        }
+        let bindings: Vec<_> = config.bindings.iter().map(|binding| split_binding(binding)).collect();
+        let mut objects = provisioner.exchange_and_queues(&config.exchange, &bindings).await?;
+        if bindings.is_empty() {
+            objects.push(by_hand("*", "list the consumers' queues in `bindings`, or provision each from its consumer"));
+        }
+        Ok(objects)
     }
 
     async fn close(&self) {

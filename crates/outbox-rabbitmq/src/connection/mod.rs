@@ -74,6 +74,10 @@ impl Session {
         Self { connection, socket: StdMutex::new(socket), idle, abandoned, unsent, confirms }
     }
 
+    pub(crate) const fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
     pub(crate) fn blocked(&self) -> bool {
         self.connection.status().blocked()
     }

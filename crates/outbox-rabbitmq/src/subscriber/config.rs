@@ -8,16 +8,20 @@ use outbox_core::ConfigError;
 use outbox_core::wire::Format;
 
 use crate::config::RabbitMqConfig;
+use crate::provision::{ALL_KEYS, split_binding};
 
 /// RabbitMQ subscriber settings. `Debug` omits the URL, which contains the password.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RabbitMqSubscriberConfig {
-    /// The connection settings. Only `url`, `connect_timeout`, `heartbeat` and the TLS files are used.
-    /// `connect_timeout` also limits each request to the broker.
+    /// The connection settings: `url`, `connect_timeout`, `heartbeat` and the TLS files. `connect_timeout` also limits
+    /// each request to the broker. `provision` binds the queue to `exchange`, if that is set.
     pub connection: RabbitMqConfig,
     /// The name of an existing classic or quorum queue, 1 to 255 bytes.
     pub queue: String,
+    /// The keys with which `provision` binds the queue. Default: those that the connection's `bindings` have for this
+    /// queue, or else `#`, which matches every event.
+    pub binding_keys: Vec<String>,
     /// The format that the relay publishes, except [`Format::Debezium`]. Default [`Format::Plain`].
     pub format: Format,
     /// The maximum number of unacknowledged messages, at least 1. They are held in memory, and RabbitMQ cannot limit
@@ -37,7 +41,19 @@ impl RabbitMqSubscriberConfig {
 
     /// Creates a configuration with a publisher's URL, TLS files, heartbeat and connect timeout.
     pub fn from_connection(connection: RabbitMqConfig, queue: impl Into<String>) -> Self {
-        Self { connection, queue: queue.into(), format: Format::default(), prefetch: 128 }
+        Self { connection, queue: queue.into(), binding_keys: Vec::new(), format: Format::default(), prefetch: 128 }
+    }
+
+    /// Sets the exchange and the keys with which `provision` binds the queue.
+    #[must_use]
+    pub fn with_binding(
+        mut self,
+        exchange: impl Into<String>,
+        keys: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        self.connection.exchange = exchange.into();
+        self.binding_keys = keys.into_iter().map(Into::into).collect();
+        self
     }
 
     /// Sets [`prefetch`](Self::prefetch).
@@ -70,11 +86,25 @@ impl RabbitMqSubscriberConfig {
         self
     }
 
+    /// Pairs the queue with each of its binding keys.
+    pub(super) fn bindings(&self) -> Vec<(&str, &str)> {
+        let queue = self.queue.as_str();
+        if !self.binding_keys.is_empty() {
+            return self.binding_keys.iter().map(|key| (queue, key.as_str())).collect();
+        }
+        let all = self.connection.bindings.iter().map(|binding| split_binding(binding));
+        let own: Vec<_> = all.filter(|(name, _)| *name == queue).collect();
+        if own.is_empty() { vec![(queue, ALL_KEYS)] } else { own }
+    }
+
     /// Validates the settings, and returns the parsed URLs and queue name.
     pub(super) fn check(&self) -> Result<(Vec<AMQPUri>, ShortString), ConfigError> {
         let uris = self.connection.check_connecting().map_err(|mut errors| errors.remove(0))?;
         if !(Duration::from_millis(100)..=Duration::from_secs(3600)).contains(&self.connection.connect_timeout) {
             return Err(ConfigError::new("connect_timeout", "must be 100ms to 1h"));
+        }
+        if !self.binding_keys.is_empty() && self.connection.exchange.is_empty() {
+            return Err(ConfigError::new("binding_keys", "needs an `exchange`"));
         }
         if self.prefetch == 0 {
             return Err(ConfigError::new("prefetch", "must be at least 1"));

@@ -10,13 +10,17 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use lapin::types::ShortString;
 use outbox_core::wire::Format;
-use outbox_core::{ConfigError, Decoding, Delivery, Origin, SubscribeError, Subscriber};
+use outbox_core::{
+    BrokerObject, ConfigError, Decoding, Delivery, ObjectState, Origin, Provision, ProvisionError, SubscribeError,
+    Subscriber,
+};
 use tokio::time::timeout;
 use uuid::Uuid;
 
 pub use self::config::RabbitMqSubscriberConfig;
 use self::session::{IDLE_WAIT, Session, SessionError};
 use crate::connection::nodes::Nodes;
+use crate::provision::Provisioner;
 use crate::receive::{headers, receive};
 
 /// A [`Subscriber`] for an existing classic or quorum queue. Streams are not supported.
@@ -117,6 +121,23 @@ impl Subscriber for RabbitMqSubscriber {
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         Box::pin(self.open().await?.close(self.config.connection.connect_timeout)).await;
         Ok(())
+    }
+
+    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let RabbitMqSubscriberConfig { connection: config, queue, .. } = &self.config;
+        let (connection, _socket) = Box::pin(self.nodes.connect(config)).await?;
+        let provisioner = Provisioner { connection: &connection, mode, limit: config.connect_timeout };
+        let objects = if config.exchange.is_empty() {
+            let advice = "set `exchange`, or list the queue in the publisher's `bindings`";
+            let binding =
+                BrokerObject::new("binding", format!("* -> {queue}"), ObjectState::Manual).with_detail(advice);
+            provisioner.queue(queue).await.map(|queue| vec![queue, binding])
+        } else {
+            provisioner.exchange_and_queues(&config.exchange, &self.config.bindings()).await
+        };
+        // Errors can be ignored: dropping the guard shuts down the socket.
+        let _ = timeout(config.connect_timeout, connection.close(200, "OK".into())).await;
+        objects
     }
 
     fn subscription(&self) -> Option<String> {

@@ -50,6 +50,9 @@ async fn publisher_needs_only_write_permission_on_the_exchange() {
     assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
     assert_eq!(arrived_ids(&broker.take().await), ids(&batch));
 
+    let refusal = connect("missing").provision(outbox_core::Provision::Create).await.unwrap_err().to_string();
+    assert!(refusal.contains("exchange `missing`: the user needs `configure` permission"), "{refusal}");
+
     let outcomes = publish(&connect("amq.topic"), &batch).await;
     for outcome in &outcomes {
         let error = error(outcome);

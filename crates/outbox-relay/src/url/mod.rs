@@ -2,9 +2,9 @@
 //!
 //! | Feature | Publisher | Subscriber |
 //! |---|---|---|
-//! | `rabbitmq` | `amqp[s]://host/vhost?exchange=orders&topic={event_type:tokens}` | `…?queue=billing` |
+//! | `rabbitmq` | `amqp[s]://host/vhost?exchange=events&topic={event_type:tokens}` | `…?queue=billing&exchange=events` |
 //! | `nats` | `nats://host?topic=events.{event_type:tokens}`, or `tls://…` | `…?stream=EVENTS&consumer=billing` |
-//! | `kafka` | `kafka://host:9092,other:9092?topic=orders` | `…?topic=orders&group=billing` |
+//! | `kafka` | `kafka://host:9092,other:9092?topic=events` | `…?topic=events&group=billing` |
 //! | `redis` | `redis[s]://host?stream=orders`, or `valkey[s]://…` | `…?stream=orders&group=billing` |
 //! | `sqs` | `sqs+` and the queue's URL | The same |
 //! | `sns` | `sns+` and the topic's ARN | None |

@@ -8,7 +8,7 @@ use super::parse::{self, Url, invalid, with_url};
 
 /// The options that only a publisher uses: the broker, their names, and the subscriber's option that may be meant.
 const PUBLISHER_OPTIONS: [(&str, &[&str], Option<&str>); 7] = [
-    ("rabbitmq", &["exchange", "topic"], Some("`queue`, and the queue's bindings")),
+    ("rabbitmq", &["topic"], Some("the queue's bindings, such as `binding_keys`")),
     ("rabbitmq", &["on_unroutable", "channels", "cloudevents_prefix", "properties_from_headers"], None),
     ("nats", &["topic"], Some("`filter_subject`")),
     ("nats", &["expected_stream"], Some("`stream`")),
@@ -54,6 +54,7 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
         #[cfg(feature = "rabbitmq")]
         "rabbitmq" => {
             let mut config = outbox_rabbitmq::RabbitMqSubscriberConfig::new("", url.require("queue")?);
+            config.binding_keys = url.take("binding_keys")?.unwrap_or_default();
             config.prefetch = url.take("prefetch")?.unwrap_or(config.prefetch);
             (config.format, config.connection) = (format, url.config()?);
             Ok(Box::new(outbox_rabbitmq::RabbitMqSubscriber::connect(config).map_err(|error| vec![error])?))
@@ -116,7 +117,7 @@ mod tests {
             warnings("nats://localhost?stream=EVENTS&consumer=billing&topic=orders.placed"),
             ["the subscriber ignores the publisher's option `topic`; messages are selected by `filter_subject`"]
         );
-        assert_eq!(warnings("amqp://localhost?queue=billing&exchange=orders&channels=2").len(), 2);
+        assert_eq!(warnings("amqp://localhost?queue=billing&exchange=orders&topic=a&channels=2").len(), 2);
         assert!(warnings("kafka://localhost?topic=orders&group=billing").is_empty());
     }
 }

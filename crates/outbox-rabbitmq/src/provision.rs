@@ -1,0 +1,252 @@
+//! Looks up and declares exchanges, queues and bindings.
+//!
+//! AMQP cannot read an object's settings. They are compared by declaring an existing object again, which changes
+//! nothing and fails if they differ.
+
+use std::time::Duration;
+
+use lapin::options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{Channel, Connection, ExchangeKind};
+use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError};
+use tokio::time::timeout;
+
+use crate::error::{ACCESS_REFUSED, Fault, NOT_FOUND, PRECONDITION_FAILED};
+
+/// The binding key that matches every routing key.
+pub(crate) const ALL_KEYS: &str = "#";
+
+/// In effect unlimited. RabbitMQ 3 has no value for that, and RabbitMQ 4 drops a message after 20 deliveries.
+const DELIVERY_LIMIT: i64 = 1_000_000_000;
+
+const QUORUM_QUEUE: &str = "quorum, single active consumer, no delivery limit";
+
+/// Splits `QUEUE=KEY`. A queue without a key receives every message.
+pub(crate) fn split_binding(binding: &str) -> (&str, &str) {
+    binding.split_once('=').unwrap_or((binding, ALL_KEYS))
+}
+
+/// The broker's answer to a request.
+enum Answer {
+    Done,
+    NotFound,
+    /// The object has other settings. Holds the broker's text, which names the first difference.
+    Differs(String),
+    /// The user lacks a permission. Holds the broker's text.
+    Denied(String),
+}
+
+pub(crate) struct Provisioner<'a> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) mode: Provision,
+    /// The limit on each request.
+    pub(crate) limit: Duration,
+}
+
+impl Provisioner<'_> {
+    /// Provisions an exchange, and the queues that `bindings` pairs with their binding keys.
+    pub(crate) async fn exchange_and_queues(
+        &self,
+        exchange: &str,
+        bindings: &[(&str, &str)],
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let needs_wildcards = bindings.iter().any(|(_, key)| key.contains(['*', '#']));
+        let exchange = self.exchange(exchange, needs_wildcards).await?;
+        let mut queues: Vec<BrokerObject> = Vec::new();
+        for (queue, _) in bindings {
+            if queues.iter().all(|earlier| earlier.name != *queue) {
+                queues.push(self.queue(queue).await?);
+            }
+        }
+        // One bound queue is enough for a confirm, so a queue that is bound later misses events. Binding last keeps that
+        // interval short.
+        let mut bound = Vec::new();
+        for (queue, key) in bindings {
+            let ends = queues.iter().filter(|object| object.name == *queue).chain([&exchange]);
+            let is_new = ends.into_iter().any(|object| object.state != ObjectState::Exists);
+            bound.push(self.binding(&exchange.name, queue, key, is_new).await?);
+        }
+        Ok([vec![exchange], queues, bound].concat())
+    }
+
+    async fn exchange(&self, name: &str, needs_wildcards: bool) -> Result<BrokerObject, ProvisionError> {
+        let mut object = BrokerObject::new("exchange", name, ObjectState::Exists);
+        match self.declare_exchange(&object, true).await? {
+            Answer::NotFound if self.mode == Provision::Create => {
+                object.state = created(&object, self.declare_exchange(&object, false).await?)?;
+            }
+            Answer::NotFound => object.state = ObjectState::Missing,
+            Answer::Denied(text) => return Err(denied("look up", &object, &text, "`configure` permission on it")),
+            Answer::Done | Answer::Differs(_) => {
+                match self.declare_exchange(&object, false).await? {
+                    Answer::Differs(text) if needs_wildcards && text.contains("current is 'direct'") => {
+                        object.add_risk("it is a direct exchange, on which `*` and `#` in a binding match nothing");
+                    }
+                    Answer::Differs(text) => object.add_difference(text),
+                    _ => {}
+                }
+                return Ok(object);
+            }
+        }
+        Ok(object.with_detail("topic, durable"))
+    }
+
+    pub(crate) async fn queue(&self, name: &str) -> Result<BrokerObject, ProvisionError> {
+        let mut object = BrokerObject::new("queue", name, ObjectState::Exists);
+        match self.declare_queue(&object, None).await? {
+            Answer::NotFound if self.mode == Provision::Create => {
+                object.state = created(&object, self.declare_queue(&object, Some(quorum_queue())).await?)?;
+            }
+            Answer::NotFound => object.state = ObjectState::Missing,
+            Answer::Denied(text) => return Err(denied("look up", &object, &text, "`configure` permission on it")),
+            Answer::Done | Answer::Differs(_) => return self.compare_queue(object).await,
+        }
+        Ok(object.with_detail(QUORUM_QUEUE))
+    }
+
+    async fn compare_queue(&self, mut object: BrokerObject) -> Result<BrokerObject, ProvisionError> {
+        let difference = match self.declare_queue(&object, Some(quorum_queue())).await? {
+            Answer::Done => return Ok(object.with_detail(QUORUM_QUEUE)),
+            Answer::Differs(text) => text,
+            Answer::Denied(_) | Answer::NotFound => {
+                return Ok(object.with_detail("comparing its settings needs `configure` permission"));
+            }
+        };
+        for has_single_consumer in [false, true] {
+            let classic = queue_arguments("classic", has_single_consumer);
+            if matches!(self.declare_queue(&object, Some(classic)).await?, Answer::Done) {
+                object.add_difference("it is a classic queue, which is not replicated");
+                return Ok(object);
+            }
+        }
+        // The argument's name is quoted, and "none" means that the queue lacks it.
+        let lacks = |argument: &str| difference.contains(&format!("'{argument}'")) && difference.ends_with("none");
+        let lossy = ["'durable'", "'auto_delete'", "'x-expires'", "'x-message-ttl'", "'x-max-", "'x-overflow'"];
+        if lacks("x-single-active-consumer") {
+            object.add_risk("it lacks x-single-active-consumer, without which a quorum queue can reorder events");
+        } else if lacks("x-delivery-limit") {
+            object.add_risk(
+                "it lacks x-delivery-limit, so RabbitMQ 4 drops a message after 20 deliveries, unless a policy sets \
+                 delivery-limit",
+            );
+        } else if lossy.iter().any(|setting| difference.contains(setting)) {
+            object.add_risk(format!("a setting can drop or reorder messages: {difference}"));
+        } else {
+            object.add_difference(difference);
+        }
+        Ok(object)
+    }
+
+    /// `is_new` says that the exchange or the queue did not exist before.
+    async fn binding(
+        &self,
+        exchange: &str,
+        queue: &str,
+        key: &str,
+        is_new: bool,
+    ) -> Result<BrokerObject, ProvisionError> {
+        let state = match (self.mode == Provision::Create, is_new) {
+            (true, true) => ObjectState::Created,
+            (true, false) => ObjectState::Exists,
+            (false, true) => ObjectState::Missing,
+            (false, false) => ObjectState::Unknown,
+        };
+        let object = BrokerObject::new("binding", format!("{exchange} -> {queue}"), state);
+        if self.mode == Provision::Create {
+            let (queue, exchange, key) = (short(queue)?, short(exchange)?, short(key)?);
+            let bind = |channel: Channel| async move {
+                channel.queue_bind(queue, exchange, key, QueueBindOptions::default(), FieldTable::default()).await
+            };
+            match self.ask(&object, bind).await? {
+                Answer::Denied(text) => {
+                    let permissions = "`read` permission on the exchange and `write` permission on the queue";
+                    return Err(denied("create", &object, &text, permissions));
+                }
+                answer => created(&object, answer)?,
+            };
+        }
+        Ok(object.with_detail(format!("key `{key}`")))
+    }
+
+    async fn declare_exchange(&self, object: &BrokerObject, passive: bool) -> Result<Answer, ProvisionError> {
+        let name = short(&object.name)?;
+        let options = ExchangeDeclareOptions { passive, durable: true, ..ExchangeDeclareOptions::default() };
+        let declare = |channel: Channel| async move {
+            channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default()).await
+        };
+        self.ask(object, declare).await
+    }
+
+    /// Without `arguments`, only looks for the queue.
+    async fn declare_queue(
+        &self,
+        object: &BrokerObject,
+        arguments: Option<FieldTable>,
+    ) -> Result<Answer, ProvisionError> {
+        let name = short(&object.name)?;
+        let options = QueueDeclareOptions { passive: arguments.is_none(), ..QueueDeclareOptions::durable() };
+        let declare = |channel: Channel| async move {
+            channel.queue_declare(name, options, arguments.unwrap_or_default()).await.map(drop)
+        };
+        self.ask(object, declare).await
+    }
+
+    /// Makes a request on a new channel, because any refusal closes it.
+    async fn ask<F>(&self, object: &BrokerObject, request: impl FnOnce(Channel) -> F) -> Result<Answer, ProvisionError>
+    where
+        F: Future<Output = lapin::Result<()>>,
+    {
+        let exchange = Box::pin(async {
+            let channel = self.connection.create_channel().await?;
+            request(channel.clone()).await?;
+            channel.close(200, "OK".into()).await
+        });
+        let Ok(result) = timeout(self.limit, exchange).await else {
+            let limit = self.limit;
+            return Err(ProvisionError::new(format!("{object}: no response within connect_timeout ({limit:?})")));
+        };
+        let Err(error) = result else { return Ok(Answer::Done) };
+        match Fault::of(&error) {
+            Fault::Closed(NOT_FOUND, _) => Ok(Answer::NotFound),
+            Fault::Closed(ACCESS_REFUSED, text) => Ok(Answer::Denied(text.to_owned())),
+            Fault::Closed(PRECONDITION_FAILED, text) if text.contains("inequivalent") => {
+                Ok(Answer::Differs(text.trim_start_matches("PRECONDITION_FAILED - ").to_owned()))
+            }
+            _ => Err(ProvisionError::new(format!("{object}: {error}"))),
+        }
+    }
+}
+
+/// Interprets the answer to a request that creates `object`.
+fn created(object: &BrokerObject, answer: Answer) -> Result<ObjectState, ProvisionError> {
+    match answer {
+        Answer::Done => Ok(ObjectState::Created),
+        Answer::Denied(text) => Err(denied("create", object, &text, "`configure` permission on it")),
+        Answer::NotFound | Answer::Differs(_) => {
+            Err(ProvisionError::new(format!("cannot create {object}: another client is changing it; try again")))
+        }
+    }
+}
+
+fn denied(action: &str, object: &BrokerObject, text: &str, permission: &str) -> ProvisionError {
+    ProvisionError::new(format!("cannot {action} {object}: the user needs {permission} ({text})"))
+}
+
+fn quorum_queue() -> FieldTable {
+    let mut arguments = queue_arguments("quorum", true);
+    arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(DELIVERY_LIMIT));
+    arguments
+}
+
+fn queue_arguments(kind: &str, has_single_consumer: bool) -> FieldTable {
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+    if has_single_consumer {
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    }
+    arguments
+}
+
+fn short(name: &str) -> Result<ShortString, ProvisionError> {
+    ShortString::try_new(name).map_err(|_| ProvisionError::new(format!("`{name}` is longer than 255 bytes")))
+}
