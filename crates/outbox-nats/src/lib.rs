@@ -11,6 +11,7 @@ mod error;
 pub mod fuzzing;
 mod ordered;
 mod probe;
+mod provision;
 mod publisher;
 mod receive;
 mod response;

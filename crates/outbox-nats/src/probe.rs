@@ -94,7 +94,8 @@ pub(crate) async fn diagnose_timeout(
     }
 }
 
-async fn request(
+/// Sends a request, and returns `None` if no reply arrives by the deadline.
+pub(crate) async fn request(
     session: &Session,
     subject: &str,
     body: Bytes,

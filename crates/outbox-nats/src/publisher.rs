@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use async_nats::Client;
 use async_trait::async_trait;
-use outbox_core::{Capabilities, ConfigError, Envelope, Errors, PublishError, PublishReport, Publisher};
+use outbox_core::{
+    BrokerObject, Capabilities, ConfigError, Envelope, Errors, Provision, ProvisionError, PublishError, PublishReport,
+    Publisher,
+};
 use tokio::time::Instant;
 
 use crate::config::NatsConfig;
@@ -15,6 +18,7 @@ use crate::encode::Encoder;
 use crate::error::closed;
 use crate::ordered::{BatchState, OrderedCall};
 use crate::probe;
+use crate::provision::Provisioner;
 use crate::transmit::Transmitter;
 
 /// Publishes to NATS JetStream. See the [crate's documentation](crate) for its guarantees.
@@ -173,6 +177,10 @@ impl Publisher for NatsPublisher {
         let topic = self.encoder.topic();
         let subject = topic.is_static().then(|| topic.as_str());
         probe::probe(&session, subject, &self.config).await
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        Provisioner { session: &*self.session().await?, config: &self.config, mode }.for_publisher().await
     }
 
     async fn close(&self) {

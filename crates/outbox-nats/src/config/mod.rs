@@ -56,14 +56,18 @@ pub struct NatsConfig {
     /// commas. The user and password are URL-encoded, and a user without a password is treated as a token. Default
     /// [`DEFAULT_URL`].
     pub url: String,
-    /// Subject template, at most 4,000 bytes when rendered. An existing stream must capture the subject: the publisher
-    /// never creates streams. Default [`DEFAULT_TOPIC`].
+    /// Subject template, at most 4,000 bytes when rendered. A stream must capture the subject, and only `provision`
+    /// creates one. Default [`DEFAULT_TOPIC`].
     pub topic: String,
     /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
     /// The stream that must store the events. Publishing to any other stream fails. Default none: any stream.
     pub expected_stream: Option<String>,
+    /// The subjects of the stream that `provision` creates. Default: all that share the first token of `topic`.
+    pub stream_subjects: Vec<String>,
+    /// The replicas of the stream that `provision` creates, 1 to 5. Default: 3 in a cluster, otherwise 1.
+    pub replicas: Option<u8>,
     /// File with a user's JWT and seed (`nsc generate creds`), reloaded on every connect. Default none.
     pub creds_file: Option<PathBuf>,
     /// The username. Requires `password` or `password_file`. Default none.
@@ -117,6 +121,8 @@ impl Default for NatsConfig {
             topic: DEFAULT_TOPIC.to_owned(),
             format: Format::default(),
             expected_stream: None,
+            stream_subjects: Vec::new(),
+            replicas: None,
             creds_file: None,
             user: None,
             password: None,
@@ -171,6 +177,20 @@ impl NatsConfig {
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = topic.into();
+        self
+    }
+
+    /// Sets the subjects of the stream that `provision` creates.
+    #[must_use]
+    pub fn with_stream_subjects(mut self, subjects: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.stream_subjects = subjects.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the replicas of the stream that `provision` creates.
+    #[must_use]
+    pub const fn with_replicas(mut self, replicas: u8) -> Self {
+        self.replicas = Some(replicas);
         self
     }
 
@@ -326,6 +346,9 @@ impl NatsConfig {
                 "must be a stream name: printable ASCII without spaces, `.`, `*`, `>`, `/` and `\\`".to_owned(),
             );
         }
+        for (field, problem) in self.check_provisioning() {
+            require(false, field, problem.to_owned());
+        }
         let topic = TopicTemplate::parse(&self.topic, SUBJECT);
         match &topic {
             Err(error) => require(false, "topic", error.to_string()),
@@ -339,6 +362,19 @@ impl NatsConfig {
             Ok(topic) if errors.is_empty() => Ok(topic),
             _ => Err(errors),
         }
+    }
+
+    /// Returns each invalid setting of `provision` with its problem.
+    pub(crate) fn check_provisioning(&self) -> Vec<(&'static str, &'static str)> {
+        let is_subject = |subject: &String| {
+            has_no_empty_token(subject) && !subject.starts_with(['*', '>']) && !subject.contains([' ', '\t', '{'])
+        };
+        let subjects = "must be subjects that start with a fixed word, such as `order.>`";
+        let rules = [
+            (self.stream_subjects.iter().all(is_subject), "stream_subjects", subjects),
+            (self.replicas.is_none_or(|replicas| (1..=5).contains(&replicas)), "replicas", "must be 1 to 5"),
+        ];
+        rules.into_iter().filter(|(holds, ..)| !holds).map(|(_, field, problem)| (field, problem)).collect()
     }
 
     /// Validates the connection settings. Errors never contain a URL or a secret.

@@ -48,7 +48,6 @@ impl Session {
         !self.monitor.has_ended()
     }
 
-    #[cfg(feature = "subscriber")]
     pub(crate) const fn client(&self) -> &Client {
         &self.client
     }

@@ -12,8 +12,8 @@ use crate::config::{ConnectParams, NatsConfig};
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NatsSubscriberConfig {
-    /// The URL, login, TLS and inbox settings. `connect_timeout` also limits each wait for the server. The publishing
-    /// settings, including `format`, are ignored.
+    /// The URL, login, TLS and inbox settings. `connect_timeout` also limits each wait for the server. `provision` uses
+    /// `stream_subjects` and `replicas`. The publishing settings, including `format`, are ignored.
     pub connection: NatsConfig,
     /// The name of an existing stream.
     pub stream: String,
@@ -96,6 +96,9 @@ impl NatsSubscriberConfig {
         let is_token = |token: &str| !token.is_empty() && !token.contains(char::is_whitespace);
         let is_subject = self.filter_subject.as_ref().is_none_or(|filter| filter.split('.').all(is_token));
         require(is_subject, "filter_subject", "must not contain whitespace or an empty token")?;
+        for (field, problem) in self.connection.check_provisioning() {
+            require(false, field, problem)?;
+        }
         let hour = Duration::from_secs(3600);
         require((Duration::from_secs(1)..=hour).contains(&self.ack_wait), "ack_wait", "must be 1s to 1h")?;
         let timeouts = Duration::from_millis(100)..=hour;

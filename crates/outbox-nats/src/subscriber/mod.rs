@@ -13,11 +13,15 @@ use async_nats::{HeaderMap, Subject};
 use async_trait::async_trait;
 use bytes::Bytes;
 use outbox_core::wire::{Format, Unreadable};
-use outbox_core::{ConfigError, Decoding, Delivery, Headers, Origin, SubscribeError, Subscriber};
+use outbox_core::{
+    BrokerObject, ConfigError, Decoding, Delivery, Headers, Origin, Provision, ProvisionError, SubscribeError,
+    Subscriber,
+};
 
 use self::api::{Api, ConsumerInfo, Pulled};
 pub use self::config::NatsSubscriberConfig;
 use crate::connection::{ConnectionManager, Session};
+use crate::provision::Provisioner;
 use crate::receive::{header_value, receive};
 
 /// Receives events from a JetStream durable pull consumer, which several processes may share. Needs nats-server 2.9.
@@ -122,6 +126,13 @@ impl Subscriber for NatsSubscriber {
         let session = Box::pin(self.connection.session(&self.config.connection)).await;
         let session = session.map_err(|error| SubscribeError::new(error.report()))?;
         Box::pin(Api { session: &session, config: &self.config }.check()).await
+    }
+
+    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let config = &self.config.connection;
+        let session = Box::pin(self.connection.session(config)).await?;
+        let provisioner = Provisioner { session: &session, config, mode };
+        Ok(vec![provisioner.stream(&self.config.stream, &config.stream_subjects).await?])
     }
 
     fn subscription(&self) -> Option<String> {

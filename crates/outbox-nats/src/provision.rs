@@ -1,0 +1,261 @@
+//! Looks up and creates streams.
+
+use std::time::Duration;
+
+use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError, units};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::config::NatsConfig;
+use crate::connection::{Reply, Session};
+use crate::probe::request;
+use crate::topic::subject_filter;
+
+/// Longer than most outages, after which the relay sends unconfirmed events again.
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(600);
+const CLUSTER_REPLICAS: u8 = 3;
+
+/// JetStream error codes.
+const NAME_IN_USE: u64 = 10058;
+const STREAM_NOT_FOUND: u64 = 10059;
+const SUBJECTS_OVERLAP: u64 = 10065;
+const NOT_CLUSTERED: u64 = 10074;
+const NO_PEERS: u64 = 10005;
+
+pub(crate) struct Provisioner<'a> {
+    pub(crate) session: &'a Session,
+    pub(crate) config: &'a NatsConfig,
+    pub(crate) mode: Provision,
+}
+
+impl Provisioner<'_> {
+    /// Provisions a stream for the topic template, unless streams already capture its subjects.
+    pub(crate) async fn for_publisher(&self) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let filter = subject_filter(&self.config.topic);
+        let subjects = match &self.config.stream_subjects[..] {
+            [] => subjects_for(&filter).into_iter().collect(),
+            configured => configured.to_vec(),
+        };
+        if self.config.expected_stream.is_none() {
+            let capturing = self.streams_capturing(&filter).await?;
+            if !capturing.is_empty() && self.config.stream_subjects.is_empty() {
+                return Ok(capturing.iter().map(|stream| self.describe(stream, ObjectState::Exists)).collect());
+            }
+            if let Some(stream) = capturing.iter().find(|stream| subjects.iter().any(|own| has_subject(stream, own))) {
+                return Ok(vec![self.describe(stream, ObjectState::Exists)]);
+            }
+        }
+        let name = self.config.expected_stream.clone().or_else(|| subjects.first().map(|subject| name_for(subject)));
+        let Some(name) = name else {
+            return Err(ProvisionError::new(format!(
+                "no stream captures `{filter}`, and a stream's subjects cannot start with a wildcard; start `topic` \
+                 with a fixed word, as in `events.{{event_type:tokens}}`, or set `stream_subjects`"
+            )));
+        };
+        let object = self.stream(&name, &subjects).await?;
+        let is_named = |stream: &Value| stream["config"]["name"] == name.as_str();
+        if object.state == ObjectState::Exists && !self.streams_capturing(&filter).await?.iter().any(is_named) {
+            return Err(ProvisionError::new(format!(
+                "{object} exists, but does not capture `{filter}`; add that subject to it, or name a new stream with \
+                 `expected_stream`"
+            )));
+        }
+        Ok(vec![object])
+    }
+
+    /// Provisions the stream `name`. `subjects` is needed only if it is missing.
+    pub(crate) async fn stream(&self, name: &str, subjects: &[String]) -> Result<BrokerObject, ProvisionError> {
+        if let Some(stream) = self.find(name).await? {
+            return Ok(self.describe(&stream, ObjectState::Exists));
+        }
+        if subjects.is_empty() {
+            return Err(ProvisionError::new(format!(
+                "stream `{name}` is missing, and its subjects are not known; set `stream_subjects`, or provision a \
+                 publisher that knows them first"
+            )));
+        }
+        let mut settings = self.settings(name, subjects);
+        if self.mode != Provision::Create {
+            return Ok(BrokerObject::new("stream", name, ObjectState::Missing).with_detail(summary(&settings)));
+        }
+        let api = format!("$JS.API.STREAM.CREATE.{name}");
+        let mut response = self.call(&api, &settings).await?;
+        // A leaf node has a cluster name even if it is alone.
+        if error_code(&response) == Some(NOT_CLUSTERED) && self.config.replicas.is_none() {
+            settings["num_replicas"] = json!(1);
+            response = self.call(&api, &settings).await?;
+        }
+        let advice = match error_code(&response) {
+            None => return Ok(self.describe(&response, ObjectState::Created)),
+            Some(NAME_IN_USE) => match self.find(name).await? {
+                Some(stream) => return Ok(self.describe(&stream, ObjectState::Exists)),
+                None => "; try again",
+            },
+            Some(SUBJECTS_OVERLAP) => "; choose narrower subjects with `stream_subjects`",
+            Some(NOT_CLUSTERED | NO_PEERS) => "; start the other servers, or lower `replicas`",
+            Some(_) => "",
+        };
+        Err(refusal(&format!("create stream `{name}`"), &response, advice))
+    }
+
+    fn settings(&self, name: &str, subjects: &[String]) -> Value {
+        let mut settings = json!({
+            "name": name,
+            "subjects": subjects,
+            "storage": "file",
+            "retention": "limits",
+            "discard": "new",
+            "duplicate_window": u64::try_from(DUPLICATE_WINDOW.as_nanos()).unwrap_or(u64::MAX),
+            "num_replicas": self.replicas(),
+        });
+        // An older server may refuse a field that it does not know.
+        if self.session.client().is_server_compatible(2, 14, 0) {
+            settings["allow_batched"] = json!(true);
+        }
+        settings
+    }
+
+    fn replicas(&self) -> u8 {
+        let is_clustered = self.session.client().server_info().cluster.is_some();
+        self.config.replicas.unwrap_or(if is_clustered { CLUSTER_REPLICAS } else { 1 })
+    }
+
+    /// Compares a stream, as the API shows it, with what the guarantees need.
+    fn describe(&self, stream: &Value, state: ObjectState) -> BrokerObject {
+        let found = &stream["config"];
+        let name = found["name"].as_str().unwrap_or_default();
+        let mut object = BrokerObject::new("stream", name, state).with_detail(summary(found));
+        if found["storage"] == "memory" {
+            object.add_risk("it has memory storage, so a restart loses its events");
+        }
+        let is_limited = |limit: &&str| found[*limit].as_i64().is_some_and(|limit| limit > 0);
+        if found["discard"] == "old" {
+            match ["max_bytes", "max_msgs"].iter().find(|limit| is_limited(limit)) {
+                Some(limit) => object.add_risk(format!("it has discard `old`, so {limit} deletes unread events")),
+                None => object.add_difference("it has discard `old`; set `new` before you limit its size"),
+            }
+        }
+        if is_limited(&"max_msgs_per_subject") && found["discard_new_per_subject"] != true {
+            object.add_risk("max_msgs_per_subject deletes unread events");
+        }
+        let (replicas, wanted) = (found["num_replicas"].as_u64().unwrap_or(1), u64::from(self.replicas()));
+        if replicas == 1 && wanted > 1 && stream["cluster"]["name"].is_string() {
+            object.add_risk("it has one replica in a cluster, so the loss of that server loses its events");
+        } else if replicas != wanted && self.config.replicas.is_some() {
+            object.add_difference(format!("it has {replicas} replicas instead of {wanted}"));
+        }
+        if window(found) < DUPLICATE_WINDOW {
+            let wanted = units::format_duration(DUPLICATE_WINDOW);
+            object.add_difference(format!("its duplicate window is shorter than {wanted}"));
+        }
+        if found["allow_batched"] != true && self.session.client().is_server_compatible(2, 14, 0) {
+            object.add_difference("it lacks allow_batched, so an aggregate gets one event per round trip");
+        }
+        object
+    }
+
+    async fn find(&self, name: &str) -> Result<Option<Value>, ProvisionError> {
+        let response = self.call(&format!("$JS.API.STREAM.INFO.{name}"), &json!({})).await?;
+        match error_code(&response) {
+            None => Ok(Some(response)),
+            Some(STREAM_NOT_FOUND) => Ok(None),
+            Some(_) => Err(refusal(&format!("look up stream `{name}`"), &response, "")),
+        }
+    }
+
+    async fn streams_capturing(&self, filter: &str) -> Result<Vec<Value>, ProvisionError> {
+        let response = self.call("$JS.API.STREAM.LIST", &json!({ "subject": filter })).await?;
+        match error_code(&response) {
+            None => Ok(response["streams"].as_array().cloned().unwrap_or_default()),
+            Some(_) => Err(refusal("list streams", &response, "")),
+        }
+    }
+
+    async fn call(&self, api: &str, body: &Value) -> Result<Value, ProvisionError> {
+        let limit = self.config.connect_timeout;
+        let problem = match request(self.session, api, body.to_string().into(), Instant::now() + limit).await? {
+            Some(Reply::Raw { status: Some(503), .. }) => {
+                "JetStream is not enabled for this account; start nats-server with `-js`".to_owned()
+            }
+            Some(Reply::Raw { payload, .. }) => match serde_json::from_slice(&payload) {
+                Ok(response) => return Ok(response),
+                Err(_) => format!("the response to `{api}` is invalid"),
+            },
+            Some(Reply::PublishDenied(_)) => format!("the user needs permission to publish on `{api}`"),
+            Some(Reply::RepliesDenied(_)) => {
+                format!("the user needs permission to subscribe to `{}.>`", self.config.inbox_prefix)
+            }
+            Some(Reply::Event(_) | Reply::Batch(_) | Reply::LeaderChanged) | None => {
+                format!("no response to `{api}` within connect_timeout ({limit:?}); JetStream may have no leader")
+            }
+        };
+        Err(ProvisionError::new(problem))
+    }
+}
+
+/// Returns the subject of a new stream for `filter`: all that share its first token, so that other routes can use the
+/// stream too. Returns `None` for a wildcard, which would capture the server's own subjects.
+fn subjects_for(filter: &str) -> Option<String> {
+    match filter.split_once('.') {
+        Some(("*", _)) => None,
+        Some((first, _)) => Some(format!("{first}.>")),
+        None => (!matches!(filter, "*" | ">")).then(|| filter.to_owned()),
+    }
+}
+
+/// Returns the subject's first token in uppercase.
+fn name_for(subject: &str) -> String {
+    let first = subject.split('.').next().unwrap_or_default();
+    first.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
+}
+
+fn subjects(settings: &Value) -> impl Iterator<Item = &str> {
+    settings["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+fn has_subject(stream: &Value, subject: &str) -> bool {
+    subjects(&stream["config"]).any(|own| own == subject)
+}
+
+fn window(settings: &Value) -> Duration {
+    Duration::from_nanos(settings["duplicate_window"].as_u64().unwrap_or(0))
+}
+
+fn summary(settings: &Value) -> String {
+    let text = |key: &str| settings[key].as_str().unwrap_or_default();
+    format!(
+        "subjects `{}`, {} storage, replicas {}, discard {}, duplicate window {}{}",
+        subjects(settings).collect::<Vec<_>>().join("` `"),
+        text("storage"),
+        settings["num_replicas"],
+        text("discard"),
+        units::format_duration(window(settings)),
+        if settings["allow_batched"] == true { ", allow_batched" } else { "" },
+    )
+}
+
+fn error_code(response: &Value) -> Option<u64> {
+    response.get("error").map(|error| error["err_code"].as_u64().unwrap_or(0))
+}
+
+fn refusal(action: &str, response: &Value, advice: &str) -> ProvisionError {
+    let (text, code) = (response["error"]["description"].as_str().unwrap_or_default(), &response["error"]["err_code"]);
+    ProvisionError::new(format!("cannot {action}: {text} ({code}){advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stream_follows_from_the_first_token_unless_that_is_a_placeholder() {
+        let stream = |template| subjects_for(&subject_filter(template)).map(|subject| (name_for(&subject), subject));
+        let named = |name: &str, subject: &str| Some((name.to_owned(), subject.to_owned()));
+        assert_eq!(stream("events.{event_type:tokens}"), named("EVENTS", "events.>"));
+        assert_eq!(stream("my/shop.orders.{aggregate_id}"), named("MY_SHOP", "my/shop.>"));
+        assert_eq!(stream("orders"), named("ORDERS", "orders"));
+        for template in ["{aggregate_type}.{event_type}", "{event_type:tokens}", "v1-{aggregate_type}"] {
+            assert_eq!(stream(template), None, "{template}");
+        }
+    }
+}
