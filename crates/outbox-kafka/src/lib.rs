@@ -10,6 +10,7 @@ mod hedge;
 mod ordered;
 mod pacer;
 mod probe;
+mod provision;
 mod publisher;
 mod receive;
 #[cfg(feature = "subscriber")]

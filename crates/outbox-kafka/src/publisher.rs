@@ -11,8 +11,8 @@ use krafka::Kafka;
 use krafka::admin::ListTopicsOptions;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use outbox_core::{
-    Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher,
-    TopicTemplate,
+    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Outcome, Provision,
+    ProvisionError, PublishError, PublishReport, Publisher, TopicTemplate,
 };
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
@@ -23,6 +23,7 @@ use crate::encode::encode;
 use crate::error::{closed, unavailable};
 use crate::ordered::limits;
 use crate::probe::{check_cluster, probe};
+use crate::provision::provision;
 use crate::topic;
 use crate::transmit::{Item, transmit};
 use crate::worker::{self, Worker};
@@ -236,6 +237,23 @@ impl Publisher for KafkaPublisher {
                 Some(topic) => probe(&session, Some(&topic), &shared.config).await,
                 None => check_cluster(&session, &shared.config).await,
             }
+        })
+        .await?
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let template = self.template.as_str();
+        let mut topics = self.shared.config.provision_topics.clone();
+        if self.template.is_static() && !topics.iter().any(|topic| topic == template) {
+            topics.insert(0, template.to_owned());
+        }
+        if topics.is_empty() {
+            let advice = "the name depends on the event; list the topics in `provision_topics`";
+            return Ok(vec![BrokerObject::new("topic", template, ObjectState::Manual).with_detail(advice)]);
+        }
+        self.on_worker(|shared| async move {
+            let session = shared.connection.session(&shared.config).await?;
+            provision(&session.admin, &topics, &shared.config, mode).await
         })
         .await?
     }

@@ -133,6 +133,12 @@ pub struct KafkaConfig {
     /// lacks permission to read that setting. A value that is too high can break order. Default none.
     #[serde(deserialize_with = "some_bytes")]
     pub topic_max_bytes: Option<usize>,
+    /// The topics that `provision` creates if `topic` has placeholders. Default none.
+    pub provision_topics: Vec<String>,
+    /// The partitions of a topic that `provision` creates, at least 1. Default 12.
+    pub partitions: Option<u16>,
+    /// The replicas of a topic that `provision` creates, at least 1. Default: 1 on a lone broker, otherwise 3.
+    pub replicas: Option<u8>,
     /// How batches are compressed: `none`, `gzip`, `snappy`, `lz4` or `zstd`. Default `none`.
     pub compression: Compression,
     /// Whether to use TLS. The certificate and hostname are always verified. Default `false`.
@@ -194,6 +200,9 @@ impl Default for KafkaConfig {
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             ordered_batches: true,
             topic_max_bytes: None,
+            provision_topics: Vec::new(),
+            partitions: None,
+            replicas: None,
             compression: Compression::default(),
             tls: false,
             ca_file: None,
@@ -287,6 +296,27 @@ impl KafkaConfig {
     #[must_use]
     pub const fn with_ordered_batches(mut self, enabled: bool) -> Self {
         self.ordered_batches = enabled;
+        self
+    }
+
+    /// Sets the topics that `provision` creates for a template with placeholders.
+    #[must_use]
+    pub fn with_provision_topics(mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.provision_topics = topics.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the partitions of a topic that `provision` creates.
+    #[must_use]
+    pub const fn with_partitions(mut self, partitions: u16) -> Self {
+        self.partitions = Some(partitions);
+        self
+    }
+
+    /// Sets the replicas of a topic that `provision` creates.
+    #[must_use]
+    pub const fn with_replicas(mut self, replicas: u8) -> Self {
+        self.replicas = Some(replicas);
         self
     }
 
@@ -456,6 +486,12 @@ impl KafkaConfig {
         let is_converted = self.value_converter != Converter::String;
         for (field, is_set) in [("value_converter", is_converted), ("id_header", self.id_header.is_some())] {
             require(!is_set || self.format == Format::Debezium, field, "requires the `debezium` format".to_owned());
+        }
+        require(self.partitions != Some(0), "partitions", "must be at least 1".to_owned());
+        require(self.replicas != Some(0), "replicas", "must be at least 1".to_owned());
+        for name in &self.provision_topics {
+            let is_name = topic::parse(name).is_ok_and(|name| name.is_static());
+            require(is_name, "provision_topics", format!("{name:?} must be a topic's name, without placeholders"));
         }
         let template = topic::parse(&self.topic);
         if let Err(problem) = &template {

@@ -137,9 +137,16 @@ pub(super) async fn check_topics(
     config: &KafkaSubscriberConfig,
     msk_iam: Option<&AuthConfig>,
 ) -> Result<(), SubscribeError> {
+    partition_counts(&connect(config, msk_iam).await?.admin(), config).await.map(drop)
+}
+
+/// Connects without joining the group.
+pub(super) async fn connect(
+    config: &KafkaSubscriberConfig,
+    msk_iam: Option<&AuthConfig>,
+) -> Result<krafka::Kafka, SubscribeError> {
     let connect = Box::pin(connect_client(&config.connection, msk_iam));
-    let client = bounded(connect, config.connection.connect_timeout * 2, "no connection to kafka").await?;
-    partition_counts(&client.admin(), config).await.map(drop)
+    bounded(connect, config.connection.connect_timeout * 2, "no connection to kafka").await
 }
 
 /// Commits the end offsets for a group that has neither offsets nor members. Resetting to the latest offset instead

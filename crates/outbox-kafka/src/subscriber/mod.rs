@@ -9,11 +9,14 @@ use async_trait::async_trait;
 use krafka::ConsumerRecord;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use outbox_core::wire::Format;
-use outbox_core::{ConfigError, Decoding, Delivery, Origin, SubscribeError, Subscriber};
+use outbox_core::{
+    BrokerObject, ConfigError, Decoding, Delivery, Origin, Provision, ProvisionError, SubscribeError, Subscriber,
+};
 
 pub use self::config::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriberConfig};
 use self::member::Member;
 use crate::config::SaslMechanism;
+use crate::provision::provision;
 use crate::receive::receive;
 
 /// Receives committed records from Kafka topics as a member of a consumer group.
@@ -123,6 +126,12 @@ impl Subscriber for KafkaSubscriber {
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         Box::pin(member::check_topics(&self.config, self.msk_iam.as_ref())).await
+    }
+
+    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let client = Box::pin(member::connect(&self.config, self.msk_iam.as_ref())).await;
+        let admin = client.map_err(|error| ProvisionError::new(error.to_string()))?.admin();
+        provision(&admin, &self.config.topics, &self.config.connection, mode).await
     }
 
     fn subscription(&self) -> Option<String> {

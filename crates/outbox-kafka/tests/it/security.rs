@@ -30,6 +30,7 @@ async fn publisher_works_with_tls_sasl_and_write_only_acls_on_private_broker() {
     mutual_tls(&broker, &mut topic).await;
     sasl_mechanisms(&broker, &mut topic).await;
     denied_topic_does_not_block_others(&broker, &mut topic).await;
+    provisioning_names_the_missing_acl(&broker, &topic.name).await;
     revoked_acl_is_recoverable(&broker, &mut topic).await;
     topic.verify();
 }
@@ -73,6 +74,19 @@ async fn denied_topic_does_not_block_others(broker: &SecuredBroker, topic: &mut 
     assert_denied(&outcomes[0], &denied.name);
     assert!(outcomes[1].is_ok(), "{outcomes:?}");
     topic.expected.push(batch.remove(1));
+}
+
+async fn provisioning_names_the_missing_acl(broker: &SecuredBroker, writable: &str) {
+    let provision = async |topic: &str| {
+        let publisher = connect(broker.login(SaslMechanism::ScramSha512, PASSWORD).with_topic(topic));
+        outbox_core::Publisher::provision(&publisher, outbox_core::Provision::Create).await
+    };
+    assert!(provision(writable).await.unwrap()[0].detail.contains("needs DESCRIBE_CONFIGS"));
+    broker.grant_write("new").await;
+    for (topic, acl) in [("new", "grant CREATE"), ("hidden", "grant DESCRIBE")] {
+        let refusal = provision(topic).await.unwrap_err().to_string();
+        assert!(refusal.contains(acl), "{refusal}");
+    }
 }
 
 async fn revoked_acl_is_recoverable(broker: &SecuredBroker, topic: &mut VerifiedTopic) {
