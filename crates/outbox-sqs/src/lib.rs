@@ -9,6 +9,7 @@ mod error;
 pub mod fuzzing;
 mod notification;
 mod probe;
+mod provision;
 mod publisher;
 mod receive;
 mod response;

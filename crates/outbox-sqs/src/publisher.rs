@@ -7,18 +7,23 @@ use async_trait::async_trait;
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::{ProvideCredentials, SharedCredentialsProvider};
 use outbox_aws::sender::{Encoded, Sender};
-use outbox_core::{Capabilities, ConfigError, Envelope, Errors, PublishError, PublishReport, Publisher};
+use outbox_core::{
+    BrokerObject, Capabilities, ConfigError, Envelope, Errors, Provision, ProvisionError, PublishError, PublishReport,
+    Publisher,
+};
 
 use crate::config::SqsConfig;
 use crate::connection;
 use crate::encode::encode;
 use crate::error::SQS;
 use crate::probe::Probe;
+use crate::provision::provision;
 use crate::transmit::Transmitter;
 
 /// Publishes to one SQS queue. See the [crate's documentation](crate) for its guarantees.
 pub struct SqsPublisher {
     config: SqsConfig,
+    client: Client,
     transmitter: Transmitter,
     probe: Probe,
     sender: Sender,
@@ -70,8 +75,8 @@ impl SqsPublisher {
 
     fn new(client: Client, config: SqsConfig) -> Self {
         let probe = Probe::new(client.clone(), &config);
-        let transmitter = Transmitter::new(client, &config);
-        Self { transmitter, probe, sender: Sender::new(SQS, config.limits()), config }
+        let transmitter = Transmitter::new(client.clone(), &config);
+        Self { client, transmitter, probe, sender: Sender::new(SQS, config.limits()), config }
     }
 
     fn encode_all(&self, events: &[Envelope]) -> Vec<Encoded> {
@@ -103,6 +108,11 @@ impl Publisher for SqsPublisher {
     async fn check(&self) -> Result<(), PublishError> {
         self.sender.check_open()?;
         self.probe.check(&self.config).await
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.sender.check_open()?;
+        Ok(vec![provision(&self.client, &self.config, mode).await?])
     }
 
     async fn close(&self) {

@@ -18,7 +18,10 @@ use aws_sdk_sqs::types::{
 use bytes::Bytes;
 use outbox_aws::error::{Fault, chain, fault_of, server_message};
 use outbox_core::wire::Unreadable;
-use outbox_core::{ConfigError, Decoding, Delivery, Errors, Headers, Origin, SubscribeError, Subscriber};
+use outbox_core::{
+    BrokerObject, ConfigError, Decoding, Delivery, Errors, Headers, Origin, Provision, ProvisionError, SubscribeError,
+    Subscriber,
+};
 use tokio::time::timeout;
 
 pub use self::config::{DEFAULT_VISIBILITY_TIMEOUT, SqsSubscriberConfig};
@@ -26,6 +29,7 @@ use crate::connection;
 use crate::error::SQS;
 use crate::notification::Notification;
 use crate::probe::Probe;
+use crate::provision::provision;
 use crate::receive::without_envelope;
 
 /// The SQS limit on messages received or deleted per request.
@@ -216,6 +220,10 @@ impl Subscriber for SqsSubscriber {
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         let checked = Probe::new(self.client.clone(), &self.config.queue).check(&self.config.queue).await;
         checked.map_err(|error| SubscribeError::new(format!("{}: {}", self.context("find"), error.report())))
+    }
+
+    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        Ok(vec![provision(&self.client, &self.config.queue, mode).await?])
     }
 
     fn subscription(&self) -> Option<String> {

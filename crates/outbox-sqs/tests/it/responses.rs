@@ -107,3 +107,20 @@ async fn events_are_resent_one_by_one_if_one_of_them_gets_the_whole_batch_reject
     assert_eq!(error(&outcomes[13]).kind(), ErrorKind::Rejected);
     assert_eq!(stub.requests(), 2 + 10);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn provisioning_names_the_missing_permission_and_reports_a_redrive_policy() {
+    let provision = async |lookup: Response| {
+        let denied = Response::error(403, "AccessDenied");
+        let stub =
+            Stub::start(move |request| if request["QueueName"].is_string() { denied.clone() } else { lookup.clone() })
+                .await;
+        SqsPublisher::connect(stub.config()).unwrap().provision(outbox_core::Provision::Create).await
+    };
+    for (code, permission) in [("QueueDoesNotExist", "sqs:CreateQueue"), ("AccessDenied", "sqs:GetQueueAttributes")] {
+        let refusal = provision(Response::error(400, code)).await.unwrap_err().to_string();
+        assert!(refusal.contains(permission), "{refusal}");
+    }
+    let attributes = serde_json::json!({ "Attributes": { "FifoQueue": "true", "RedrivePolicy": "{}" } });
+    assert!(provision(Response::json(&attributes)).await.unwrap()[0].risks[0].contains("redrive policy"));
+}

@@ -1,0 +1,99 @@
+//! Looks up and creates a queue.
+
+use std::collections::HashMap;
+use std::error::Error;
+
+use aws_sdk_sqs::Client;
+use aws_sdk_sqs::config::http::HttpResponse;
+use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_sqs::types::QueueAttributeName as Attribute;
+use outbox_aws::error::{Fault, fault_of};
+use outbox_core::{BrokerObject, ErrorKind, ObjectState, Provision, ProvisionError};
+use tokio::time::timeout;
+
+use crate::config::SqsConfig;
+use crate::connection::request_overrides;
+use crate::error::SQS;
+
+/// Fourteen days, the most that SQS allows. It deletes older messages unread.
+const RETENTION_SECONDS: &str = "1209600";
+
+type Attributes = HashMap<Attribute, String>;
+
+/// Provisions the queue that `queue_url` names.
+pub(crate) async fn provision(
+    client: &Client,
+    config: &SqsConfig,
+    mode: Provision,
+) -> Result<BrokerObject, ProvisionError> {
+    let path = config.queue_url.split('?').next().unwrap_or_default();
+    let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    let kind = if config.is_fifo() { "FIFO" } else { "standard, without order" };
+    let object = |state| BrokerObject::new("queue", name, state);
+    if let Some(attributes) = find(client, config, name).await? {
+        return Ok(compare(object(ObjectState::Exists).with_detail(kind), &attributes));
+    }
+    let detail = format!("{kind}, retention 14d");
+    if mode != Provision::Create {
+        return Ok(object(ObjectState::Missing).with_detail(detail));
+    }
+    let mut request =
+        client.create_queue().queue_name(name).attributes(Attribute::MessageRetentionPeriod, RETENTION_SECONDS);
+    if config.is_fifo() {
+        request = request.attributes(Attribute::FifoQueue, "true");
+    }
+    let sent = Box::pin(request.customize().config_override(request_overrides(config)).send());
+    let context = format!("cannot create queue `{name}`");
+    let created =
+        respond(sent, config, &context).await?.map_err(|error| refusal(error, &context, "sqs:CreateQueue"))?;
+    // SQS creates the queue in the account of the credentials, whichever account the URL names.
+    let url = created.queue_url.unwrap_or_default();
+    if url != config.queue_url && find(client, config, name).await?.is_none() {
+        return Err(ProvisionError::new(format!("queue `{name}` is at {url}; use that as the queue's URL")));
+    }
+    Ok(object(ObjectState::Created).with_detail(detail))
+}
+
+fn compare(mut object: BrokerObject, attributes: &Attributes) -> BrokerObject {
+    let has = |attribute| attributes.get(&attribute).is_some_and(|value| !value.is_empty() && value != "false");
+    if has(Attribute::FifoQueue) && has(Attribute::RedrivePolicy) {
+        object.add_risk("its redrive policy moves an event aside, and lets later ones overtake it");
+    }
+    if let Some(seconds) = attributes.get(&Attribute::MessageRetentionPeriod).filter(|kept| *kept != RETENTION_SECONDS)
+    {
+        object.add_difference(format!("it deletes unread messages after {seconds} seconds instead of 14 days"));
+    }
+    object
+}
+
+async fn find(client: &Client, config: &SqsConfig, name: &str) -> Result<Option<Attributes>, ProvisionError> {
+    let request = client.get_queue_attributes().queue_url(&config.queue_url).attribute_names(Attribute::All);
+    let sent = Box::pin(request.customize().config_override(request_overrides(config)).send());
+    let context = format!("cannot look up queue `{name}`");
+    match respond(sent, config, &context).await? {
+        Ok(found) => Ok(Some(found.attributes.unwrap_or_default())),
+        Err(error) if has_code(&error, "QueueDoesNotExist") || has_code(&error, "NonExistentQueue") => Ok(None),
+        Err(error) => Err(refusal(error, &context, "sqs:GetQueueAttributes")),
+    }
+}
+
+async fn respond<T>(sent: impl Future<Output = T>, config: &SqsConfig, context: &str) -> Result<T, ProvisionError> {
+    let limit = config.request_timeout;
+    let late = |_| ProvisionError::new(format!("{context} within request_timeout ({limit:?})"));
+    timeout(limit, sent).await.map_err(late)
+}
+
+fn has_code<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>, part: &str) -> bool {
+    matches!(fault_of(error), Fault::Refused { code: Some(code), .. } if code.contains(part))
+}
+
+fn refusal<E>(error: SdkError<E, HttpResponse>, context: &str, permission: &str) -> ProvisionError
+where
+    E: Error + ProvideErrorMetadata + Send + Sync + 'static,
+{
+    let context = match has_code(&error, "AccessDenied") {
+        true => format!("{context} without the permission {permission}"),
+        false => context.to_owned(),
+    };
+    SQS.request_error(error, ErrorKind::Misconfigured, &context).into()
+}
