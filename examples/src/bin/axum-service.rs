@@ -56,6 +56,7 @@ async fn service(pool: &PgPool, publish_url: &str, subscribe_url: &str) -> anyho
     let service = Service::builder()
         .relay(PgRelay::builder(database.clone()).publish("orders", url::publisher(publish_url)?))
         .consumer(Consumer::builder("billing", database, url::subscriber(subscribe_url)?).handle(bill))
+        .with_provisioning()
         .build()?;
     service.migrate().await?;
     Ok(service)

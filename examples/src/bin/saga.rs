@@ -82,7 +82,7 @@ async fn main() -> anyhow::Result<()> {
     let mut connection = database.connect().await?;
     sqlx::raw_sql(tables).execute(&mut connection).await?;
     let relay = PgRelay::builder(database).publish(name.as_str(), url::publisher(send_to)?);
-    let service = Service::builder().relay(relay).consumer(consumer).build()?;
+    let service = Service::builder().relay(relay).consumer(consumer).with_provisioning().build()?;
     service.migrate().await?;
     tokio::select! {
         ended = service.run(shutdown_signal()) => Ok(ended?),

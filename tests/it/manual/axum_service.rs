@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use outbox_fixtures::subscription::Subscription;
+use outbox_testkit::services::nats::Version;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
@@ -10,8 +11,7 @@ use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::relay::binary;
 
-async fn orders_are_billed(broker: &str) {
-    let [publish, subscribe] = Subscription::provision(broker).await.urls();
+async fn orders_are_billed([publish, subscribe]: [String; 2]) {
     let db = Database::shared("axum_brokers").await;
     let mut command = Command::new(binary().with_file_name("axum-service"));
     command.args([&db.url(), "127.0.0.1:0"]).env_clear().env("OUTBOX_TOKEN", "operator-0123456789");
@@ -34,16 +34,20 @@ async fn orders_are_billed(broker: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn on_rabbitmq() {
-    Box::pin(orders_are_billed("rabbitmq")).await;
+async fn on_empty_rabbitmq() {
+    let (url, name) = (outbox_fixtures::rabbitmq::shared_url(), uuid::Uuid::now_v7());
+    Box::pin(orders_are_billed([format!("{url}?exchange={name}"), format!("{url}?queue={name}&exchange={name}")]))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn on_nats() {
-    Box::pin(orders_are_billed("nats")).await;
+async fn on_empty_nats() {
+    let server = outbox_fixtures::nats::private_server_with(Version::New, "");
+    let options = ["topic=events.{event_type:tokens}", "stream=EVENTS&consumer=billing"];
+    Box::pin(orders_are_billed(options.map(|options| format!("{}?{options}", server.url())))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_sqs() {
-    Box::pin(orders_are_billed("sqs")).await;
+    Box::pin(orders_are_billed(Subscription::provision("sqs").await.urls())).await;
 }

@@ -169,6 +169,11 @@ impl PgRelayBuilder {
         self
     }
 
+    /// Returns each route's name and publisher.
+    pub(crate) fn publishers(&self) -> impl Iterator<Item = (String, Arc<dyn Publisher>)> {
+        self.routes.iter().map(|(route, publisher)| (route.name.clone(), Arc::clone(publisher)))
+    }
+
     pub(crate) const fn database(&self) -> &PgConfig {
         &self.database
     }

@@ -70,6 +70,11 @@ impl PgRelay {
         self.relay.observe()
     }
 
+    #[cfg(feature = "source")]
+    pub(crate) const fn source_mut(&mut self) -> Option<&mut crate::source::Source> {
+        self.source.as_mut()
+    }
+
     pub(crate) fn add_observer(&mut self, sender: &ObserverSender) {
         self.relay.add_observer(sender);
     }

@@ -11,6 +11,7 @@ use crate::PgRelayBuilder;
 #[derive(Debug, Default)]
 pub struct ServiceBuilder {
     relays: Vec<(String, PgRelayBuilder)>,
+    provisions: bool,
     errors: Vec<ConfigError>,
 }
 
@@ -41,6 +42,16 @@ impl ServiceBuilder {
         }
     }
 
+    /// Creates missing exchanges, queues, streams and topics when the service starts, like `outbox-relay provision --apply`.
+    /// The service then fails to start while a broker is down.
+    ///
+    /// Use it in development and tests. In production, a recreated, empty queue would hide a loss.
+    #[must_use]
+    pub const fn with_provisioning(mut self) -> Self {
+        self.provisions = true;
+        self
+    }
+
     /// Builds the service without connecting.
     ///
     /// # Errors
@@ -54,7 +65,9 @@ impl ServiceBuilder {
             self.errors.extend(conflict.map(|problem| ConfigError::new(name.clone(), problem)));
         }
         let (mut relays, mut members, mut connections) = (Vec::new(), Vec::new(), Vec::new());
+        let mut publishers = Vec::new();
         for (name, builder) in self.relays {
+            publishers.extend(builder.publishers());
             let database = builder.database().clone();
             #[cfg(feature = "source")]
             let intake = builder.source().map(crate::source::Source::health);
@@ -78,7 +91,12 @@ impl ServiceBuilder {
         if !self.errors.is_empty() {
             return Err(self.errors.into());
         }
-        Ok(Service { relays, connections, health: ServiceHealth::new(members) })
+        Ok(Service {
+            relays,
+            connections,
+            to_provision: self.provisions.then_some(publishers),
+            health: ServiceHealth::new(members),
+        })
     }
 }
 

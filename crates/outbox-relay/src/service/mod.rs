@@ -23,6 +23,9 @@ mod idle;
 mod running;
 mod signal;
 
+use std::sync::Arc;
+
+use outbox_core::{Provision, Publisher};
 use outbox_pg::{SharedConnections, migrate};
 
 pub use self::builder::ServiceBuilder;
@@ -43,6 +46,8 @@ pub struct Service {
     /// In the order of the members of `health`.
     relays: Vec<PgRelay>,
     connections: Vec<SharedConnections>,
+    /// Each route's name and publisher, if the service provisions when it starts.
+    to_provision: Option<Vec<(String, Arc<dyn Publisher>)>>,
     health: ServiceHealth,
 }
 
@@ -90,17 +95,36 @@ impl Service {
         Ok(())
     }
 
+    async fn provision(&mut self) -> Result<(), ServiceError> {
+        let Some(publishers) = self.to_provision.take() else { return Ok(()) };
+        // Publishers go first, because they know the subjects of a NATS stream.
+        for (route, publisher) in publishers {
+            let failed = |error| ServiceError::caused(format!("cannot provision route `{route}`"), error);
+            publisher.provision(Provision::Create).await.map_err(failed)?;
+        }
+        #[cfg(feature = "source")]
+        for (relay, member) in self.relays.iter_mut().zip(self.health.members()) {
+            let Some(source) = relay.source_mut() else { continue };
+            let failed =
+                |error| ServiceError::caused(format!("cannot provision the subscription of `{}`", member.name), error);
+            source.subscriber_mut().provision(Provision::Create).await.map_err(failed)?;
+        }
+        Ok(())
+    }
+
     /// Runs everything until `server` completes. Pass your server with a graceful shutdown, or [`shutdown_signal`] alone.
     ///
     /// The consumers then finish their handlers, and after them the relays wait for their events in flight. Database and
     /// broker outages are retried, including at startup.
     ///
     /// # Errors
-    /// Returns the server's error. Also fails if a task of a relay or consumer panics; `server` is then dropped.
+    /// Returns the server's error. Also fails if provisioning does, or if a task of a relay or consumer panics; `server` is
+    /// then dropped.
     ///
     /// # Cancel safety
     /// Dropping the future is like a crash: nothing is lost, but events in flight are published again.
-    pub async fn run(self, server: impl IntoFuture<Output: ServerResult>) -> Result<(), ServiceError> {
+    pub async fn run(mut self, server: impl IntoFuture<Output: ServerResult>) -> Result<(), ServiceError> {
+        self.provision().await?;
         let mut running = Running::start(self.relays, self.connections, &self.health);
         let served = tokio::select! {
             output = Box::pin(server.into_future()) => output.into_result(),
@@ -120,6 +144,7 @@ impl Service {
     /// Returns at once, without retrying, when a handler or publisher fails, or when a [problem](crate::problems) such
     /// as an outage or an unrouted event would keep the service from becoming idle.
     pub async fn run_until_idle(mut self) -> Result<(), ServiceError> {
+        self.provision().await?;
         let (mut observer, health) = (self.observe(), self.health());
         let mut failures = Vec::new();
         let mut running = Running::start(self.relays, self.connections, &self.health);

@@ -45,6 +45,10 @@ impl Intake {
         Self { subscriber, gate, max_backlog, room: 0, store, health }
     }
 
+    pub(super) fn subscriber_mut(&mut self) -> &mut dyn Subscriber {
+        &mut *self.subscriber
+    }
+
     /// Runs until `stop`. Whatever was not acknowledged by then is delivered again.
     pub(super) async fn run(mut self, stop: &CancellationToken) {
         let mut failures = 0;

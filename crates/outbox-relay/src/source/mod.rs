@@ -144,6 +144,10 @@ impl Source {
         Arc::clone(&self.health)
     }
 
+    pub(crate) fn subscriber_mut(&mut self) -> &mut dyn Subscriber {
+        self.intake.get_mut().unwrap_or_else(PoisonError::into_inner).subscriber_mut()
+    }
+
     /// Names the source and its subscription for operators.
     pub(crate) fn describe(&self) -> String {
         let subscription = self.upkeep.subscription.as_deref().unwrap_or("its subscriber");
