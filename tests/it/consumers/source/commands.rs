@@ -86,6 +86,7 @@ fn init_writes_a_valid_file_for_each_source_and_impossible_settings_are_refused(
         ("source.url", "sns+arn:aws:sns:us-east-1:1:t", "sns has no subscriber"),
         ("source.url", "memory:", "only within a Rust program"),
         ("source.url", "nats://localhost?stream=A", "option consumer: is missing"),
+        ("database.schema", "outbox", "must start with `consumer_`"),
         ("source.name", "Billing", "source.name"),
         ("source.inbox_retention", "1d", "at least 14 days"),
         ("outboxes.schemas", "tenant_*", "a source fills one outbox"),
@@ -97,7 +98,7 @@ fn init_writes_a_valid_file_for_each_source_and_impossible_settings_are_refused(
     }
     let unnamed = base.clone().with("source.url", "redis://localhost?stream=a&group=b").with("route.0.stdout", "{}");
     let text = call(&unnamed, &["check"], 2);
-    assert!(text.contains("database.schema: must be set") && text.contains("source.name: is missing"), "{text}");
+    assert!(text.contains("database.schema: must start with") && text.contains("source.name: is missing"), "{text}");
     assert!(call(&base.clone().with("route.0.discard", "{}"), &["check"], 2).contains("requires `[source]`"));
     assert!(call(&base, &["init", "--source", "webhook"], 2).contains("cannot be a source"));
 }

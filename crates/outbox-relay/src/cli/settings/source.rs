@@ -60,7 +60,7 @@ pub(super) fn read(
         return None;
     }
     problems.extend(conflicts(lookup, all));
-    for (name, example) in [("name", "billing"), ("url", "nats://localhost?stream=ORDERS&consumer=billing")] {
+    for (name, example) in [("name", "billing"), ("url", "nats://localhost?stream=EVENTS&consumer=billing")] {
         problems.extend((!lookup.is_set(&path(name))).then(|| lookup.missing(&path(name), example)));
     }
     let (name, url) = (lookup.text(&path("name"))?, lookup.text(&path("url"))?);
@@ -99,9 +99,11 @@ fn conflicts(lookup: &Lookup<'_>, routes: Option<&Routes>) -> Vec<InvalidInput> 
         }
     }
     let schema = Path::new(None, "database.schema");
-    if !lookup.is_set(&schema) {
-        let problem =
-            "must be set with `[source]`, so that received events do not enter the outbox that a service writes to";
+    // In a service's outbox, the two relays would take each other's events. No relay can tell whether a service writes
+    // to a schema, so the name keeps them apart.
+    if !lookup.text(&schema).is_some_and(|name| name.starts_with("consumer_")) {
+        let problem = "must start with `consumer_` when there is a `[source]`, so that received events do not enter the \
+                       outbox that a service writes to";
         problems.push(InvalidInput::new(schema.to_string(), problem).remedy("for example consumer_billing"));
     }
     if routes.is_some_and(|routes| !routes.match_all()) {
