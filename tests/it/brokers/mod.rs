@@ -6,5 +6,6 @@ mod kafka_changes;
 mod missing_destinations;
 mod nats_permissions;
 mod production;
+mod provision;
 mod rabbitmq;
 mod round_trip;

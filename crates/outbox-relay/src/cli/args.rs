@@ -131,6 +131,17 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Migrate(Migrate),
 
+    /// Show or create the exchanges, queues, streams and topics that the configuration needs
+    ///
+    /// Lists what exists, what is missing and what differs. It never changes or deletes anything, and can be repeated or
+    /// run twice at once. Exits 1 if a broker is unreachable or refuses.
+    #[command(after_help = super::provision::EXAMPLES)]
+    Provision {
+        /// Create what is missing
+        #[arg(long)]
+        apply: bool,
+    },
+
     /// Validate the configuration and optionally test connections
     ///
     /// Opens no connections without --connect, so it can run in CI. Exits 0 on success, 1 if a database or broker check

@@ -1,6 +1,8 @@
 //! `check`: validates the configuration and, with `--connect`, the database and brokers.
 
-use outbox_core::{Envelope, ErrorKind, NewEvent, Payload, Publisher, Routes};
+use outbox_core::{
+    BrokerObject, Envelope, ErrorKind, NewEvent, ObjectState, Payload, Provision, ProvisionError, Publisher, Routes,
+};
 use serde::Serialize;
 
 use super::output::{Output, print_report};
@@ -34,12 +36,11 @@ pub(crate) async fn run(
     report.splits(settings);
     let warnings = crate::cli::settings::warnings::all(settings);
     report.findings.extend(warnings.into_iter().map(|text| Finding::new("config", "warning", text)));
-    report.findings.extend(
-        settings
-            .destinations()
-            .zip(&publishers)
-            .filter_map(|(destination, publisher)| sample_topic(destination, publisher.as_ref())),
-    );
+    for (destination, publisher) in settings.destinations().zip(&publishers) {
+        let Some(topic) = sample_topic(destination, publisher.as_ref()) else { continue };
+        let text = format!("{}: sample topic for event `order.placed` of order 42: `{topic}`", destination.label());
+        report.findings.push(Finding::new("config", "ok", text));
+    }
     if connect {
         report.findings.extend(match settings.outboxes {
             Some(_) => super::outboxes::check(settings).await?,
@@ -53,6 +54,8 @@ pub(crate) async fn run(
         if let Some(source) = &settings.source {
             let database = settings.database.pg.as_ref().filter(|_| report.findings.iter().any(is_reachable));
             report.findings.extend(Box::pin(super::source::check(source, database)).await?);
+            let warnings = object_warnings(super::source::provision(source, Provision::Inspect).await?);
+            report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", "warning", text)));
         }
         for (destination, publisher) in settings.destinations().zip(&publishers) {
             if destination.broker.discards() {
@@ -74,14 +77,39 @@ pub(crate) async fn run(
 }
 
 /// Renders a sample topic from values that contain dots, to show how they are escaped before any event is sent.
-fn sample_topic(destination: &DestinationSettings, publisher: &dyn Publisher) -> Option<Finding> {
+fn sample_topic(destination: &DestinationSettings, publisher: &dyn Publisher) -> Option<String> {
     let template = ["topic", "stream", "topic_arn"].into_iter().find_map(|key| destination.broker.text(key))?;
     let headers = template.split("{header:").skip(1).filter_map(|rest| rest.split('}').next());
     let event = NewEvent::new("order", "42", "order.placed", Payload::raw_json("{}"));
     let event = headers.fold(event, |event, name| event.with_header(name.trim_end_matches(":tokens"), "header.value"));
     let event = Envelope::new(1, uuid::Uuid::nil().into(), event);
-    let (label, topic) = (destination.label(), publisher.topic(&event));
-    Some(Finding::new("config", "ok", format!("{label}: sample topic for event `order.placed` of order 42: `{topic}`")))
+    Some(publisher.topic(&event).into_owned())
+}
+
+/// Returns a warning if a template's sample topic has no NATS stream or Kafka topic. A publisher checks only a fixed topic,
+/// so this builds one for the sample.
+async fn missing_sample(destination: &DestinationSettings, publisher: &dyn Publisher) -> Option<String> {
+    let State::Enabled { connect, .. } = destination.broker.state() else { return None };
+    let is_template = destination.broker.text("topic")?.contains('{');
+    let sample = sample_topic(destination, publisher).filter(|_| is_template)?;
+    let fixed = connect(&destination.broker.with_text("topic", &sample), destination).ok()?;
+    let checked = fixed.check().await;
+    fixed.close().await;
+    let error = checked.err().filter(|error| error.kind() == ErrorKind::Misconfigured)?;
+    Some(format!("the sample topic cannot be used, which `outbox-relay provision` may explain: {}", error.report()))
+}
+
+/// Warns about missing objects and unsafe settings. A failed lookup gives no warning, because a relay's login need not
+/// be allowed one.
+fn object_warnings(inspected: Result<Vec<BrokerObject>, ProvisionError>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for object in inspected.unwrap_or_default() {
+        if object.state == ObjectState::Missing {
+            warnings.push(format!("{object} is missing; run `outbox-relay provision --apply`"));
+        }
+        warnings.extend(object.risks.iter().map(|risk| format!("{object}: {risk}")));
+    }
+    warnings
 }
 
 impl Report {
@@ -118,8 +146,14 @@ impl Report {
             (Ok(()), State::Enabled { examine: Some(examine), .. }) => examine(&settings.broker, settings).await,
             (checked, _) => checked.map(|()| Vec::new()),
         };
-        self.findings
-            .extend(checked.iter().flatten().map(|text| Finding::new("broker", "warning", format!("{label}: {text}"))));
+        let mut warnings = checked.clone().unwrap_or_default();
+        if checked.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Misconfigured) {
+            warnings.extend(object_warnings(publisher.provision(Provision::Inspect).await));
+        }
+        if checked.is_ok() && !warnings.iter().any(|warning| warning.contains("outbox-relay provision")) {
+            warnings.extend(missing_sample(settings, publisher).await);
+        }
+        self.findings.extend(warnings.iter().map(|text| Finding::new("broker", "warning", format!("{label}: {text}"))));
         let item = match checked {
             Ok(_) => Finding::new("broker", "ok", format!("{label}: the destination is reachable")),
             Err(error) if error.kind() == ErrorKind::Throttled => {

@@ -7,7 +7,7 @@ use super::args::{Args, Command, Invocation, Migrate};
 use super::inbox::InboxCommand;
 use super::{
     adopt, all_outboxes, audit, blocked, check, dead_letters, enqueue, events, generate, handlers, history, inbox,
-    init, logging, migrate, outboxes, retries, routes, scheduled, status, wal,
+    init, logging, migrate, outboxes, provision, retries, routes, scheduled, status, wal,
 };
 use crate::admin::failure::CommandError;
 use crate::admin::{AdminService, Limits};
@@ -55,6 +55,7 @@ pub(super) fn dispatch(
         Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => {
             Needs { database: args.outbox.is_some() || args.all_outboxes, route: false }
         }
+        Command::Provision { .. } => Needs { database: false, route: true },
         Command::Inbox(InboxCommand::Sql { .. }) => Needs { database: false, route: false },
         _ => Needs { database: true, route: false },
     };
@@ -100,6 +101,7 @@ pub(super) fn dispatch(
             Command::Migrate(Migrate::Status) if is_many => outboxes::migrate(&settings, false, None, output).await,
             Command::Migrate(Migrate::Status) => migrate::status(admin, &settings, output).await,
             Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
+            Command::Provision { apply } => provision::run(&settings, apply, output).await,
             Command::Status if is_many => outboxes::status(&settings, output).await,
             Command::Status => status::run(admin, &settings, output).await,
             Command::Inbox(command) => inbox::run(&settings, command, output).await,

@@ -32,6 +32,7 @@ mod migrate;
 mod outboxes;
 mod output;
 mod program;
+mod provision;
 mod retries;
 mod routes;
 mod scheduled;

@@ -75,17 +75,17 @@ codes! {
     NoRelay = "no_relay", Error, "No relay",
         "Start a relay with this route. If one is running, it takes over within one lease period.";
     BrokerUnavailable = "broker_unavailable", Error, "Broker unavailable",
-        "Restore the broker, or for a handler, what it reports as unavailable. Delivery resumes automatically and uses no attempts.";
+        "Restore the broker, or for a handler, what it reports as unavailable. `outbox-relay provision` shows a missing exchange or queue. Delivery resumes automatically and uses no attempts.";
     DatabaseError = "database_error", Error, "Database error",
         "Run `outbox-relay check --connect` with the relay's configuration.";
     TopicPaused = "topic_paused", Error, "A topic of the route is paused",
-        "Fix the topic at the destination. If it refuses only one event, remove that with `events discard`.";
+        "Fix the topic at the destination; `outbox-relay provision` shows what is missing. If it refuses only one event, remove that with `events discard`.";
     CaptureHalted = "capture_halted", Error, "Capture halted",
         "Fix the cause; `outbox-relay wal status` shows the slot, which retains WAL meanwhile.";
     CaptureStopped = "capture_stopped", Error, "Capture not running",
         "Start a relay with `[capture]`, or fix the cause. Capture resumes automatically.";
     IntakeFailing = "intake_failing", Error, "The consumer is not receiving",
-        "Fix the cause. Messages wait at the broker, and the consumer resumes automatically.";
+        "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker, and the consumer resumes automatically.";
     Stalled = "stalled", Error, "Delivery has stalled",
         "Look for a hanging destination or a locked table, and read the relays' logs.";
     Blocked = "blocked", Error, "Blocked events",

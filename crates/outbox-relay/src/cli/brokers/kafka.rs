@@ -22,7 +22,7 @@ pub(super) const BROKER: Broker = Broker {
 
 const TEMPLATE: &str = r#"[route.kafka]
 brokers = "localhost:9092"
-# The topic must exist. Use "{aggregate_type}" for one topic per aggregate type.
+# `provision` creates it. For one topic per aggregate type, use "{aggregate_type}" and list them in provision_topics.
 topic = "events"
 "#;
 
@@ -212,6 +212,21 @@ const KEYS: &[Key] = &[
         Kind::Size,
         Default::Absent("read from each topic"),
         "The smallest `max.message.bytes` of the topics, at least 2KiB. Enables [ordered batches](../brokers/kafka.md#ordered-batches) where the relay may not read that setting. A value that is too high can break order.",
+    ),
+    key(
+        KAFKA,
+        "provision_topics",
+        Kind::List,
+        Default::Absent("none"),
+        "Topics that [`provision`](../guides/provisioning.md) creates if `topic` has placeholders.",
+    ),
+    key(KAFKA, "partitions", Kind::Number, Default::Absent("12"), "Partitions of a topic that `provision` creates."),
+    key(
+        KAFKA,
+        "replicas",
+        Kind::Number,
+        Default::Absent("1 on a lone broker, otherwise 3"),
+        "Replicas of a topic that `provision` creates.",
     ),
 ];
 

@@ -22,7 +22,7 @@ pub(super) const BROKER: Broker = Broker {
 
 const TEMPLATE: &str = r#"[route.nats]
 url = "nats://localhost:4222"
-# The subject, such as events.order.placed. Create a JetStream stream for "events.>".
+# The subject, such as events.order.placed. `provision` creates the stream EVENTS for "events.>".
 topic = "events.{event_type:tokens}"
 "#;
 
@@ -55,6 +55,20 @@ const KEYS: &[Key] = &[
         Kind::Text,
         Default::Absent("any stream"),
         "Name of the stream that must store the events. Publishing to any other stream fails.",
+    ),
+    key(
+        NATS,
+        "stream_subjects",
+        Kind::List,
+        Default::Absent("all that share the first token of `topic`"),
+        "Subjects of the stream that [`provision`](../guides/provisioning.md) creates. Its name is `expected_stream`, or the first token in uppercase.",
+    ),
+    key(
+        NATS,
+        "replicas",
+        Kind::Number,
+        Default::Absent("3 in a cluster, otherwise 1"),
+        "Replicas of the stream that `provision` creates: 1 to 5.",
     ),
     key(
         NATS,

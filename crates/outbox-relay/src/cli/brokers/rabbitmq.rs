@@ -22,8 +22,9 @@ pub(super) const BROKER: Broker = Broker {
 
 const TEMPLATE: &str = r#"[route.rabbitmq]
 url = "amqp://localhost"
-# The exchange must exist and have a bound queue. amq.topic exists on every broker.
-exchange = "amq.topic"
+exchange = "events"
+# The consumers' queues, which `provision` creates and binds. "billing=order.*" would receive only some events.
+bindings = ["billing"]
 # The routing key, such as order.placed.
 topic = "{event_type:tokens}"
 # An event without a bound queue holds up its aggregate. The alternatives are "dead_letter" and "drop".
@@ -48,7 +49,7 @@ const KEYS: &[Key] = &[
         "exchange",
         Kind::Text,
         Default::Required("orders"),
-        "Name of an existing exchange, up to 255 bytes. `\"\"` is the default exchange, which routes to the queue named by `topic`.",
+        "Name of the exchange, up to 255 bytes. `\"\"` is the default exchange, which routes to the queue named by `topic`.",
     ),
     key(
         RABBITMQ,
@@ -56,6 +57,13 @@ const KEYS: &[Key] = &[
         Kind::Text,
         Default::Is("{aggregate_type}.{event_type}"),
         "Routing key template, up to 255 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in values are escaped as `%2E`; add `:tokens` to any placeholder to keep them, as in `{event_type:tokens}`.",
+    ),
+    key(
+        RABBITMQ,
+        "bindings",
+        Kind::List,
+        Default::Absent("none"),
+        "Queues that [`provision`](../guides/provisioning.md) creates and binds to the exchange, each `QUEUE=KEY`. A queue without a key receives every event.",
     ),
     key(
         RABBITMQ,

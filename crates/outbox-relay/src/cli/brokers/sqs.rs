@@ -36,7 +36,7 @@ const KEYS: &[Key] = &[
         "queue_url",
         Kind::Text,
         Default::Required("https://sqs.eu-west-1.amazonaws.com/123456789012/orders.fifo"),
-        "URL of an existing queue, at most 2,048 bytes. A `.fifo` suffix selects per-aggregate ordering and five-minute deduplication.",
+        "URL of the queue, at most 2,048 bytes. A `.fifo` suffix selects per-aggregate ordering and five-minute deduplication.",
     ),
     key(
         SQS,

@@ -13,8 +13,8 @@ use crate::cli::settings::table::{Broker, State};
 
 /// The brokers that can be a source, each with a URL that receives what the broker's own template publishes.
 const SOURCES: [(&str, &str); 5] = [
-    ("rabbitmq", "amqp://localhost?queue=billing"),
-    ("nats", "nats://localhost:4222?stream=EVENTS&consumer=billing"),
+    ("rabbitmq", "amqp://localhost?queue=billing&exchange=events"),
+    ("nats", "nats://localhost:4222?stream=EVENTS&consumer=billing&stream_subjects=events.>"),
     ("kafka", "kafka://localhost:9092?topic=events&group=billing"),
     ("redis", "redis://localhost:6379?stream=events:order&group=billing"),
     ("sqs", "sqs+https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"),

@@ -17,7 +17,7 @@ const TABLES: &[(&str, &str)] = &[
     ),
     (
         "source",
-        "Receives events from a broker into the outbox, from which the routes deliver them to [HTTP handlers](../guides/http-handlers.md) or another broker. `database.schema` must be set.",
+        "Receives events from a broker into the outbox, from which the routes deliver them to [HTTP handlers](../guides/http-handlers.md) or another broker. `database.schema` must start with `consumer_`.",
     ),
     ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
     (

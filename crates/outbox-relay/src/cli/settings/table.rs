@@ -138,6 +138,13 @@ impl Table {
         }
     }
 
+    /// Returns a copy with another value for a text key.
+    pub(crate) fn with_text(&self, name: &'static str, text: &str) -> Self {
+        let mut copy = self.clone();
+        copy.values.insert(name, Value::Text(text.to_owned()));
+        copy
+    }
+
     /// A hash of the table's text values and of the files that they name, to detect a changed secret or certificate.
     pub(crate) fn files_digest(&self) -> u64 {
         let mut digest = DefaultHasher::new();

@@ -2,7 +2,7 @@
 
 mod reloading;
 
-use outbox_core::Subscriber;
+use outbox_core::{BrokerObject, Provision, ProvisionError, Subscriber};
 use outbox_pg::inbox::{Inbox, Replicas};
 use outbox_pg::{PgConfig, Role, SchemaName};
 
@@ -47,6 +47,17 @@ pub(super) fn tables_sql() -> String {
 /// Returns the SQL that lets the relays of the outbox in `schema` use the inbox.
 pub(super) fn roles_sql(schema: &SchemaName) -> String {
     tables_sql() + &Replicas::new(&Inbox::default()).grants_sql(&Role::Relay.of(schema))
+}
+
+/// Provisions the subscription. The outer error is an invalid URL.
+pub(super) async fn provision(
+    settings: &settings::Source,
+    mode: Provision,
+) -> Result<Result<Vec<BrokerObject>, ProvisionError>, CommandError> {
+    let mut subscriber = subscriber(settings)?;
+    let result = subscriber.provision(mode).await;
+    subscriber.close().await;
+    Ok(result)
 }
 
 /// Checks the inbox, if there is a database to check, and the subscription.

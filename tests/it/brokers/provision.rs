@@ -1,0 +1,243 @@
+//! `provision`: from an empty broker to a consumer, and what it reports about existing objects.
+
+use std::path::Path;
+
+use lapin::types::AMQPValue;
+use outbox_fixtures::rabbitmq::{Kind, Topology};
+use outbox_fixtures::{kafka, nats, rabbitmq, sqs};
+use outbox_testkit::services::kafka::create_topic;
+use outbox_testkit::services::nats::Version;
+use serde_json::{Value, json};
+use tokio::task::block_in_place;
+use uuid::Uuid;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::relay::RelayConfig;
+
+/// Runs a command that must exit with `code`, and returns its output.
+#[track_caller]
+fn call(config: &RelayConfig, arguments: &[&str], code: i32) -> String {
+    let output = config.call(arguments);
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
+    text
+}
+
+/// Returns the state of each object that `provision` lists.
+fn states(config: &RelayConfig, flags: &[&str]) -> Vec<String> {
+    let report: Value =
+        serde_json::from_str(&call(config, &[&["provision", "--output", "json"], flags].concat(), 0)).unwrap();
+    let objects = report["targets"].as_array().unwrap().iter().flat_map(|target| target["objects"].as_array().unwrap());
+    objects.map(|object| object["state"].as_str().unwrap().to_owned()).collect()
+}
+
+fn unique() -> String {
+    format!("p{}", Uuid::now_v7().simple())
+}
+
+/// Runs `init`, and makes replacements in its file.
+fn init(db: &Database, file: &Path, arguments: &[&str], edits: &[(&str, &str)]) -> RelayConfig {
+    let config = RelayConfig::new(&db.url()).with_config_file(file).with("log.level", "warn");
+    call(&config, &[&["init"], arguments].concat(), 0);
+    let text = std::fs::read_to_string(file).unwrap();
+    std::fs::write(file, edits.iter().fold(text, |text, (old, new)| text.replace(old, new))).unwrap();
+    config
+}
+
+/// Takes an event from `init` to a consumer. `edits` change only addresses and, on a shared server, names.
+async fn delivers_from_nothing(broker: &str, edits: &[(&str, &str)], source_edits: &[(&str, &str)]) {
+    let (db, directory) = (Database::shared("provision").await, tempfile::tempdir().unwrap());
+    let producer = init(&db, &directory.path().join("outbox.toml"), &["--broker", broker], edits);
+    let arguments = ["--source", broker, "--broker", "stdout"];
+    let consumer = init(&db, &directory.path().join("billing.toml"), &arguments, source_edits);
+    call(&producer, &["migrate", "up"], 0);
+    call(&consumer, &["migrate", "up"], 0);
+
+    // Neither looking nor checking creates anything.
+    for config in [&producer, &consumer] {
+        let checked = String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
+        assert!(checked.contains("is missing; run `outbox-relay provision --apply`"), "{checked}");
+        let planned = states(config, &[]);
+        assert!(!planned.is_empty() && planned.iter().all(|state| state == "missing"), "{planned:?}");
+    }
+    let applied = std::thread::scope(|scope| {
+        let runs = [&producer, &consumer, &producer].map(|config| scope.spawn(|| states(config, &["--apply"])));
+        block_in_place(|| runs.map(|run| run.join().unwrap()).concat())
+    });
+    assert!(applied.iter().any(|state| state == "created"), "{applied:?}");
+    for config in [&producer, &consumer] {
+        assert!(states(config, &["--apply"]).iter().all(|state| state == "exists"));
+        let text = call(config, &["provision"], 0) + &call(config, &["check", "--connect"], 0);
+        assert!(
+            ["differs", "unsafe", "broker: warning", "source: warning"].iter().all(|part| !text.contains(part)),
+            "{text}"
+        );
+    }
+
+    let enqueue = "enqueue --aggregate-type order --aggregate-id 1 --event-type order.placed --payload 4711";
+    call(&producer, &enqueue.split(' ').collect::<Vec<_>>(), 0);
+    let start = async |config: RelayConfig| config.with("log.level", "info").start_with(&[]).await;
+    let (_relay, consumer) = (start(producer).await, start(consumer).await);
+    until(seconds(90), "the consumer has the event", async || consumer.output().contains(r#""payload":4711"#)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_and_provision_deliver_on_empty_rabbitmq() {
+    let (url, name) = (rabbitmq::shared_url(), unique());
+    let (quoted, options) = (format!("{name:?}"), format!("queue={name}&exchange={name}"));
+    let edits = [
+        ("amqp://localhost", &*url),
+        (r#"exchange = "events""#, &format!("exchange = {quoted}")),
+        (r#"["billing"]"#, &format!("[{quoted}]")),
+    ];
+    delivers_from_nothing("rabbitmq", &edits, &[edits[0], ("queue=billing&exchange=events", &options)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_and_provision_deliver_on_empty_nats() {
+    let server = nats::private_server_with(Version::New, "");
+    let edits = [("nats://localhost:4222", &*server.url())];
+    delivers_from_nothing("nats", &edits, &edits).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_and_provision_deliver_on_empty_kafka() {
+    let (address, name) = (kafka::shared_address(), unique());
+    let (key, options) = (format!("topic = {name:?}"), format!("topic={name}&group={name}"));
+    let server = ("localhost:9092", &*address);
+    delivers_from_nothing(
+        "kafka",
+        &[server, (r#"topic = "events""#, &key)],
+        &[server, ("topic=events&group=billing", &options)],
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_and_provision_deliver_on_empty_sqs_emulator() {
+    // The emulator accepts only URLs of its own form, which a sibling queue shows.
+    let (endpoint, sibling) = (sqs::shared_url(), sqs::unique_name(sqs::Kind::Fifo));
+    let url = sqs::create_queue(&sqs::client(&endpoint), &sibling, &[]).await.replace(&sibling, &format!("x{sibling}"));
+    let options = [
+        ("region", sqs::REGION),
+        ("endpoint_url", &endpoint),
+        ("access_key_id", sqs::KEY),
+        ("secret_access_key", sqs::SECRET),
+    ];
+    let keys = options.map(|(key, value)| format!("\"\n{key} = \"{value}")).concat();
+    let query = options.map(|(key, value)| format!("{key}={value}")).join("&");
+    let old = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo";
+    delivers_from_nothing("sqs", &[(old, &format!("{url}{keys}"))], &[(old, &format!("{url}?{query}"))]).await;
+}
+
+/// A configuration whose database is never used.
+fn offline() -> RelayConfig {
+    RelayConfig::new("postgres://127.0.0.1:1/app").with("log.level", "warn")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rabbitmq_queues_are_compared_and_left_unchanged() {
+    let url = rabbitmq::shared_url();
+    let single = ("x-single-active-consumer", AMQPValue::Boolean(true));
+    for (arguments, expected) in [
+        (vec![Kind::Quorum.argument()], "unsafe: it lacks x-single-active-consumer"),
+        (vec![Kind::Quorum.argument(), single], "unsafe: it lacks x-delivery-limit"),
+        (vec![("x-message-ttl", AMQPValue::LongInt(60_000))], "unsafe: a setting can drop or reorder messages"),
+        (vec![], "differs: it is a classic queue"),
+    ] {
+        let name = unique();
+        let topology = Topology::connect(&url, &name, &name).await;
+        topology.declare_durable_queue(&arguments).await;
+        let config = offline().with_rabbitmq(&url, &name).with("route.0.rabbitmq.bindings", &format!("{name}=order.*"));
+        let text = call(&config, &["provision", "--apply"], 0);
+        assert!(text.contains(expected) && text.contains("key `order.*`"), "{expected}: {text}");
+        // This fails if an argument has changed.
+        topology.declare_durable_queue(&arguments).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsafe_nats_stream_and_uncaptured_sample_are_reported() {
+    let (server, db) = (nats::private_server_with(Version::New, ""), Database::shared("provision_nats").await);
+    let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
+    let stream = json!({ "name": "EVENTS", "subjects": ["events.refund.>"], "storage": "memory", "max_msgs": 10 });
+    nats::set_stream(&jetstream, "CREATE", &stream).await;
+    let base = RelayConfig::new(&db.url()).with("route.0.nats.url", &server.url());
+    let topic = |template: &str| base.clone().with("route.0.nats.topic", template);
+    let config = topic("events.{event_type:tokens}");
+    call(&config, &["migrate", "up"], 0);
+    let text = call(&config, &["check", "--connect"], 0);
+    for part in ["`EVENTS`: it has memory storage", "max_msgs deletes unread events", "subject `events.order.placed`"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    assert!(call(&topic("events.order"), &["provision", "--apply"], 1).contains("does not capture `events.order`"));
+    assert!(call(&topic("{aggregate_type}"), &["provision"], 1).contains("set `stream_subjects`"));
+    let listed = topic("{event_type:tokens}").with("route.0.nats.stream_subjects", "order.>");
+    assert!(
+        call(&listed.clone().with("route.0.nats.replicas", "3"), &["provision", "--apply"], 1)
+            .contains("lower `replicas`")
+    );
+    assert!(call(&listed, &["provision", "--apply"], 0).contains("created  stream `ORDER`"));
+    assert!(call(&listed, &["provision", "--apply"], 0).contains("exists   stream `ORDER`"));
+    assert_eq!(jetstream.get_stream("EVENTS").await.unwrap().cached_info().config.max_messages, 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_nats_gets_a_stream_without_batches_once_the_user_may_create_it() {
+    let users = |allowed: &str| {
+        format!(
+            "authorization {{ users: [{{ user: relay, password: hunter2, permissions: {{ publish: [{allowed}] }} }}] }}\n"
+        )
+    };
+    let server = nats::private_server_with(
+        Version::Old,
+        &users(r#""$JS.API.STREAM.LIST", "$JS.API.STREAM.*.GRANTED", "$JS.API.STREAM.INFO.*""#),
+    );
+    let config = offline().with("route.0.nats.url", &server.url().replace("://", "://relay:hunter2@"));
+    let text = call(&config.clone().with("route.0.nats.topic", "events"), &["provision", "--apply"], 1);
+    assert!(
+        text.contains("permission to publish on `$JS.API.STREAM.CREATE.EVENTS`") && !text.contains("hunter2"),
+        "{text}"
+    );
+    let text = call(&config.with("route.0.nats.topic", "granted"), &["provision", "--apply"], 0);
+    assert!(text.contains("created  stream `GRANTED`") && !text.contains("allow_batched"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
+    let (address, name, db) = (kafka::shared_address(), unique(), Database::shared("provision_kafka").await);
+    block_in_place(|| create_topic(&address, &format!("{name}.refund"), 1, &[("cleanup.policy", "compact")])).unwrap();
+    let config = RelayConfig::new(&db.url()).with("route.0.kafka.brokers", &address);
+    let config = config.with("route.0.kafka.topic", &format!("{name}.{{aggregate_type}}"));
+    call(&config, &["migrate", "up"], 0);
+    assert!(call(&config, &["provision", "--apply"], 0).contains("list the topics in `provision_topics`"));
+    assert!(call(&config, &["check", "--connect"], 0).contains("the sample topic cannot be used"));
+
+    let config = config.with("route.0.kafka.provision_topics", &format!("{name}.order,{name}.refund"));
+    let config = config.with("route.0.kafka.partitions", "2");
+    let replicated = config.clone().with("route.0.kafka.replicas", "3");
+    assert!(call(&replicated, &["provision", "--apply"], 1).contains("lower `replicas`"));
+    let text = call(&config, &["provision", "--apply"], 0);
+    assert!(text.contains(".order`: partitions 2, replicas 1") && text.contains("1 partitions instead of 2"), "{text}");
+    let text = call(&config, &["check", "--connect"], 0);
+    assert!(text.contains("it is compacted") && !text.contains("cannot be used"), "{text}");
+}
+
+#[test]
+fn each_destination_is_reported_even_if_another_fails() {
+    let config = offline()
+        .with("route.0.destination.0.name", "down")
+        .with("route.0.destination.0.nats.url", "nats://relay:hunter2@127.0.0.1:1")
+        .with("route.0.destination.1.name", "log")
+        .with("route.0.destination.1.stdout", "{}")
+        .with("route.0.destination.2.name", "aws")
+        .with("route.0.destination.2.sns.topic_arn", "arn:aws:sns:us-east-1:123456789012:events.fifo")
+        .with("route.0.destination.2.sns.endpoint_url", "http://127.0.0.1:1")
+        .with("route.0.destination.2.sns.access_key_id", "demo")
+        .with("route.0.destination.2.sns.secret_access_key", "demo");
+    let text = call(&config, &["provision", "--apply"], 1);
+    for part in ["`down`\n  error", "`log`\n  nothing to create", "`aws`\n  manual   topic `events.fifo`"] {
+        assert!(text.contains(part) && !text.contains("hunter2"), "{part}: {text}");
+    }
+}
