@@ -45,6 +45,13 @@ services:
     depends_on:
       postgres: { condition: service_healthy }
 
+  # Creates the exchange and the queue. It fails and runs again until RabbitMQ is up.
+  provision:
+    <<: *relay
+    command: [provision, --apply]
+    restart: on-failure
+    depends_on: [rabbitmq]
+
   # The relay can start before the broker.
   relay:
     <<: *relay

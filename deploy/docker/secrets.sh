@@ -13,14 +13,11 @@ printf %s "$postgres" >postgres_password
 # The PostgreSQL image has no TLS, which the relay requires by default on any host but loopback.
 printf %s "postgres://postgres:$postgres@postgres/app?sslmode=disable" >database_url
 printf %s "amqp://relay:$rabbitmq@rabbitmq" >amqp_url
-# The relay's user, its exchange and a queue that receives every event.
+# The relay's user.
 cat >rabbitmq.json <<END
 {
   "vhosts": [{ "name": "/" }],
   "users": [{ "name": "relay", "password": "$rabbitmq", "tags": ["administrator"] }],
-  "permissions": [{ "user": "relay", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" }],
-  "exchanges": [{ "name": "events", "vhost": "/", "type": "topic", "durable": true, "auto_delete": false, "arguments": {} }],
-  "queues": [{ "name": "events", "vhost": "/", "durable": true, "auto_delete": false, "arguments": { "x-queue-type": "quorum", "x-single-active-consumer": true, "x-delivery-limit": 1000000000 } }],
-  "bindings": [{ "source": "events", "vhost": "/", "destination": "events", "destination_type": "queue", "routing_key": "#", "arguments": {} }]
+  "permissions": [{ "user": "relay", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" }]
 }
 END

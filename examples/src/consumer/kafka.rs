@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use krafka::admin::{CreateTopicsOptions, DeleteTopicsOptions, DescribeTopicsOptions, NewTopic};
+use krafka::admin::DeleteTopicsOptions;
 use krafka::consumer::AutoOffsetReset;
 use krafka::{ConsumerRecord, Record};
+use outbox_core::Provision;
 
 use super::{Arrivals, Destination, Failure, Reading};
 
@@ -14,9 +15,6 @@ const PARTITIONS: i32 = 3;
 
 /// How long an empty poll waits for a record.
 const POLL: Duration = Duration::from_millis(200);
-
-/// How long a new topic may take to appear in the broker's metadata.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The header of the end-of-stream marker, which is sent to every partition.
 const END: &str = "example-end";
@@ -37,14 +35,10 @@ impl Kafka {
     pub async fn create(broker: &str, topic: &str) -> Result<Self, Failure> {
         let broker = broker.trim_start_matches("kafka://");
         let client = krafka::Kafka::builder(broker).connect().await?;
-        let new = NewTopic::new(topic, PARTITIONS, 1)?;
-        let created = client.admin().create_topics([new], CreateTopicsOptions::default()).await?;
-        for (name, outcome) in &created {
-            outcome.as_ref().map_err(|error| format!("the topic {name} was not created: {error}"))?;
-        }
-        tokio::time::timeout(CREATE_TIMEOUT, wait_for_topic(&client, topic))
-            .await
-            .map_err(|_| format!("the topic {topic} did not appear within {CREATE_TIMEOUT:?}"))??;
+        let publisher =
+            outbox_relay::url::publisher(&format!("kafka://{broker}?topic={topic}&partitions={PARTITIONS}"))?;
+        publisher.provision(Provision::Create).await?;
+        publisher.close().await;
         Ok(Self { client, broker: broker.to_owned(), topic: topic.to_owned() })
     }
 }
@@ -96,15 +90,6 @@ impl Destination for Kafka {
         }
         Ok(())
     }
-}
-
-/// Waits until the topic appears in the metadata. Kafka acknowledges its creation before the brokers know of it.
-async fn wait_for_topic(client: &krafka::Kafka, topic: &str) -> krafka::Result<()> {
-    let admin = client.admin();
-    while admin.describe_topics([topic], DescribeTopicsOptions::default()).await?.values().any(Result::is_err) {
-        tokio::time::sleep(POLL).await;
-    }
-    Ok(())
 }
 
 fn header<'a>(record: &'a ConsumerRecord, name: &str) -> Option<&'a str> {

@@ -8,7 +8,7 @@ use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
 use super::batches::{self, Batching, Obstacle};
-use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT};
+use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT, provision};
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, KafkaTopic};
 use crate::fixtures::relay::RelayConfig;
@@ -24,9 +24,9 @@ impl Cluster for KafkaCluster {
     async fn start() -> Self {
         let nodes = block_in_place(|| require("kafka", Kafka::start_cluster()));
         let brokers: Vec<String> = nodes.iter().map(Kafka::address).collect();
-        let mut topic = KafkaTopic::on_cluster(brokers.join(","), TOPIC);
-        topic.provision().await;
-        Self { nodes, topic }
+        let cluster = Self { nodes, topic: KafkaTopic::on_cluster(brokers.join(","), TOPIC) };
+        cluster.create(TOPIC).await;
+        cluster
     }
 
     fn configure(&self, config: RelayConfig) -> RelayConfig {
@@ -66,8 +66,11 @@ impl KafkaCluster {
 
 impl Batching for KafkaCluster {
     async fn create(&self, name: &str) -> Box<dyn Publisher> {
-        KafkaTopic::on_cluster(self.brokers(), name).provision().await;
-        Box::new(KafkaPublisher::connect(KafkaConfig::new(self.brokers()).with_topic(batches::TOPIC)).unwrap())
+        let config = KafkaConfig::new(self.brokers()).with_topic(batches::TOPIC);
+        let publisher = KafkaPublisher::connect(config.with_provision_topics([name]).with_partitions(3)).unwrap();
+        let detail = provision(&publisher).await.remove(0).detail;
+        assert!(detail.ends_with("replicas 3, min.insync.replicas 2"), "{detail}");
+        Box::new(publisher)
     }
 
     async fn obstruct(&self, name: &str, _: Obstacle) {

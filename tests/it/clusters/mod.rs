@@ -9,7 +9,7 @@ mod rabbitmq;
 
 use std::time::{Duration, Instant};
 
-use outbox_core::EventId;
+use outbox_core::{BrokerObject, EventId, Provision, Publisher};
 
 use self::batches::Obstacle;
 use crate::fixtures::database::{Database, number};
@@ -81,6 +81,19 @@ trait Cluster: Sized {
 
     /// Reads all events in consumer order, including duplicates.
     async fn stored(&mut self) -> Vec<EventId>;
+}
+
+/// Provisions with the default number of replicas, as soon as a new cluster is ready for that.
+async fn provision(publisher: &dyn Publisher) -> Vec<BrokerObject> {
+    let mut objects = Vec::new();
+    until(STEP_LIMIT, "the destination is provisioned", async || {
+        let result = publisher.provision(Provision::Create).await;
+        objects = result.inspect_err(|error| println!("not yet: {error}")).unwrap_or_default();
+        !objects.is_empty()
+    })
+    .await;
+    assert!(objects.iter().all(|object| object.risks.is_empty()), "{objects:?}");
+    objects
 }
 
 async fn survives_node_failures<C: Cluster>() {

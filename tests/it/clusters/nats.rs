@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use super::batches::{self, Batching, Obstacle};
-use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT};
+use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT, provision};
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, NatsStream};
 use crate::fixtures::relay::RelayConfig;
@@ -26,7 +26,7 @@ impl Cluster for NatsCluster {
         let started = block_in_place(|| Nats::start_cluster(&Binary::find(Version::New)?));
         let nodes = require("nats", started);
         let cluster = Self { nodes };
-        cluster.set_stream("CREATE", json!({ "name": STREAM })).await;
+        cluster.create(STREAM).await;
         cluster
     }
 
@@ -70,10 +70,10 @@ impl NatsCluster {
         jetstream::new(async_nats::connect(self.nodes[0].url()).await.unwrap())
     }
 
-    /// Creates or updates a replicated stream that accepts batches.
-    async fn set_stream(&self, action: &str, mut config: Value) {
+    /// Changes a stream's settings, and keeps it replicated and accepting batches.
+    async fn update_stream(&self, mut config: Value) {
         (config["num_replicas"], config["allow_batched"]) = (NODES.into(), true.into());
-        let (admin, subject) = (self.admin().await, format!("STREAM.{action}.{}", config["name"].as_str().unwrap()));
+        let (admin, subject) = (self.admin().await, format!("STREAM.UPDATE.{}", config["name"].as_str().unwrap()));
         until(STEP_LIMIT, &subject, async || {
             let response: Result<Value, _> = admin.request(subject.clone(), &config).await;
             response.is_ok_and(|response| response["error"].is_null())
@@ -84,8 +84,11 @@ impl NatsCluster {
 
 impl Batching for NatsCluster {
     async fn create(&self, name: &str) -> Box<dyn Publisher> {
-        self.set_stream("CREATE", json!({ "name": name })).await;
         let urls: Vec<String> = self.nodes.iter().map(Nats::url).collect();
+        let mut config = NatsConfig::new(urls.join(","), name);
+        config.expected_stream = Some(name.to_owned());
+        let detail = provision(&NatsPublisher::connect(config).unwrap()).await.remove(0).detail;
+        assert!(detail.contains("replicas 3") && detail.contains("allow_batched"), "{detail}");
         Box::new(NatsPublisher::connect(NatsConfig::new(urls.join(","), batches::TOPIC)).unwrap())
     }
 
@@ -96,7 +99,7 @@ impl Batching for NatsCluster {
         } else {
             json!({ "name": name, "max_msg_size": batches::SIZE_LIMIT })
         };
-        self.set_stream("UPDATE", config).await;
+        self.update_stream(config).await;
     }
 
     async fn read(&self, name: &str) -> Vec<EventId> {

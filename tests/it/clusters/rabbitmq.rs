@@ -1,12 +1,12 @@
 //! A RabbitMQ quorum queue with three members.
 
-use lapin::types::AMQPValue;
 use outbox_core::EventId;
+use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
-use super::{Action, CONFIRM_TIMEOUT, Cluster};
+use super::{Action, CONFIRM_TIMEOUT, Cluster, provision};
 use crate::fixtures::queue::Queue;
 use crate::fixtures::relay::RelayConfig;
 
@@ -19,8 +19,8 @@ impl Cluster for RabbitMqCluster {
     async fn start() -> Self {
         let nodes = block_in_place(|| require("amqp", RabbitMq::start_cluster()));
         let queue = Queue::bare(&nodes[0].url()).await;
-        queue.declare_exchange().await;
-        queue.declare_queue(&[("x-queue-type", AMQPValue::LongString("quorum".into()))]).await;
+        let config = RabbitMqConfig::new(nodes[0].url(), &queue.name).with_binding(&queue.name, "#");
+        provision(&RabbitMqPublisher::connect(config).unwrap()).await;
         Self { nodes, queue }
     }
 

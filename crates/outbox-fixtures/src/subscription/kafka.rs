@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krafka::Record;
-use outbox_core::{Publisher, Subscriber};
+use outbox_core::{Provision, Publisher, Subscriber};
 use outbox_kafka::{KafkaConfig, KafkaPublisher, KafkaSubscriber, KafkaSubscriberConfig};
-use outbox_testkit::services::kafka::create_topic;
 use uuid::Uuid;
 
 use crate::kafka::{client, shared_address};
 
-const PARTITIONS: u32 = 3;
+const PARTITIONS: u16 = 3;
 /// The broker's default `group.min.session.timeout.ms`.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(super) async fn create() -> (String, String) {
     let (address, name) = (shared_address(), format!("subscription-{}", Uuid::now_v7().simple()));
-    tokio::task::block_in_place(|| create_topic(&address, &name, PARTITIONS, &[])).unwrap();
+    let config = KafkaConfig::new(&address).with_topic(&name).with_partitions(PARTITIONS);
+    KafkaPublisher::connect(config).unwrap().provision(Provision::Create).await.unwrap();
     (format!("kafka://{address}"), name)
 }
 

@@ -4,18 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream;
-use outbox_core::{Publisher, Subscriber};
+use outbox_core::{Provision, Publisher, Subscriber};
 use outbox_nats::{NatsConfig, NatsPublisher, NatsSubscriber, NatsSubscriberConfig};
 use outbox_testkit::services::nats::Version;
 use uuid::Uuid;
 
-use crate::nats::{stream_config, topic_template};
+use crate::nats::topic_template;
 
 /// Creates the stream. The first subscriber creates the consumer, which starts at the first message.
 pub(super) async fn create() -> (String, String) {
     let url = crate::nats::shared_url(Version::New);
     let name = format!("sub{}", Uuid::now_v7().simple());
-    Box::pin(context(&url).await.create_stream(stream_config(&name))).await.unwrap();
+    let mut config = NatsConfig::new(&url, topic_template(&name));
+    config.expected_stream = Some(name.clone());
+    NatsPublisher::connect(config).unwrap().provision(Provision::Create).await.unwrap();
     (url, name)
 }
 

@@ -40,6 +40,8 @@ fn deployment_configs_are_valid_with_generated_secrets() {
     let secrets = generate_secrets(directory.path());
     let definitions = fs::read(secrets.join("rabbitmq.json")).unwrap();
     let definitions: serde_json::Value = serde_json::from_slice(&definitions).unwrap();
+    let password = definitions["users"][0]["password"].as_str().unwrap();
+    assert!(fs::read_to_string(secrets.join("amqp_url")).unwrap().contains(password));
     // Each entry is a configuration, its secrets directory when deployed, and the file that sets its environment.
     let places = [
         ("systemd/outbox.toml", "/run/credentials/outbox-relay.service", "systemd/outbox-relay.service"),
@@ -49,8 +51,6 @@ fn deployment_configs_are_valid_with_generated_secrets() {
     for (config, place, beside) in places {
         let config = text(config);
         assert!(config.contains(&format!("\"{place}/database_url\"")), "{config}");
-        let exchange = format!("exchange = {}", definitions["exchanges"][0]["name"]);
-        assert!(config.contains(&exchange), "{exchange}: {config}");
         fs::write(directory.path().join("outbox.toml"), config.replace(place, secrets.to_str().unwrap())).unwrap();
         let beside = text(beside);
         let env: Vec<(&str, &str)> = variables(&beside).map(|name| (name, "a")).collect();
@@ -84,7 +84,7 @@ fn compose_file_is_valid_and_publishes_ports_only_on_loopback() {
     let config: serde_json::Value = serde_json::from_slice(&run(&mut config).unwrap().stdout).unwrap();
     let services = config["services"].as_object().unwrap();
     let ports: Vec<_> = services.values().filter_map(|service| service["ports"].as_array()).flatten().collect();
-    assert_eq!((services.len(), ports.len()), (4, 4), "{config:#}");
+    assert_eq!((services.len(), ports.len()), (5, 4), "{config:#}");
     assert!(ports.iter().all(|port| port["host_ip"] == "127.0.0.1"), "{ports:#?}");
 }
 
