@@ -25,6 +25,10 @@ mod consuming {}
 #[doc = include_str!("../../docs/guides/service.md")]
 mod service {}
 
+#[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/provisioning.md")]
+mod provisioning {}
+
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/testing.md")]
 mod testing {}
