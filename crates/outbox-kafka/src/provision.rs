@@ -9,7 +9,7 @@ use krafka::admin::{
     DescribeTopicsOptions, NewTopic, TopicDescription,
 };
 use krafka::error::ErrorCode;
-use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError};
+use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError, units};
 use tokio::time::{Instant, sleep};
 
 use crate::config::KafkaConfig;
@@ -17,6 +17,8 @@ use crate::config::KafkaConfig;
 /// Adding partitions later moves aggregates, so the default leaves room for more consumers.
 const DEFAULT_PARTITIONS: u16 = 12;
 const CLUSTER_REPLICAS: u8 = 3;
+/// An ordinary outage of a consumer can outlast a shorter retention.
+const SHORT_RETENTION: Duration = Duration::from_secs(86_400);
 
 /// How often a new topic is looked for. The controller responds before the brokers know of it.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -141,6 +143,11 @@ impl Provisioner<'_> {
         }
         if replicas > 1 && setting("unclean.leader.election.enable") == "true" {
             object.add_risk("unclean.leader.election.enable can lose acknowledged events");
+        }
+        let retention = setting("retention.ms").parse().map(Duration::from_millis);
+        if let Some(retention) = retention.ok().filter(|retention| *retention < SHORT_RETENTION) {
+            let retention = units::format_duration(retention);
+            object.add_risk(format!("retention.ms deletes unread events after only {retention}"));
         }
         // Tombstones are only of use in a compacted topic.
         if setting("cleanup.policy").contains("compact") && self.config.tombstone_header.is_none() {

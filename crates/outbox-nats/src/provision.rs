@@ -9,10 +9,12 @@ use tokio::time::Instant;
 use crate::config::NatsConfig;
 use crate::connection::{Reply, Session};
 use crate::probe::request;
-use crate::topic::subject_filter;
+use crate::topic::{covers, subject_filter};
 
 /// Longer than most outages, after which the relay sends unconfirmed events again.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(600);
+/// An ordinary outage of a consumer can outlast a shorter retention.
+const SHORT_RETENTION: Duration = Duration::from_secs(86_400);
 const CLUSTER_REPLICAS: u8 = 3;
 
 /// JetStream error codes.
@@ -32,19 +34,41 @@ impl Provisioner<'_> {
     /// Provisions a stream for the topic template, unless streams already capture its subjects.
     pub(crate) async fn for_publisher(&self) -> Result<Vec<BrokerObject>, ProvisionError> {
         let filter = subject_filter(&self.config.topic);
-        let subjects = match &self.config.stream_subjects[..] {
-            [] => subjects_for(&filter).into_iter().collect(),
-            configured => configured.to_vec(),
-        };
-        if self.config.expected_stream.is_none() {
-            let capturing = self.streams_capturing(&filter).await?;
-            if !capturing.is_empty() && self.config.stream_subjects.is_empty() {
-                return Ok(capturing.iter().map(|stream| self.describe(stream, ObjectState::Exists)).collect());
-            }
-            if let Some(stream) = capturing.iter().find(|stream| subjects.iter().any(|own| has_subject(stream, own))) {
-                return Ok(vec![self.describe(stream, ObjectState::Exists)]);
-            }
+        let mut streams = self.streams_capturing(&filter).await?;
+        let mut captured: Vec<String> = Vec::new();
+        let is_ready =
+            self.config.expected_stream.is_none() && !streams.is_empty() && self.uncaptured().await?.is_none();
+        let mut objects = Vec::new();
+        if is_ready {
+            // A filter that starts with a wildcard also finds other applications' streams.
+            let own = &self.config.stream_subjects;
+            streams.retain(|stream| own.is_empty() || own.iter().any(|subject| captures(stream, subject)));
+            objects.extend(streams.iter().map(|stream| self.describe(stream, ObjectState::Exists)));
+        } else {
+            captured = self.new_subjects(&filter)?;
+            objects.push(self.own_stream(&filter, &captured).await?);
         }
+        captured.extend(streams.iter().flat_map(|stream| subjects(&stream["config"])).map(str::to_owned));
+        if !captured.iter().any(|subject| covers(subject, &filter)) {
+            let advice = "`topic` can give subjects that no stream has; such an event waits until you add its subject";
+            objects.push(BrokerObject::new("subject", filter, ObjectState::Manual).with_detail(advice));
+        }
+        Ok(objects)
+    }
+
+    /// Returns the subjects of a new stream for `filter`, or none if they cannot be derived.
+    fn new_subjects(&self, filter: &str) -> Result<Vec<String>, ProvisionError> {
+        match (&self.config.stream_subjects[..], subjects_for(filter)) {
+            ([], derived) => Ok(derived.into_iter().collect()),
+            (configured, Some(derived)) if !configured.iter().any(|subject| covers(&derived, subject)) => {
+                Err(ProvisionError::new(format!("none of `stream_subjects` matches `topic`, which gives `{filter}`")))
+            }
+            (configured, _) => Ok(configured.to_vec()),
+        }
+    }
+
+    /// Provisions the stream that `expected_stream` or the first of `subjects` names.
+    async fn own_stream(&self, filter: &str, subjects: &[String]) -> Result<BrokerObject, ProvisionError> {
         let name = self.config.expected_stream.clone().or_else(|| subjects.first().map(|subject| name_for(subject)));
         let Some(name) = name else {
             return Err(ProvisionError::new(format!(
@@ -52,15 +76,29 @@ impl Provisioner<'_> {
                  with a fixed word, as in `events.{{event_type:tokens}}`, or set `stream_subjects`"
             )));
         };
-        let object = self.stream(&name, &subjects).await?;
-        let is_named = |stream: &Value| stream["config"]["name"] == name.as_str();
-        if object.state == ObjectState::Exists && !self.streams_capturing(&filter).await?.iter().any(is_named) {
-            return Err(ProvisionError::new(format!(
-                "{object} exists, but does not capture `{filter}`; add that subject to it, or name a new stream with \
-                 `expected_stream`"
-            )));
+        let object = self.stream(&name, subjects).await?;
+        if object.state != ObjectState::Exists {
+            return Ok(object);
         }
-        Ok(vec![object])
+        let is_named = |stream: &Value| stream["config"]["name"] == name.as_str();
+        let lacks_filter = !self.streams_capturing(filter).await?.iter().any(is_named);
+        match self.uncaptured().await?.or(lacks_filter.then_some(filter)) {
+            None => Ok(object),
+            Some(subject) => Err(ProvisionError::new(format!(
+                "{object} exists, but does not capture `{subject}`; add that subject to it, or name a new stream with \
+                 `expected_stream`"
+            ))),
+        }
+    }
+
+    /// Returns the first of `stream_subjects` that no stream captures whole.
+    async fn uncaptured(&self) -> Result<Option<&str>, ProvisionError> {
+        for subject in &self.config.stream_subjects {
+            if !self.streams_capturing(subject).await?.iter().any(|stream| captures(stream, subject)) {
+                return Ok(Some(subject));
+            }
+        }
+        Ok(None)
     }
 
     /// Provisions the stream `name`. `subjects` is needed only if it is missing.
@@ -138,6 +176,13 @@ impl Provisioner<'_> {
         if is_limited(&"max_msgs_per_subject") && found["discard_new_per_subject"] != true {
             object.add_risk("max_msgs_per_subject deletes unread events");
         }
+        let max_age = Duration::from_nanos(found["max_age"].as_u64().unwrap_or(0));
+        if !max_age.is_zero() && max_age < SHORT_RETENTION {
+            object.add_risk(format!("max_age deletes unread events after only {}", units::format_duration(max_age)));
+        }
+        if found["retention"] == "interest" && stream["state"]["consumer_count"] == 0 {
+            object.add_risk("it has interest retention and no consumer, so it discards events; add a durable consumer");
+        }
         let (replicas, wanted) = (found["num_replicas"].as_u64().unwrap_or(1), u64::from(self.replicas()));
         if replicas == 1 && wanted > 1 && stream["cluster"]["name"].is_string() {
             object.add_risk("it has one replica in a cluster, so the loss of that server loses its events");
@@ -213,8 +258,8 @@ fn subjects(settings: &Value) -> impl Iterator<Item = &str> {
     settings["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
-fn has_subject(stream: &Value, subject: &str) -> bool {
-    subjects(&stream["config"]).any(|own| own == subject)
+fn captures(stream: &Value, subject: &str) -> bool {
+    subjects(&stream["config"]).any(|own| covers(own, subject))
 }
 
 fn window(settings: &Value) -> Duration {
@@ -253,6 +298,8 @@ mod tests {
         let named = |name: &str, subject: &str| Some((name.to_owned(), subject.to_owned()));
         assert_eq!(stream("events.{event_type:tokens}"), named("EVENTS", "events.>"));
         assert_eq!(stream("my/shop.orders.{aggregate_id}"), named("MY_SHOP", "my/shop.>"));
+        assert!(covers("a.>", "a.*.>") && covers("a.*", "a.b") && covers("a", "a"));
+        assert!(!covers("a.*", "a.>") && !covers("a.>", "a") && !covers("a.b", "a.*") && !covers("a", "a.b"));
         assert_eq!(stream("orders"), named("ORDERS", "orders"));
         for template in ["{aggregate_type}.{event_type}", "{event_type:tokens}", "v1-{aggregate_type}"] {
             assert_eq!(stream(template), None, "{template}");

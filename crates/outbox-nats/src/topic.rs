@@ -1,4 +1,4 @@
-//! Converts a topic template into a subject filter for stream lookups.
+//! Converts a topic template into a subject filter, and compares filters.
 
 /// Returns a filter that matches every subject that a valid template can render.
 ///
@@ -19,6 +19,20 @@ pub(crate) fn subject_filter(template: &str) -> String {
         filter.push(if token.contains('{') { "*" } else { token });
     }
     filter.join(".")
+}
+
+/// Whether `filter` matches every subject that `other` matches.
+pub(crate) fn covers(filter: &str, other: &str) -> bool {
+    let mut others = other.split('.');
+    for token in filter.split('.') {
+        match (token, others.next()) {
+            (">", Some(_)) => return true,
+            ("*", Some(other)) if other != ">" => {}
+            (token, Some(other)) if token == other => {}
+            _ => return false,
+        }
+    }
+    others.next().is_none()
 }
 
 #[cfg(test)]

@@ -250,6 +250,11 @@ impl RabbitMqConfig {
             let (queue, key) = split_binding(binding);
             let problem = format!("{binding:?} must be QUEUE or QUEUE=KEY, each 1 to 255 bytes without outer spaces");
             require(is_name(queue) && is_name(key), "bindings", problem);
+            require(
+                !key.contains(','),
+                "bindings",
+                format!("{binding:?} has several keys; list the queue once for each"),
+            );
         }
         let can_bind = self.bindings.is_empty() || !self.exchange.is_empty();
         require(can_bind, "bindings", "needs an `exchange`; the default one cannot have bindings".to_owned());

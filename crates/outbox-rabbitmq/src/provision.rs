@@ -19,6 +19,9 @@ pub(crate) const ALL_KEYS: &str = "#";
 /// In effect unlimited. RabbitMQ 3 has no value for that, and RabbitMQ 4 drops a message after 20 deliveries.
 const DELIVERY_LIMIT: i64 = 1_000_000_000;
 
+/// A limit from which another queue counts as unlimited too.
+const HIGH_DELIVERY_LIMIT: i64 = 10_000;
+
 const QUORUM_QUEUE: &str = "quorum, single active consumer, no delivery limit";
 
 /// Splits `QUEUE=KEY`. A queue without a key receives every message.
@@ -119,20 +122,9 @@ impl Provisioner<'_> {
                 return Ok(object);
             }
         }
-        // The argument's name is quoted, and "none" means that the queue lacks it.
-        let lacks = |argument: &str| difference.contains(&format!("'{argument}'")) && difference.ends_with("none");
-        let lossy = ["'durable'", "'auto_delete'", "'x-expires'", "'x-message-ttl'", "'x-max-", "'x-overflow'"];
-        if lacks("x-single-active-consumer") {
-            object.add_risk("it lacks x-single-active-consumer, without which a quorum queue can reorder events");
-        } else if lacks("x-delivery-limit") {
-            object.add_risk(
-                "it lacks x-delivery-limit, so RabbitMQ 4 drops a message after 20 deliveries, unless a policy sets \
-                 delivery-limit",
-            );
-        } else if lossy.iter().any(|setting| difference.contains(setting)) {
-            object.add_risk(format!("a setting can drop or reorder messages: {difference}"));
-        } else {
-            object.add_difference(difference);
+        match risk(&difference) {
+            Some(risk) => object.add_risk(risk),
+            None => object.add_difference(format!("{difference}; its other settings could not be compared")),
         }
         Ok(object)
     }
@@ -165,7 +157,8 @@ impl Provisioner<'_> {
                 answer => created(&object, answer)?,
             };
         }
-        Ok(object.with_detail(format!("key `{key}`")))
+        let note = if state == ObjectState::Exists { ", added if it was missing" } else { "" };
+        Ok(object.with_detail(format!("key `{key}`{note}")))
     }
 
     async fn declare_exchange(&self, object: &BrokerObject, passive: bool) -> Result<Answer, ProvisionError> {
@@ -214,6 +207,26 @@ impl Provisioner<'_> {
             }
             _ => Err(ProvisionError::new(format!("{object}: {error}"))),
         }
+    }
+}
+
+/// Explains the broker's text about a queue's first difference, if that can lose or reorder events.
+fn risk(difference: &str) -> Option<String> {
+    // The text ends with "but current is '20'", or with "none".
+    let current = difference.rsplit(' ').next().unwrap_or_default().trim_matches('\'');
+    let is_unlimited = current.parse().is_ok_and(|limit: i64| !(0..HIGH_DELIVERY_LIMIT).contains(&limit));
+    let lossy = ["'durable'", "'auto_delete'", "'x-expires'", "'x-message-ttl'", "'x-max-", "'x-overflow'"];
+    if difference.contains("'x-single-active-consumer'") {
+        Some("it lacks x-single-active-consumer, without which a quorum queue can reorder events".to_owned())
+    } else if difference.contains("'x-delivery-limit'") && current == "none" {
+        let effect = "RabbitMQ 4 drops a message after 20 deliveries, unless a policy sets delivery-limit";
+        Some(format!("it lacks x-delivery-limit, so {effect}"))
+    } else if difference.contains("'x-delivery-limit'") {
+        (!is_unlimited)
+            .then(|| format!("its x-delivery-limit is low, and drops a message that reaches it: {difference}"))
+    } else {
+        let is_lossy = lossy.iter().any(|setting| difference.contains(setting));
+        is_lossy.then(|| format!("a setting can drop or reorder messages: {difference}"))
     }
 }
 

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::error::Error;
+use std::time::Duration;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::http::HttpResponse;
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_sqs::types::QueueAttributeName as Attribute;
 use outbox_aws::error::{Fault, fault_of};
-use outbox_core::{BrokerObject, ErrorKind, ObjectState, Provision, ProvisionError};
+use outbox_core::{BrokerObject, ErrorKind, ObjectState, Provision, ProvisionError, units};
 use tokio::time::timeout;
 
 use crate::config::SqsConfig;
@@ -16,7 +17,9 @@ use crate::connection::request_overrides;
 use crate::error::SQS;
 
 /// Fourteen days, the most that SQS allows. It deletes older messages unread.
-const RETENTION_SECONDS: &str = "1209600";
+const RETENTION: Duration = Duration::from_secs(14 * 86_400);
+/// An ordinary outage of a consumer can outlast a shorter retention.
+const SHORT_RETENTION: Duration = Duration::from_secs(86_400);
 
 type Attributes = HashMap<Attribute, String>;
 
@@ -37,8 +40,10 @@ pub(crate) async fn provision(
     if mode != Provision::Create {
         return Ok(object(ObjectState::Missing).with_detail(detail));
     }
-    let mut request =
-        client.create_queue().queue_name(name).attributes(Attribute::MessageRetentionPeriod, RETENTION_SECONDS);
+    let mut request = client
+        .create_queue()
+        .queue_name(name)
+        .attributes(Attribute::MessageRetentionPeriod, RETENTION.as_secs().to_string());
     if config.is_fifo() {
         request = request.attributes(Attribute::FifoQueue, "true");
     }
@@ -59,9 +64,10 @@ fn compare(mut object: BrokerObject, attributes: &Attributes) -> BrokerObject {
     if has(Attribute::FifoQueue) && has(Attribute::RedrivePolicy) {
         object.add_risk("its redrive policy moves an event aside, and lets later ones overtake it");
     }
-    if let Some(seconds) = attributes.get(&Attribute::MessageRetentionPeriod).filter(|kept| *kept != RETENTION_SECONDS)
-    {
-        object.add_difference(format!("it deletes unread messages after {seconds} seconds instead of 14 days"));
+    let retention = attributes.get(&Attribute::MessageRetentionPeriod).and_then(|seconds| seconds.parse().ok());
+    if let Some(retention) = retention.map(Duration::from_secs).filter(|retention| *retention < RETENTION) {
+        let text = format!("it deletes unread messages after {}", units::format_duration(retention));
+        if retention < SHORT_RETENTION { object.add_risk(text) } else { object.add_difference(text) }
     }
     object
 }

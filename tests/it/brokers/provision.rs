@@ -140,9 +140,12 @@ fn offline() -> RelayConfig {
 async fn rabbitmq_queues_are_compared_and_left_unchanged() {
     let url = rabbitmq::shared_url();
     let single = ("x-single-active-consumer", AMQPValue::Boolean(true));
+    let limit = |deliveries| ("x-delivery-limit", AMQPValue::LongInt(deliveries));
     for (arguments, expected) in [
         (vec![Kind::Quorum.argument()], "unsafe: it lacks x-single-active-consumer"),
-        (vec![Kind::Quorum.argument(), single], "unsafe: it lacks x-delivery-limit"),
+        (vec![Kind::Quorum.argument(), single.clone()], "unsafe: it lacks x-delivery-limit"),
+        (vec![Kind::Quorum.argument(), single.clone(), limit(3)], "unsafe: its x-delivery-limit is low"),
+        (vec![Kind::Quorum.argument(), single, limit(500_000)], "differs: inequivalent arg 'x-delivery-limit'"),
         (vec![("x-message-ttl", AMQPValue::LongInt(60_000))], "unsafe: a setting can drop or reorder messages"),
         (vec![], "differs: it is a classic queue"),
     ] {
@@ -180,6 +183,11 @@ async fn unsafe_nats_stream_and_uncaptured_sample_are_reported() {
     );
     assert!(call(&listed, &["provision", "--apply"], 0).contains("created  stream `ORDER`"));
     assert!(call(&listed, &["provision", "--apply"], 0).contains("exists   stream `ORDER`"));
+    assert!(call(&config, &["provision"], 0).contains("manual   subject `events.>`"));
+    let more = listed.with("route.0.nats.stream_subjects", "order.>,refund.>");
+    assert!(call(&more, &["provision", "--apply"], 1).contains("`ORDER` exists, but does not capture `refund.>`"));
+    let wrong = topic("shop.order").with("route.0.nats.stream_subjects", "shops.>");
+    assert!(call(&wrong, &["provision", "--apply"], 1).contains("none of `stream_subjects` matches"));
     assert_eq!(jetstream.get_stream("EVENTS").await.unwrap().cached_info().config.max_messages, 10);
 }
 
@@ -207,7 +215,10 @@ async fn old_nats_gets_a_stream_without_batches_once_the_user_may_create_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
     let (address, name, db) = (kafka::shared_address(), unique(), Database::shared("provision_kafka").await);
-    block_in_place(|| create_topic(&address, &format!("{name}.refund"), 1, &[("cleanup.policy", "compact")])).unwrap();
+    block_in_place(|| {
+        create_topic(&address, &format!("{name}.refund"), 1, &[("cleanup.policy", "compact"), ("retention.ms", "1000")])
+    })
+    .unwrap();
     let config = RelayConfig::new(&db.url()).with("route.0.kafka.brokers", &address);
     let config = config.with("route.0.kafka.topic", &format!("{name}.{{aggregate_type}}"));
     call(&config, &["migrate", "up"], 0);
@@ -221,7 +232,10 @@ async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
     let text = call(&config, &["provision", "--apply"], 0);
     assert!(text.contains(".order`: partitions 2, replicas 1") && text.contains("1 partitions instead of 2"), "{text}");
     let text = call(&config, &["check", "--connect"], 0);
-    assert!(text.contains("it is compacted") && !text.contains("cannot be used"), "{text}");
+    assert!(
+        text.contains("it is compacted") && text.contains("after only 1s") && !text.contains("cannot be used"),
+        "{text}"
+    );
 }
 
 #[test]

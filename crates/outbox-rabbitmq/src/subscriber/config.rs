@@ -8,6 +8,7 @@ use outbox_core::ConfigError;
 use outbox_core::wire::Format;
 
 use crate::config::RabbitMqConfig;
+use crate::encode::MAX_SHORT_STRING_BYTES;
 use crate::provision::{ALL_KEYS, split_binding};
 
 /// RabbitMQ subscriber settings. `Debug` omits the URL, which contains the password.
@@ -105,6 +106,9 @@ impl RabbitMqSubscriberConfig {
         }
         if !self.binding_keys.is_empty() && self.connection.exchange.is_empty() {
             return Err(ConfigError::new("binding_keys", "needs an `exchange`"));
+        }
+        if self.binding_keys.iter().any(|key| !(1..=MAX_SHORT_STRING_BYTES).contains(&key.len())) {
+            return Err(ConfigError::new("binding_keys", "must each be 1 to 255 bytes"));
         }
         if self.prefetch == 0 {
             return Err(ConfigError::new("prefetch", "must be at least 1"));

@@ -96,7 +96,7 @@ async fn missing_sample(destination: &DestinationSettings, publisher: &dyn Publi
     let checked = fixed.check().await;
     fixed.close().await;
     let error = checked.err().filter(|error| error.kind() == ErrorKind::Misconfigured)?;
-    Some(format!("the sample topic cannot be used, which `outbox-relay provision` may explain: {}", error.report()))
+    Some(format!("the sample topic cannot be used: {}", error.report()))
 }
 
 /// Warns about missing objects and unsafe settings. A failed lookup gives no warning, because a relay's login need not

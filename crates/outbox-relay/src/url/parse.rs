@@ -79,6 +79,10 @@ impl Url {
         if pairs.contains(['@', '#']) || !is_percent_encoded(pairs) {
             return Err(invalid("url", MALFORMED));
         }
+        // The `#` of a binding key has been taken for the start of the options.
+        if broker == "rabbitmq" && ["bindings=", "binding_keys="].iter().any(|option| address.contains(option)) {
+            return Err(invalid("url", "write `%23` for the `#` in a binding key"));
+        }
         if !keeps_start && address.contains('@') {
             return Err(invalid("url", format!("{broker} takes credentials as options, not before `@`")));
         }

@@ -199,13 +199,7 @@ mod publisher {
         let publisher = table.config().ok().and_then(|config| NatsPublisher::connect(config).ok());
         Box::pin(async move {
             let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
-            let warning = |name| {
-                format!(
-                    "stream {name:?} has interest retention and no consumer, so it discards events; add a durable consumer"
-                )
-            };
-            let mut warnings: Vec<String> = publisher.discarding_streams().await?.iter().map(warning).collect();
-            warnings.extend(publisher.missing_stream().await?);
+            let mut warnings = Vec::from_iter(publisher.missing_stream().await?);
             warnings.extend(publisher.unbatched_streams().await?.iter().map(|name| {
                 format!(
                     "stream {name:?} gets one event per aggregate and round trip; if aggregates need more, set \
