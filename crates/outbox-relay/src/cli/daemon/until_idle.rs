@@ -102,6 +102,7 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
                 reasons.push(format!("earlier events are still pending; {activity}"))
             }
             None if rest == Rest::Shared => reasons.push(format!("earlier events are still pending; {SHARED}")),
+            None if has_overdue => reasons.push("due scheduled events could not be moved; see the log".to_owned()),
             None => {}
         }
     }
