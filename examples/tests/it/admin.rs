@@ -192,7 +192,9 @@ async fn console_works_in_a_browser_under_a_prefix() {
     .unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/outbox-relay/tests/it/cli/console.cjs");
     node.args([script, &format!("http://{}/outbox", service.address), MARKUP]);
-    assert!(Command::from(node).status().await.unwrap().success());
+    let browsed = timeout(TIMEOUT * 4, Command::from(node).kill_on_drop(true).status()).await;
+    assert!(browsed.expect("the browser script ends").unwrap().success());
     assert_eq!(db.psql("SELECT reason FROM outbox.dead_letters").unwrap(), "kept");
     assert!(wait_until(TIMEOUT, || db.psql("SELECT paused_routes FROM outbox.config_in_force").unwrap() == "{}"));
+    timeout(TIMEOUT, service.stop()).await.expect("the application stops");
 }

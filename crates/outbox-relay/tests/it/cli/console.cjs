@@ -32,6 +32,8 @@ async function startProxy() {
     const options = { host: target.hostname, port: target.port, path, method: request.method, headers: request.headers };
     const forwarded = http.request(options, (reply) => reply.pipe(response.writeHead(reply.statusCode ?? 502, reply.headers)));
     request.pipe(forwarded).on("error", () => response.destroy());
+    // A request that the browser abandons would otherwise stay open and keep this process alive.
+    response.on("close", () => response.writableFinished || forwarded.destroy());
   });
   await new Promise((resolve) => proxy.listen(0, "127.0.0.1", () => resolve(undefined)).unref());
   return `http://127.0.0.1:${/** @type {import("node:net").AddressInfo} */ (proxy.address()).port}/tools${target.pathname}`;
