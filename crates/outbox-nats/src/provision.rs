@@ -36,8 +36,9 @@ impl Provisioner<'_> {
         let filter = subject_filter(&self.config.topic);
         let mut streams = self.streams_capturing(&filter).await?;
         let mut captured: Vec<String> = Vec::new();
-        let is_ready =
-            self.config.expected_stream.is_none() && !streams.is_empty() && self.uncaptured().await?.is_none();
+        let expected = self.config.expected_stream.as_deref();
+        let is_expected = |stream: &Value| expected.is_none_or(|name| stream["config"]["name"] == name);
+        let is_ready = streams.iter().any(is_expected) && self.uncaptured().await?.is_none();
         let mut objects = Vec::new();
         if is_ready {
             // A filter that starts with a wildcard also finds other applications' streams.

@@ -213,6 +213,22 @@ async fn old_nats_gets_a_stream_without_batches_once_the_user_may_create_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn listing_nats_streams_is_enough_to_report_that_the_expected_one_discards_events() {
+    let users = r#"no_auth_user: admin
+        authorization { users: [
+            { user: admin, password: a }
+            { user: relay, password: hunter2, permissions: { publish: ["$JS.API.STREAM.LIST"] } }
+        ] }
+    "#;
+    let server = nats::private_server_with(Version::New, users);
+    let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
+    nats::set_stream(&jetstream, "CREATE", &json!({ "name": "events", "retention": "interest" })).await;
+    let config = offline().with("route.0.nats.url", &server.url().replace("://", "://relay:hunter2@"));
+    let config = config.with("route.0.nats.topic", "events").with("route.0.nats.expected_stream", "events");
+    assert!(call(&config, &["provision"], 0).contains("unsafe: it has interest retention and no consumer"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
     let (address, name, db) = (kafka::shared_address(), unique(), Database::shared("provision_kafka").await);
     block_in_place(|| {
