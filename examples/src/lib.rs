@@ -37,6 +37,26 @@ mod testing {}
 #[doc = include_str!("../../docs/guides/embedding.md")]
 mod embedding {}
 
+#[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/embedded-console.md")]
+mod embedded_console {}
+
+#[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/in-process.md")]
+mod in_process {}
+
+#[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/observing.md")]
+mod observing {}
+
+#[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/transforms.md")]
+mod transforms {}
+
+#[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/custom-binary.md")]
+mod custom_binary {}
+
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/outboxes.md")]
 mod outboxes {}

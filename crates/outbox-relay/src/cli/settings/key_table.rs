@@ -117,7 +117,7 @@ pub(crate) const KEYS: &[Key] = &[
         "url",
         Kind::Secret,
         Default::Absent("no source"),
-        "[Subscriber URL](../guides/embedding.md#broker-urls), such as `nats://localhost?stream=EVENTS&consumer=billing`.",
+        "[Subscriber URL](broker-urls.md), such as `nats://localhost?stream=EVENTS&consumer=billing`.",
     ),
     key(
         SOURCE,
