@@ -22,6 +22,14 @@ mod readme {}
 mod consuming {}
 
 #[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/other-producers.md")]
+mod other_producers {}
+
+#[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/inbox.md")]
+mod inbox {}
+
+#[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/service.md")]
 mod service {}
 

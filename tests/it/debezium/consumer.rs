@@ -35,7 +35,7 @@ async fn record(event: Changed, cx: &mut Context) -> HandlerResult {
 #[ignore = "downloads Debezium and runs Kafka Connect"]
 async fn records_of_the_event_router_are_handled_in_order() {
     let mapping = include_str!("consumer.rs").split("\n\n").find(|item| item.starts_with("fn debezium")).unwrap();
-    assert!(include_str!("../../../docs/guides/consuming.md").contains(mapping));
+    assert!(include_str!("../../../docs/guides/other-producers.md").contains(mapping));
     let mut fixture = Fixture::new(SCHEMA, "[[capture.table]]\nname = 'public.outboxevent'").await;
     let connector = fixture
         .connector("outboxevent")
