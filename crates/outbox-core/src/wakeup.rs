@@ -4,6 +4,8 @@ use std::fmt;
 
 use async_trait::async_trait;
 
+use crate::{Buckets, Selection};
+
 /// Wakes an idle relay.
 ///
 /// # Cancel safety
@@ -22,6 +24,12 @@ pub trait Wakeup: fmt::Debug + Send {
     /// a read that reached the end of the outbox, instead of reading until it finds nothing. Default `false`.
     fn is_notified(&self) -> bool {
         false
+    }
+
+    /// Announces which events the route reads from now on, so that commits of other events need not wake it. The relay
+    /// calls this before each read of new events, and reads whenever it gains a bucket. Does nothing by default.
+    fn set_scope(&mut self, route: &Selection, buckets: Buckets) {
+        let _ = (route, buckets);
     }
 
     /// Records the relay's activity, to avoid wakeups for events it has already read. Does nothing by default.

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use outbox_core::Event as _;
 use outbox_pg::{Doorbell, Outbox, PgConfig, SchemaName, migrate};
 use sqlx::Connection as _;
 use tokio::task::JoinSet;
@@ -126,7 +127,13 @@ async fn commits_notify_only_while_a_relay_sleeps() {
         let id = enqueue(&mut conn).await;
         recorder.wait_for(id, DELIVERY_TIMEOUT).await;
         let notification = listener.recv().await.unwrap();
-        assert_eq!(notification.payload(), "", "a notification carries no data");
+        let (numbers, event_type) = notification.payload().split_once('\n').unwrap();
+        let [transaction, bucket, aggregate_type] = numbers.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("{numbers}")
+        };
+        assert!(transaction.parse::<u64>().is_ok() && bucket.parse::<u8>().unwrap() < 64, "{numbers}");
+        let sent = event(Uuid::nil(), "any", 1);
+        assert_eq!((aggregate_type, event_type), (&*sent.aggregate_type(), &*sent.event_type()), "no ID and no data");
         relay.stop().await;
     })
     .await;

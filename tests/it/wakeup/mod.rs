@@ -2,4 +2,5 @@
 
 mod doorbell;
 mod doorbell_overhead;
+mod routes;
 mod thundering_herd;

@@ -7,14 +7,15 @@ use sqlx::{Acquire, Connection, Executor};
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use super::state::{Holder, LockResult, Notification};
+use super::hint::Hint;
+use super::state::{Holder, LockResult};
 use crate::SchemaName;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
 use crate::db::primary::ServerId;
 
-/// The payload with which a relay announces that it has released the doorbell lock. Commit notifications have an empty
-/// payload.
+/// The payload with which a relay announces that it has released the doorbell lock. Any other payload is a commit's
+/// [`Hint`].
 pub(crate) const RELEASE_PAYLOAD: &str = "returned";
 
 /// The timeout for connecting, including authentication.
@@ -29,6 +30,15 @@ const ECHO_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The time without a query after which the session needs a health check. The driver has no keepalive of its own.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A notification on the doorbell's channel.
+#[derive(Debug)]
+pub(super) enum Notification {
+    /// A producer committed events.
+    Commit(Hint),
+    /// A relay released the doorbell lock.
+    Release,
+}
 
 /// The reason that the relay cannot listen for commit notifications.
 #[derive(Debug, thiserror::Error)]
@@ -163,7 +173,7 @@ impl Listener {
             match self.listener.try_recv().await {
                 Ok(Some(notification)) if notification.channel() == self.channel => {
                     if notification.payload() != RELEASE_PAYLOAD {
-                        return Ok(Notification::Commit);
+                        return Ok(Notification::Commit(Hint::parse(notification.payload())));
                     }
                     if holder.wakes_on_release() {
                         return Ok(Notification::Release);

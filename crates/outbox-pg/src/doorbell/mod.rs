@@ -4,11 +4,11 @@
 //! through the *doorbell lock*, an advisory lock whose key is 1869968482 and the OID of `events`. Producers take it in
 //! shared mode, and a relay takes it in exclusive mode before it sleeps. Neither ever waits for it.
 //!
-//! The producer's side is this trigger from `migrations/20261223000001_doorbell_condition.up.sql`, whose function calls
-//! `pg_notify('outbox_' || TG_RELID, '')`:
+//! The producer's side is this trigger from `migrations/20261229000003_doorbell_hint.up.sql`. Its function notifies
+//! the channel `'outbox_' || TG_RELID` with a *hint*: the transaction's ID, and the event's bucket and types.
 //!
 //! ```sql
-//! CREATE OR REPLACE TRIGGER outbox_doorbell AFTER INSERT ON events FOR EACH STATEMENT
+//! CREATE OR REPLACE TRIGGER outbox_doorbell AFTER INSERT ON events FOR EACH ROW
 //!   WHEN (NOT pg_try_advisory_xact_lock_shared(1869968482, 'events'::regclass::integer))
 //!   EXECUTE FUNCTION ring_doorbell();
 //! ```
@@ -19,7 +19,7 @@
 //!
 //! ## PostgreSQL facts
 //!
-//! - **F1.** The trigger's condition is evaluated at the end of each `INSERT`, inside the producer's transaction.
+//! - **F1.** The trigger's condition is evaluated for each inserted row, inside the producer's transaction.
 //! - **F2.** Shared and exclusive advisory locks conflict. A transaction-level lock is released only after the commit
 //!   is visible to new snapshots.
 //! - **F3.** A notification is delivered to every listening session, but only after its transaction's commit is
@@ -30,7 +30,7 @@
 //! ## Steps
 //!
 //! 1. **Every producer holds the shared lock or notifies.** If the trigger gets the lock, the producer holds it until
-//!    its events are visible. If not, the producer notifies when it commits (F1, F2, F3).
+//!    its events are visible. If not, it sends the event's hint when it commits (F1, F2, F3).
 //! 2. **The relay listens before it tries the lock.** One dedicated session does both, so it receives every
 //!    notification sent from then on (F3).
 //! 3. **The relay sleeps only if a relay holds the exclusive lock.** When the last read of every route was empty, it
@@ -44,10 +44,14 @@
 //!    [watermark argument](crate::reader). The relay sleeps only when every route has reported an empty read that
 //!    *started* after `T`; `routes` uses a generation number to disregard earlier reads. A route without
 //!    buckets has nothing to read. If a read finds events, the relay wakes, except in the case of step 6.
-//! 6. **Every later commit notification causes another read.** That read starts after the event is visible (F3). At a
-//!    low commit rate, the lock stays held, so one read to the end of the table is enough even if it finds events: by
-//!    step 4, any event that it missed notifies. Otherwise the relay wakes, releases the lock if it is the holder, and
-//!    polls until it returns to step 3.
+//! 6. **Every later notification makes the event's owner read.** That read starts after the event is visible (F3).
+//!    - A route announces its buckets before each read, and reads whenever it gains one. If it has announced the
+//!      event's bucket when the hint arrives, it is asked to read. If not, its first read of that bucket is yet to start.
+//!    - A route that has announced nothing reads after every hint. Every route reads after an unreadable one.
+//!    - A transaction's events become visible together, so a route reads once for all of its hints.
+//!    - At a low commit rate, the lock stays held, so one read to the end of the table is enough even if it finds
+//!      events: by step 4, any event that it missed notifies. Otherwise the relay wakes, releases the lock if it is the
+//!      holder, and polls until it returns to step 3.
 //! 7. **The relay that holds the lock unlocks first and then notifies the other relays.** Producers stop notifying
 //!    once the lock is free, so relays that sleep under another relay's lock must wake. Each of them saw the lock held
 //!    at its own `T`, so the release notification is sent after it discarded notifications, and wakes it (F3, F4). In
@@ -68,8 +72,10 @@
 //! PostgreSQL refuses to prepare a transaction that has notified, so two-phase commit cannot be used with the doorbell.
 //!
 //! `state` holds the state machine for steps 3 to 7, and its tests search every interleaving with the fallback poll
-//! disabled. `listener` is the database session, and `notify_rate` decides whether the commit rate is low.
+//! disabled. `driver` runs it, `listener` is the database session, and `notify_rate` decides whether the commit rate is low.
 
+mod driver;
+mod hint;
 mod listener;
 mod notify_rate;
 mod routes;
@@ -81,26 +87,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_core::{Backoff, Beat, ConfigError, WakeCause, Wakeup};
-use tokio::time::{Instant, sleep};
+use outbox_core::{ConfigError, WakeCause, Wakeup};
+use tokio::time::sleep;
 
+use self::driver::Driver;
+pub(crate) use self::hint::Hint;
 pub(crate) use self::listener::RELEASE_PAYLOAD;
 use self::listener::{ListenError, Listener};
 pub(crate) use self::notify_rate::NotifyRate;
 use self::routes::{RouteWakeup, Routes};
-use self::state::{Holder, Input, LockResult, State};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::primary;
 use crate::db::schema::SchemaName;
-
-/// At a high commit rate, the time for which routes must stay idle before the relay tries to sleep. Sleeping between
-/// frequent commits would make each of them notify.
-const LINGER: Duration = Duration::from_millis(20);
-
-/// The delay between lock attempts while producers hold the lock. Each attempt costs a read, so the delay grows
-/// while reads are empty.
-const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 /// The valid fallback poll intervals. A shorter one would read continuously, and a longer one could overflow the clock.
 const FALLBACK_RANGE: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
@@ -202,13 +201,13 @@ impl Doorbell {
         let mut last_logged = String::new();
         loop {
             let error = match Listener::open(&self.listening, &self.notifying, &self.schema).await {
-                Ok(mut listener) => {
+                Ok(listener) => {
                     tracing::info!("listening for commit notifications; idle routes wake on commit");
                     last_logged.clear();
                     self.routes.set_listening(true);
                     let server = listener.server;
                     let error = tokio::select! {
-                        error = self.serve(&mut listener) => error,
+                        Err(error) = Driver::new(&self.routes, listener, self.fallback).run() => error,
                         () = primary::moved(&self.listening, server) => ListenError::Moved,
                     };
                     self.routes.set_listening(false);
@@ -227,117 +226,6 @@ impl Doorbell {
             }
             sleep(RECONNECT_DELAY.mul_f64(0.5 + fastrand::f64())).await;
         }
-    }
-
-    /// Runs the state machine until the session fails.
-    async fn serve(&self, listener: &mut Listener) -> ListenError {
-        let mut state = State::Awake;
-        // A notification wakes all relays at once, which would synchronize ordinary timers. Give this relay's fallback
-        // polls a fixed random offset within the interval instead.
-        let (opened, beat) = (Instant::now(), Beat::new(self.fallback, fastrand::f64()));
-        let mut rate = NotifyRate::default();
-        let (mut attempt, mut found) = (1_u32, self.routes.found_count());
-        // `commit_pending` is set from a commit notification until all routes are idle again.
-        let (mut cause, mut commit_pending) = (WakeCause::Check, false);
-        loop {
-            let input = match state {
-                State::Awake => {
-                    rate.stop_measuring();
-                    let linger = if rate.is_low() { Duration::ZERO } else { LINGER };
-                    tokio::select! {
-                        () = self.routes.until_idle(linger) => Ok(Input::Idle),
-                        lost = listener.discard_notifications() => Err(lost),
-                    }
-                }
-                State::Locking => {
-                    let response = self.poll_routes_during(listener.is_check_due(), listener.try_lock()).await;
-                    if matches!(response, Ok(LockResult::HeldByProducers)) {
-                        rate.record_lock_conflict();
-                        let is_quiet = std::mem::replace(&mut found, self.routes.found_count()) == found;
-                        attempt = if is_quiet { attempt.saturating_add(1) } else { 1 };
-                        sleep(BUSY_BACKOFF.delay(attempt)).await;
-                    }
-                    response.map(Input::LockAttempted)
-                }
-                State::Verifying(holder) => {
-                    rate.start_measuring(Instant::now());
-                    let verified =
-                        self.routes.read_once_more(std::mem::replace(&mut cause, WakeCause::Check), commit_pending);
-                    tokio::select! {
-                        input = verified => Ok(input),
-                        notification = listener.recv(holder) => notification.map(Input::from),
-                        // A slow destination can delay one route's read for a long time. Keep the periodic fallback
-                        // poll running meanwhile, so that the other routes still read.
-                        () = sleep(beat.pause(opened.elapsed())) => self.fallback_poll(listener, holder).await,
-                    }
-                }
-                State::Asleep(holder) => {
-                    tokio::select! {
-                        () = self.routes.until_events_found() => Ok(Input::EventsFound),
-                        notification = listener.recv(holder) => notification.map(Input::from),
-                        () = sleep(beat.pause(opened.elapsed())) => self.fallback_poll(listener, holder).await,
-                    }
-                }
-                State::Unlocking => listener.unlock().await.map(|()| Input::Unlocked),
-            };
-            let input = match input {
-                Ok(input) => input,
-                Err(error) => return error,
-            };
-            match input {
-                Input::CommitNotified => {
-                    rate.record_notification(Instant::now(), self.routes.active_count());
-                    (cause, commit_pending) = (WakeCause::Doorbell, true);
-                    let started = Instant::now();
-                    if rate.is_contention_check_due(started) && state.holds_lock() {
-                        match listener.has_notify_contention().await {
-                            Ok(true) => rate.record_contention(),
-                            Ok(false) => rate.record_check(started, Instant::now()),
-                            Err(error) => return error,
-                        }
-                    }
-                }
-                // The relay that released the lock probably saw a high commit rate. Assume the same here, so that each
-                // relay need not measure it again.
-                Input::ReleaseNotified => rate.record_contention(),
-                Input::Idle => commit_pending = false,
-                _ => {}
-            }
-            // At a low commit rate, the relay handles a notification without leaving sleep. It does wake if it finds
-            // events without a notification, because producers may have stopped notifying. A relay without buckets
-            // wakes too, because it has no reason to keep the lock.
-            let stays_asleep = commit_pending && rate.is_low() && self.routes.active_count() > 0;
-            let next = state.next(if stays_asleep { input.at_low_rate() } else { input });
-            if next.is_awake() && !state.is_awake() {
-                self.routes.wake(WakeCause::Doorbell);
-            } else if !next.is_awake() && state.is_awake() {
-                self.routes.sleep();
-            }
-            state = next;
-        }
-    }
-
-    /// Handles an expired fallback interval and runs the health check if it is due. When another relay holds the lock,
-    /// a new lock attempt serves as the health check.
-    async fn fallback_poll(&self, listener: &mut Listener, holder: Holder) -> Result<Input, ListenError> {
-        match holder {
-            Holder::OtherRelay if listener.is_check_due() => Ok(Input::HolderUnconfirmed),
-            _ => {
-                self.poll_routes_during(listener.is_check_due(), listener.health_check()).await.map(|()| Input::Recheck)
-            }
-        }
-    }
-
-    /// Awaits `response`. If a health check is due, the connection may be dead, so the routes poll in the meantime.
-    async fn poll_routes_during<T>(&self, is_check_due: bool, response: impl Future<Output = T>) -> T {
-        if is_check_due {
-            self.routes.wake(WakeCause::Check);
-        }
-        let response = response.await;
-        if is_check_due {
-            self.routes.sleep();
-        }
-        response
     }
 }
 

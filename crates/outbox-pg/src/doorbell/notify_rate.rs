@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use outbox_core::Buckets;
 use tokio::time::Instant;
 
-/// The commit rate is low if the average time between commits, divided by the number of active routes, reaches this.
+/// The commit rate is low if the average time between commits, divided by the number of routes that each wakes,
+/// reaches this.
 ///
 /// A notification then costs producers little, and polling between commits would cost the database more than sleeping.
 const LOW_RATE_INTERVAL: Duration = Duration::from_millis(4);
@@ -12,6 +14,13 @@ const LOW_RATE_INTERVAL: Duration = Duration::from_millis(4);
 /// The cap on one measured interval between notifications. It keeps the average small during a long idle period, so
 /// that a few notifications are enough to reveal a burst.
 const MAX_INTERVAL: Duration = Duration::from_millis(16);
+
+/// While the routes poll, the commit rate is estimated from their reads over this period.
+pub(super) const POLLING_SAMPLE: Duration = Duration::from_millis(200);
+
+/// Polling ends if reads find events at least this far apart. One read can find several commits, so this has a margin
+/// over [`LOW_RATE_INTERVAL`].
+const LOW_POLLING_INTERVAL: Duration = Duration::from_millis(8);
 
 /// One in this many notifications triggers a check for commits that wait for the `NOTIFY` lock.
 const CONTENTION_CHECK_PERIOD: u32 = 8;
@@ -33,12 +42,14 @@ pub(crate) struct NotifyRate {
     quiet_since: Option<Instant>,
     /// The number of notifications since the relay was last awake.
     notifications: u32,
+    /// The transaction that sent the last notification.
+    transaction: Option<u64>,
     next_check: Option<Instant>,
 }
 
 impl Default for NotifyRate {
     fn default() -> Self {
-        Self { average: MAX_INTERVAL, quiet_since: None, notifications: 0, next_check: None }
+        Self { average: MAX_INTERVAL, quiet_since: None, notifications: 0, transaction: None, next_check: None }
     }
 }
 
@@ -53,13 +64,28 @@ impl NotifyRate {
         (self.quiet_since, self.notifications) = (None, 0);
     }
 
-    /// Records a commit notification that makes `routes` routes read.
-    pub(crate) fn record_notification(&mut self, now: Instant, routes: u32) {
+    /// Records a notification that makes `routes` routes read. Returns false, and does not count it, if the same
+    /// transaction sent the previous one.
+    pub(crate) fn record_notification(&mut self, now: Instant, transaction: Option<u64>, routes: u32) -> bool {
+        if transaction.is_some() && transaction == self.transaction {
+            return false;
+        }
+        self.transaction = transaction;
         if let Some(since) = self.quiet_since.replace(now) {
             let quiet = ((now - since) / routes.max(1)).min(MAX_INTERVAL);
             self.average = (self.average * HISTORY_WEIGHT + quiet) / (HISTORY_WEIGHT + 1);
         }
         self.notifications = self.notifications.wrapping_add(1);
+        true
+    }
+
+    /// Records how many reads found events in one [`POLLING_SAMPLE`], in this many of each route's buckets.
+    pub(super) fn record_polling(&mut self, reads: u64, buckets: usize) {
+        let reads_of_all_relays = reads.saturating_mul(Buckets::COUNT as u64) / buckets.max(1) as u64;
+        if LOW_POLLING_INTERVAL.saturating_mul(u32::try_from(reads_of_all_relays).unwrap_or(u32::MAX)) <= POLLING_SAMPLE
+        {
+            self.average = self.average.max(LOW_POLLING_INTERVAL);
+        }
     }
 
     /// Records that a lock attempt failed because a producer held the doorbell lock. This suggests frequent commits, so
@@ -102,7 +128,7 @@ mod tests {
         let mut until = |gap, low| {
             (1..).find(|_| {
                 now += Duration::from_millis(gap);
-                rate.record_notification(now, 1);
+                rate.record_notification(now, None, 1);
                 rate.is_low() == low
             })
         };
@@ -117,7 +143,9 @@ mod tests {
         let after = |gap, routes| {
             let (mut rate, started) = (NotifyRate::default(), Instant::now());
             rate.start_measuring(started);
-            (1..=40).for_each(|number| rate.record_notification(started + Duration::from_millis(gap) * number, routes));
+            for number in 1..=40 {
+                rate.record_notification(started + Duration::from_millis(gap) * number, None, routes);
+            }
             rate.is_low()
         };
         assert_eq!(
@@ -127,11 +155,33 @@ mod tests {
     }
 
     #[test]
+    fn notifications_of_one_transaction_count_once() {
+        let (mut rate, now) = (NotifyRate::default(), Instant::now());
+        rate.start_measuring(now);
+        assert_eq!((0..64).filter(|_| rate.record_notification(now, Some(7), 1)).count(), 1);
+        assert!(rate.is_low());
+        assert!((8..72).all(|transaction| rate.record_notification(now, Some(transaction), 1)));
+        assert!(!rate.is_low());
+    }
+
+    #[test]
+    fn rate_counts_as_low_again_once_few_polls_find_events() {
+        for (reads, buckets, is_low) in
+            [(13, 64, true), (25, 64, true), (26, 64, false), (13, 32, false), (6, 32, true)]
+        {
+            let mut rate = NotifyRate::default();
+            rate.record_contention();
+            rate.record_polling(reads, buckets);
+            assert_eq!(rate.is_low(), is_low, "{reads} reads in {buckets} buckets");
+        }
+    }
+
+    #[test]
     fn notification_rate_counts_as_high_after_contention_on_notify() {
         let (mut rate, started) = (NotifyRate::default(), Instant::now());
         rate.start_measuring(started);
         let notify = |rate: &mut NotifyRate, number| {
-            rate.record_notification(started + Duration::from_millis(5) * number, 1);
+            rate.record_notification(started + Duration::from_millis(5) * number, None, 1);
             rate.is_contention_check_due(started + Duration::from_millis(5) * number)
         };
         let checked: Vec<u32> = (0..20).filter(|number| notify(&mut rate, *number)).collect();

@@ -5,21 +5,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Activity, Backoff, WakeCause, Wakeup};
+use outbox_core::{Activity, Backoff, Buckets, Selection, WakeCause, Wakeup};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::state::Input;
+use super::hint::Hint;
 
 /// The polling interval, which grows while reads are empty.
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
-/// The state that the doorbell broadcasts to all routes.
+/// The routes of a relay start their reads for a check this far apart, so that they need few connections.
+const CHECK_SPACING: Duration = Duration::from_millis(2);
+
+/// What the doorbell asks of one route.
 #[derive(Debug, Clone, Copy)]
 struct Signal {
-    /// Incremented to make every route read. Only a read that starts after the increment satisfies the request.
+    /// Incremented to make the route read. Only a read that starts after the increment satisfies the request.
     generation: u64,
-    /// Whether the routes poll on their own.
+    /// Whether the route polls on its own.
     awake: bool,
     /// The reason for the latest increment of `generation`.
     cause: WakeCause,
@@ -38,18 +41,46 @@ enum RouteState {
     Idle(u64),
 }
 
-#[derive(Debug, Clone, Copy)]
-struct RouteStatus {
+#[derive(Debug)]
+struct Route {
+    signal: watch::Sender<Signal>,
     state: RouteState,
+    /// The events that the route reads, if it has announced them.
+    scope: Option<(Selection, Buckets)>,
+    /// The last transaction whose notification made the route read.
+    transaction: Option<u64>,
     /// The number of reads that found events.
     found: u64,
 }
 
+impl Route {
+    fn request_read(&self, cause: WakeCause, is_notified: bool) {
+        self.signal.send_modify(|signal| {
+            *signal = Signal { generation: signal.generation + 1, cause, is_notified, ..*signal };
+        });
+    }
+
+    fn set_awake(&self, awake: bool) {
+        self.signal.send_modify(|signal| signal.awake = awake);
+    }
+
+    fn is_active(&self) -> bool {
+        self.state != RouteState::Resting
+    }
+
+    fn is_idle(&self) -> bool {
+        match self.state {
+            RouteState::Resting => true,
+            RouteState::Working => false,
+            RouteState::Idle(read_generation) => read_generation >= self.signal.borrow().generation,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Routes {
-    signal: watch::Sender<Signal>,
-    statuses: Mutex<Vec<RouteStatus>>,
-    /// Signals every change to `statuses`.
+    routes: Mutex<Vec<Route>>,
+    /// Signals every change to a route's state or its count of reads.
     changes: watch::Sender<()>,
     /// Whether the listening session is open.
     listening: AtomicBool,
@@ -57,29 +88,53 @@ pub(super) struct Routes {
 
 impl Routes {
     pub(super) fn new() -> Arc<Self> {
-        let signal =
-            watch::Sender::new(Signal { generation: 0, awake: true, cause: WakeCause::Doorbell, is_notified: false });
-        let (changes, listening) = (watch::Sender::new(()), AtomicBool::new(false));
-        Arc::new(Self { signal, statuses: Mutex::default(), changes, listening })
+        Arc::new(Self { routes: Mutex::default(), changes: watch::Sender::new(()), listening: AtomicBool::new(false) })
     }
 
-    fn statuses(&self) -> MutexGuard<'_, Vec<RouteStatus>> {
+    fn routes(&self) -> MutexGuard<'_, Vec<Route>> {
         // The list remains valid even if a thread panicked while holding the mutex.
-        self.statuses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update(&self, index: usize, update: impl FnOnce(&mut RouteStatus)) {
-        if let Some(status) = self.statuses().get_mut(index) {
-            update(status);
+    fn update(&self, index: usize, update: impl FnOnce(&mut Route)) {
+        if let Some(route) = self.routes().get_mut(index) {
+            update(route);
         }
         self.changes.send_replace(());
     }
 
     /// Makes all routes read now and poll afterwards.
     pub(super) fn wake(&self, cause: WakeCause) {
-        self.signal.send_modify(|signal| {
-            *signal = Signal { generation: signal.generation + 1, awake: true, cause, is_notified: false };
-        });
+        for route in &*self.routes() {
+            route.request_read(cause, false);
+            route.set_awake(true);
+        }
+    }
+
+    /// Stops the routes from polling.
+    pub(super) fn sleep(&self) {
+        self.routes().iter().for_each(|route| route.set_awake(false));
+    }
+
+    /// Makes every route start a new read: step 5 of the [doorbell argument](crate::doorbell), or a fallback poll. With
+    /// `is_notified`, a complete read counts as idle even if it has events.
+    pub(super) fn check(&self, is_notified: bool) {
+        self.routes().iter().for_each(|route| route.request_read(WakeCause::Check, is_notified));
+    }
+
+    /// Makes the routes that may own the hint's event start a new read (step 6), and returns their number.
+    pub(super) fn notify(&self, hint: &Hint) -> u32 {
+        let mut readers = 0;
+        for route in &mut *self.routes() {
+            let is_repeat = hint.transaction.is_some() && hint.transaction == route.transaction;
+            if !is_repeat && route.scope.as_ref().is_none_or(|(selection, buckets)| hint.concerns(selection, *buckets))
+            {
+                route.transaction = hint.transaction;
+                route.request_read(WakeCause::Doorbell, true);
+                readers += u32::from(route.is_active());
+            }
+        }
+        readers
     }
 
     pub(super) fn set_listening(&self, listening: bool) {
@@ -90,11 +145,6 @@ impl Routes {
         self.listening.load(Relaxed)
     }
 
-    /// Stops the routes from polling.
-    pub(super) fn sleep(&self) {
-        self.signal.send_modify(|signal| signal.awake = false);
-    }
-
     /// Returns a guard that switches the routes to polling when it is dropped.
     pub(super) fn wake_on_drop(self: &Arc<Self>) -> impl Drop + use<> {
         WakeOnDrop(Arc::clone(self))
@@ -103,74 +153,51 @@ impl Routes {
     /// Waits until every route has made an empty read since the latest request to read, and no route has found events
     /// for `linger`. A relay without buckets never counts as idle, because it has no reason to hold the doorbell lock.
     pub(super) async fn until_idle(&self, linger: Duration) {
-        let mut changes = self.changes.subscribe();
         loop {
-            changes.mark_unchanged();
-            if self.is_idle() {
-                let found = self.found_count();
-                sleep(linger).await;
-                if self.is_idle() && self.found_count() == found {
-                    return;
-                }
-            } else if changes.changed().await.is_err() {
+            self.until(|| self.is_idle()).await;
+            if linger.is_zero() {
+                return;
+            }
+            let found = self.found_count();
+            sleep(linger).await;
+            if self.is_idle() && self.found_count() == found {
                 return;
             }
         }
     }
 
-    /// Makes every route start a new read, and waits until one finds events or all are idle. This is step 5 of the
-    /// [doorbell argument](crate::doorbell). With `is_notified`, a complete read counts as idle even if it has events.
-    pub(super) async fn read_once_more(&self, cause: WakeCause, is_notified: bool) -> Input {
+    /// Waits until [`found_count`](Self::found_count) exceeds `found`.
+    pub(super) async fn until_found_after(&self, found: u64) {
+        self.until(|| self.found_count() > found).await;
+    }
+
+    async fn until(&self, holds: impl Fn() -> bool) {
         let mut changes = self.changes.subscribe();
-        let found = self.found_count();
-        self.signal.send_modify(|signal| {
-            *signal = Signal { generation: signal.generation + 1, cause, is_notified, ..*signal };
-        });
-        loop {
-            changes.mark_unchanged();
-            if self.found_count() != found {
-                return Input::EventsFound;
-            }
-            if self.is_idle() {
-                return Input::Idle;
-            }
-            if changes.changed().await.is_err() {
-                return Input::EventsFound;
-            }
+        while !holds() {
+            let _ = changes.changed().await; // cannot fail, because `self` has the sender
         }
     }
 
-    /// Waits until a route finds events.
-    pub(super) async fn until_events_found(&self) {
-        let mut changes = self.changes.subscribe();
-        let found = self.found_count();
-        while self.found_count() == found {
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Returns the number of routes that own buckets.
-    pub(super) fn active_count(&self) -> u32 {
-        let active = self.statuses().iter().filter(|status| status.state != RouteState::Resting).count();
-        u32::try_from(active).unwrap_or(u32::MAX)
+    /// Whether any route owns buckets.
+    pub(super) fn is_any_active(&self) -> bool {
+        self.routes().iter().any(Route::is_active)
     }
 
     fn is_idle(&self) -> bool {
-        let generation = self.signal.borrow().generation;
-        let statuses = self.statuses();
-        let idle = |status: &RouteStatus| match status.state {
-            RouteState::Resting => true,
-            RouteState::Working => false,
-            RouteState::Idle(read_generation) => read_generation >= generation,
-        };
-        statuses.iter().any(|status| status.state != RouteState::Resting) && statuses.iter().all(idle)
+        let routes = self.routes();
+        routes.iter().any(Route::is_active) && routes.iter().all(Route::is_idle)
     }
 
     /// Returns the number of reads that found events, summed over all routes.
     pub(super) fn found_count(&self) -> u64 {
-        self.statuses().iter().map(|status| status.found).sum()
+        self.routes().iter().map(|route| route.found).sum()
+    }
+
+    /// Returns the number of buckets that a route of this relay owns on average.
+    pub(super) fn mean_buckets(&self) -> usize {
+        let routes = self.routes();
+        let owned = |route: &Route| route.scope.as_ref().map_or(Buckets::COUNT, |(_, buckets)| buckets.len());
+        routes.iter().map(owned).sum::<usize>() / routes.len().max(1)
     }
 }
 
@@ -192,19 +219,30 @@ pub(super) struct RouteWakeup {
     /// The value of the signal's `generation` when the route's last read started.
     read_generation: u64,
     attempt: u32,
-    /// The deadline of the current poll delay. It is stored so that a cancelled `wait` does not restart the delay.
+    /// The end of the current delay. It is stored so that a cancelled `wait` does not restart the delay.
     due: Option<Instant>,
 }
 
 impl RouteWakeup {
     pub(super) fn new(routes: &Arc<Routes>) -> Self {
-        let index = {
-            let mut statuses = routes.statuses();
-            statuses.push(RouteStatus { state: RouteState::Resting, found: 0 });
-            statuses.len() - 1
-        };
-        let signal = routes.signal.subscribe();
-        Self { routes: Arc::clone(routes), index, signal, read_generation: 0, attempt: 1, due: None }
+        let signal = Signal { generation: 0, awake: true, cause: WakeCause::Doorbell, is_notified: false };
+        let (sender, signal) = watch::channel(signal);
+        let mut all = routes.routes();
+        all.push(Route { signal: sender, state: RouteState::Resting, scope: None, transaction: None, found: 0 });
+        Self { routes: Arc::clone(routes), index: all.len() - 1, signal, read_generation: 0, attempt: 1, due: None }
+    }
+
+    /// Returns the delay before the next read and its cause, or `None` to wait for a signal.
+    fn next_read(&self, signal: Signal) -> Option<(Duration, WakeCause)> {
+        if signal.generation <= self.read_generation {
+            // Jitter of 5% in either direction keeps relays from polling in lockstep.
+            let poll = POLL_BACKOFF.delay(self.attempt).mul_f64(0.95 + 0.1 * fastrand::f64());
+            return signal.awake.then_some((poll, WakeCause::Poll));
+        }
+        // With further requests outstanding, one of them may be for a commit.
+        let is_only_check = signal.cause == WakeCause::Check && signal.generation == self.read_generation + 1;
+        let turn = if is_only_check { u32::try_from(self.index).unwrap_or(0) } else { 0 };
+        Some((CHECK_SPACING * turn, signal.cause))
     }
 }
 
@@ -212,34 +250,27 @@ impl RouteWakeup {
 impl Wakeup for RouteWakeup {
     async fn wait(&mut self) -> WakeCause {
         let read_generation = self.read_generation;
-        self.routes.update(self.index, |status| status.state = RouteState::Idle(read_generation));
+        self.routes.update(self.index, |route| route.state = RouteState::Idle(read_generation));
         let cause = loop {
-            let Signal { generation, awake, cause, .. } = *self.signal.borrow_and_update();
-            if generation > self.read_generation {
-                self.attempt = 1;
-                break cause;
-            }
-            if !awake {
-                self.due = None;
-                if self.signal.changed().await.is_err() {
-                    // Unreachable in practice: `self.routes` keeps the sender alive.
-                    return std::future::pending().await;
+            let signal = *self.signal.borrow_and_update();
+            // `changed` cannot fail, because `self.routes` keeps the sender alive.
+            match self.next_read(signal) {
+                Some((Duration::ZERO, cause)) => break cause,
+                Some((delay, cause)) => {
+                    let due = *self.due.get_or_insert_with(|| Instant::now() + delay);
+                    tokio::select! {
+                        () = sleep_until(due) => break cause,
+                        _ = self.signal.changed() => {}
+                    }
                 }
-                continue;
-            }
-            let poll = POLL_BACKOFF.delay(self.attempt);
-            // Jitter of 5% in either direction keeps relays from polling in lockstep.
-            let due = *self.due.get_or_insert_with(|| Instant::now() + poll.mul_f64(0.95 + 0.1 * fastrand::f64()));
-            tokio::select! {
-                () = sleep_until(due) => {
-                    self.attempt = self.attempt.saturating_add(1);
-                    break WakeCause::Poll;
+                None => {
+                    self.due = None;
+                    let _ = self.signal.changed().await;
                 }
-                // This cannot fail, because `self.routes` keeps the sender alive.
-                _ = self.signal.changed() => {}
             }
         };
         self.due = None;
+        self.attempt = if cause == WakeCause::Poll { self.attempt.saturating_add(1) } else { 1 };
         cause
     }
 
@@ -249,6 +280,10 @@ impl Wakeup for RouteWakeup {
 
     fn is_notified(&self) -> bool {
         self.signal.borrow().is_notified
+    }
+
+    fn set_scope(&mut self, route: &Selection, buckets: Buckets) {
+        self.routes.update(self.index, |own| own.scope = Some((route.clone(), buckets)));
     }
 
     fn note(&mut self, activity: Activity) {
@@ -263,8 +298,10 @@ impl Wakeup for RouteWakeup {
             }
             Activity::Resting => RouteState::Resting,
         };
-        let found = u64::from(activity == Activity::Found);
-        self.routes.update(self.index, |status| *status = RouteStatus { state, found: status.found + found });
+        self.routes.update(self.index, |route| {
+            route.state = state;
+            route.found += u64::from(activity == Activity::Found);
+        });
     }
 }
 

@@ -97,6 +97,12 @@ pub(crate) const STEPS: &[Step] = &[
         up: include_str!("../../migrations/20261229000002_replay_order.up.sql"),
         down: include_str!("../../migrations/20261229000002_replay_order.down.sql"),
     },
+    Step {
+        version: 20_261_229_000_003,
+        name: "doorbell_hint",
+        up: include_str!("../../migrations/20261229000003_doorbell_hint.up.sql"),
+        down: include_str!("../../migrations/20261229000003_doorbell_hint.down.sql"),
+    },
 ];
 
 impl Step {

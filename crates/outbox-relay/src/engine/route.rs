@@ -188,6 +188,7 @@ impl Route {
                     }
                     store.set_report(&config.name, report);
                 } else if let Command::Read(_, _, None) = command {
+                    wakeup.set_scope(&ownership.selection, pipeline.buckets());
                     wakeup.note(Activity::Reading);
                     idle.iter_mut().for_each(IdleTracker::read_started);
                 }

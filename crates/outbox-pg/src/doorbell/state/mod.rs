@@ -20,15 +20,6 @@ impl Holder {
     }
 }
 
-/// A notification on the doorbell's channel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Notification {
-    /// A producer committed events.
-    Commit,
-    /// A relay released the doorbell lock.
-    Release,
-}
-
 /// The result of an attempt to take the doorbell lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum LockResult {
@@ -47,7 +38,7 @@ pub(super) enum State {
     Awake,
     /// The relay discards received notifications and then tries the lock (step 3).
     Locking,
-    /// Each route reads once more, to find events that were committed without a notification (step 5).
+    /// The routes that were asked to read do so: all of them after a lock attempt (step 5), or an event's owner (step 6).
     Verifying(Holder),
     /// The relay waits for a notification or the fallback poll (step 6).
     Asleep(Holder),
@@ -66,7 +57,7 @@ pub(super) enum Input {
     CommitNotified,
     /// The relay that held the lock has released it.
     ReleaseNotified,
-    /// The routes must read once more, but the relay need not wake or release the lock.
+    /// Some routes read once more, but the relay need not wake or release the lock.
     Recheck,
     /// This relay has not recently confirmed that another relay still holds the lock.
     HolderUnconfirmed,
@@ -76,20 +67,10 @@ pub(super) enum Input {
     Unlocked,
 }
 
-impl From<Notification> for Input {
-    fn from(notification: Notification) -> Self {
-        match notification {
-            Notification::Commit => Self::CommitNotified,
-            Notification::Release => Self::ReleaseNotified,
-        }
-    }
-}
-
 impl Input {
     /// Maps an input to the one to apply at a low commit rate, where it is acceptable for every commit to notify.
     ///
-    /// The relay then reads without waking or releasing the lock. An event in another relay's buckets therefore costs
-    /// this relay only one read.
+    /// The relay then neither wakes nor releases the lock, and only the routes that may own the event read.
     #[must_use]
     pub(super) const fn at_low_rate(self) -> Self {
         match self {

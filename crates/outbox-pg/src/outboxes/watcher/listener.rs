@@ -12,7 +12,7 @@ use super::sleepers::{Holder, Notification};
 use crate::db::dedicated;
 use crate::db::error::store_error;
 use crate::db::primary::ServerId;
-use crate::doorbell::RELEASE_PAYLOAD;
+use crate::doorbell::{Hint, RELEASE_PAYLOAD};
 use crate::outboxes::budget::{Permits, Reservation};
 use crate::outboxes::database::{Database, FIRST_CONNECT_TIMEOUT, within};
 
@@ -30,6 +30,8 @@ pub(super) struct Listener {
     pool: PgPool,
     pub(super) server: ServerId,
     channels: HashSet<i64>,
+    /// The doorbell and the transaction of the last commit notification.
+    last_commit: Option<(i64, u64)>,
     /// How many doorbell locks the server has room for.
     pub(super) max_locks: usize,
     _reservation: Reservation,
@@ -61,7 +63,8 @@ impl Listener {
             let max_locks = usize::try_from(max_locks).unwrap_or(0);
             let server = dedicated::server(&mut session).await.map_err(failed)?;
             database.server.assume_primary(server);
-            Ok(Some(Self { session, pool, server, channels: HashSet::new(), max_locks, _reservation: reservation }))
+            let channels = HashSet::new();
+            Ok(Some(Self { session, pool, server, channels, last_commit: None, max_locks, _reservation: reservation }))
         };
         within(if has_failed { CONNECT_TIMEOUT } else { FIRST_CONNECT_TIMEOUT }, Box::pin(open)).await
     }
@@ -121,21 +124,20 @@ impl Listener {
         within(RESPONSE_TIMEOUT, async { self.session.execute(unlisten).await.map(drop).map_err(failed) }).await
     }
 
-    /// Waits for a notification. Cancel safe.
+    /// Waits for a notification, skipping further ones from the same transaction and outbox. Cancel safe.
     pub(super) async fn recv(&mut self) -> Result<(i64, Notification), StoreError> {
         loop {
             let closed = || StoreError::new(StoreErrorKind::Unavailable, "the listening connection closed");
             let notification = self.session.try_recv().await.map_err(failed)?.ok_or_else(closed)?;
             let doorbell = notification.channel().strip_prefix(CHANNEL_PREFIX).and_then(|oid| oid.parse().ok());
-            if let Some(doorbell) = doorbell {
-                return Ok((
-                    doorbell,
-                    if notification.payload() == RELEASE_PAYLOAD {
-                        Notification::Release
-                    } else {
-                        Notification::Commit
-                    },
-                ));
+            let Some(doorbell) = doorbell else { continue };
+            if notification.payload() == RELEASE_PAYLOAD {
+                return Ok((doorbell, Notification::Release));
+            }
+            let commit = Hint::parse(notification.payload()).transaction.map(|transaction| (doorbell, transaction));
+            if commit.is_none() || commit != self.last_commit {
+                self.last_commit = commit;
+                return Ok((doorbell, Notification::Commit));
             }
         }
     }

@@ -190,7 +190,7 @@ impl Task {
         let Some(listener) = self.listener.as_mut().filter(|_| notification == Notification::Commit) else {
             return Ok(());
         };
-        self.rate.record_notification(now, 1);
+        self.rate.record_notification(now, None, 1);
         if self.rate.is_contention_check_due(now) {
             match listener.has_notify_contention().await? {
                 true => self.rate.record_contention(),

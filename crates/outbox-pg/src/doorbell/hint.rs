@@ -1,0 +1,81 @@
+//! What a commit notification says about the event that sent it. No I/O.
+
+use outbox_core::{Buckets, Selection};
+
+/// A payload of the form `TRANSACTION BUCKET AGGREGATE_TYPE\nEVENT_TYPE`. A part that is missing or ambiguous is `None`,
+/// and then rules out no route.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Hint {
+    /// The ID of the producer's transaction, which may send several notifications.
+    pub(crate) transaction: Option<u64>,
+    bucket: Option<u16>,
+    types: Option<(String, String)>,
+}
+
+impl Hint {
+    pub(crate) fn parse(payload: &str) -> Self {
+        let mut parts = payload.splitn(3, ' ');
+        let transaction = parts.next().and_then(|part| part.parse().ok());
+        let bucket = parts.next().and_then(|part| part.parse().ok()).filter(|bucket| Buckets::ALL.contains(*bucket));
+        if transaction.is_none() || bucket.is_none() {
+            return Self::default();
+        }
+        let types = parts.next().and_then(|part| part.split_once('\n')).filter(|(_, rest)| !rest.contains('\n'));
+        Self { transaction, bucket, types: types.map(|(aggregate, event)| (aggregate.to_owned(), event.to_owned())) }
+    }
+
+    /// Whether the event may belong to a route that owns these buckets.
+    pub(super) fn concerns(&self, route: &Selection, buckets: Buckets) -> bool {
+        self.bucket.is_none_or(|bucket| buckets.contains(bucket))
+            && self.types.as_ref().is_none_or(|(aggregate_type, event_type)| route.takes(aggregate_type, event_type))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::{Filter, Routes};
+
+    use super::*;
+
+    fn routes(first: &str) -> [Selection; 2] {
+        let filter = Filter::default().aggregate_types([first]).unwrap();
+        let routes = Routes::new([("first", filter), ("rest", Filter::default())]).unwrap();
+        ["first", "rest"].map(|name| routes.selection(name).unwrap())
+    }
+
+    #[test]
+    fn hint_concerns_only_the_owner_unless_it_is_unreadable() {
+        let [orders, rest] = routes("sales order");
+        let (own, other) = (Buckets::NONE.with(5), Buckets::NONE.with(6));
+        for (payload, expected) in [
+            ("77 5 sales order\norder placed", [true, false, false]),
+            ("77 5 café\nopened", [false, true, false]),
+            ("77 5", [true, true, false]),
+            ("77 5 sales order\nwith\nlines", [true, true, false]),
+            ("", [true; 3]),
+            ("77 64 sales order\nplaced", [true; 3]),
+            ("later format 5", [true; 3]),
+        ] {
+            let hint = Hint::parse(payload);
+            let found = [hint.concerns(&orders, own), hint.concerns(&rest, own), hint.concerns(&orders, other)];
+            assert_eq!(found, expected, "{payload:?}");
+        }
+    }
+
+    #[test]
+    fn hint_with_random_types_always_concerns_the_owner() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let routes = routes("a*");
+        for _ in 0..20_000 {
+            let mut name = || -> String {
+                (0..rng.usize(1..5)).map(|_| rng.choice(['a', 'b', ' ', '\n', '7', 'é']).unwrap()).collect()
+            };
+            let (aggregate_type, event_type) = (name(), name());
+            let owner = routes.iter().find(|route| route.takes(&aggregate_type, &event_type)).unwrap();
+            let payload = format!("9 63 {aggregate_type}\n{event_type}");
+            assert!(Hint::parse(&payload).concerns(owner, Buckets::NONE.with(63)), "{payload:?}");
+            let noise = format!("{aggregate_type}{event_type}");
+            assert!(routes.iter().any(|route| Hint::parse(&noise).concerns(route, Buckets::ALL)), "{noise:?}");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! What several routes and relays cost: a commit makes only the owner of its event read, and idle routes share connections.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use outbox_core::{EventId, Filter, Publisher};
+use outbox_pg::{PgConfig, SchemaName, migrate};
+use outbox_relay::{PgRelay, RouteConfig, RouteHealth};
+use sqlx::PgConnection;
+use tokio::task::JoinSet;
+use uuid::Uuid;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::doorbell::{FALLBACK, wait_asleep};
+use crate::fixtures::recorder::Recorder;
+
+/// The last migration before notifications had hints.
+const WITHOUT_HINTS: i64 = 20_261_229_000_002;
+
+/// Relays whose route `n` takes the aggregate type `type n`. Only a notification can wake them.
+struct Relays {
+    routes: Vec<RouteHealth>,
+    recorder: Arc<Recorder>,
+    _running: JoinSet<()>,
+}
+
+impl Relays {
+    async fn start(db: &Database, relays: usize, routes: usize) -> Self {
+        let recorder = Recorder::new();
+        let mut health = Vec::new();
+        let mut running = JoinSet::new();
+        for _ in 0..relays {
+            let mut builder = PgRelay::builder(PgConfig::new(db.url())).with_doorbell(FALLBACK);
+            for route in 0..routes {
+                let filter = Filter::default().aggregate_types([format!("type {route}")]).unwrap();
+                let config = RouteConfig::new(format!("r{route}")).with_filter(filter).with_lease(seconds(9));
+                let config = config.with_full_sweep_interval(FALLBACK);
+                builder = builder.route(config, Arc::clone(&recorder) as Arc<dyn Publisher>);
+            }
+            let relay = builder.build().unwrap();
+            health.extend(relay.health().relay().routes().iter().cloned());
+            running.spawn(async move { relay.run(std::future::pending()).await.unwrap() });
+        }
+        let has_share = |route: &RouteHealth| route.status().buckets == 64 / relays;
+        until(seconds(60), "the buckets are shared", async || health.iter().all(has_share)).await;
+        wait_asleep(db).await;
+        Self { routes: health, recorder, _running: running }
+    }
+
+    fn reads(&self) -> u64 {
+        self.routes.iter().map(|route| route.counters().reads.load(Relaxed)).sum()
+    }
+
+    /// Commits 100 transactions at a low rate, each with `events` events of one of four routes. Returns the number of
+    /// reads that they caused.
+    async fn deliver(&self, conn: &mut PgConnection, events: usize) -> u64 {
+        let before = self.reads();
+        for commit in 0..100 {
+            let ids: Vec<Uuid> = (0..events).map(|_| Uuid::now_v7()).collect();
+            let row = |id: &Uuid| format!("('{id}', 'type {}', '{id}', 'changé', '1')", commit % 4);
+            let rows = ids.iter().map(row).collect::<Vec<_>>().join(", ");
+            let columns = "event_id, aggregate_type, aggregate_id, event_type, payload";
+            run(conn, &format!("INSERT INTO outbox.events ({columns}) VALUES {rows}")).await;
+            for id in ids {
+                self.recorder.wait_for(EventId::from_uuid(id), seconds(30)).await;
+            }
+            pass(seconds(1) / 25).await;
+        }
+        self.reads() - before
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_makes_only_its_route_and_relay_read_once_the_schema_is_migrated() {
+    // Another test's notifying commits would look like contention, and make the relays poll.
+    let db = Database::own().await;
+    let (mut conn, schema) = (db.connect().await, SchemaName::default());
+    within(seconds(200), async {
+        migrate::down(&mut conn, &schema, WITHOUT_HINTS).await.unwrap();
+        let relays = Relays::start(&db, 2, 4).await;
+        let unhinted = relays.deliver(&mut conn, 1).await;
+        assert!(unhinted > 400, "{unhinted} reads before the migration, where 8 routes read after each commit");
+        migrate::up(&mut conn, &schema).await.unwrap();
+        let single = relays.deliver(&mut conn, 1).await;
+        assert!(single <= 150, "{single} reads for 100 events");
+        let several = relays.deliver(&mut conn, 20).await;
+        assert!(several <= 300, "{several} reads for 100 transactions, each with events for both relays");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sixteen_idle_routes_keep_at_most_eight_connections() {
+    const OTHERS: &str = "SELECT count(*) FROM pg_stat_activity
+                           WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'";
+    let db = Database::own().await;
+    within(seconds(150), async {
+        let relays = Relays::start(&db, 1, 16).await;
+        until(seconds(90), "surplus connections are closed", async || db.number(OTHERS).await <= 8).await;
+        relays.deliver(&mut db.connect().await, 1).await;
+    })
+    .await;
+}
