@@ -67,7 +67,7 @@ impl SharedConnections {
     pub async fn run(self) -> Infallible {
         loop {
             tokio::time::sleep(CLOSE_INTERVAL).await;
-            self.server.close_surplus(KEPT_IDLE, IDLE_TIMEOUT).await;
+            self.server.close_surplus(KEPT_IDLE, IDLE_TIMEOUT);
         }
     }
 }

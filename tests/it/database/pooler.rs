@@ -15,6 +15,7 @@ use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::load::event;
 use crate::fixtures::relay::{Relay, RelayConfig};
+use crate::fixtures::tap::Tap;
 
 /// Counts the exclusive advisory locks, such as a sleeping relay's doorbell lock.
 const ADVISORY_LOCKS: &str =
@@ -161,6 +162,46 @@ async fn relay_and_commands_work_through_transaction_pooler() {
             delivered(&[], &relay, &events).await;
         }
         assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+}
+
+/// Delivers 30 events one at a time, and returns the statements that the relay sent meanwhile.
+async fn statements_of_a_trickle(db: &Database, relay: &Relay, tap: &Tap) -> Vec<String> {
+    let mut conn = db.connect().await;
+    for _ in 0..30 {
+        delivered(&[], relay, &[crate::fixtures::doorbell::enqueue(&mut conn).await]).await;
+    }
+    tap.take()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_through_a_pooler_are_prepared_once_per_backend() {
+    let pooled = Pooled::start("pooler_plans").await;
+    let tap = Tap::start(&pooled.url).await;
+    let config = RelayConfig::new(&tap.url(&pooled.url)).with("database.listen_url", &pooled.db.url());
+    within(seconds(100), async {
+        let relay = config.with("route.0.stdout", "{}").start().await;
+        statements_of_a_trickle(&pooled.db, &relay, &tap).await;
+        let statements = statements_of_a_trickle(&pooled.db, &relay, &tap).await;
+        let count = |text: &str| statements.iter().filter(|statement| statement.contains(text)).count();
+        // A read whose text is sent is planned. The pooler has four backends, and there are two kinds of read.
+        let (executed, planned) = (count("EXECUTE outbox_"), count("AS processes"));
+        assert!(executed >= 30 && planned <= 8, "{executed} reads executed a plan, and {planned} made one");
+    })
+    .await;
+}
+
+/// The proxy stands in for a pooler that disconnects clients who use SQL `PREPARE`.
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_are_unprepared_after_a_pooler_refuses_prepare() {
+    let db = Database::shared("pooler_refusing").await;
+    let refuses = |statement: &str| statement.contains("PREPARE outbox_");
+    let tap = Tap::refusing(&db.url(), refuses).await;
+    within(seconds(100), async {
+        let relay = RelayConfig::new(&tap.url(&db.url())).with("route.0.stdout", "{}").start().await;
+        let statements = statements_of_a_trickle(&db, &relay, &tap).await;
+        assert_eq!(statements.iter().filter(|statement| refuses(statement)).count(), 1);
     })
     .await;
 }

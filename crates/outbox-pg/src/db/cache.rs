@@ -1,7 +1,7 @@
 //! Idle connections, to one database or to many, within a limit on the number of open connections.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::db::connect::Connector;
 use crate::db::error::{replica, store_error};
+use crate::db::preparing::Preparing;
 use crate::db::primary::{self, CheckTimer, ServerId};
 use crate::db::schema::SchemaName;
 
@@ -139,8 +140,7 @@ pub(crate) struct Server {
     id: u64,
     connector: Connector,
     cache: Arc<Cache>,
-    /// Set when a connection is found to reach several backends. Prepared statements are not used behind such a pooler.
-    pub(crate) is_pooled: AtomicBool,
+    pub(crate) preparing: Preparing,
     /// The server that the newest connection reached. Connections to any other are not reused.
     primary: watch::Sender<Option<ServerId>>,
     pub(crate) address_check: CheckTimer,
@@ -153,7 +153,7 @@ impl Server {
             id,
             connector,
             cache: Arc::clone(cache),
-            is_pooled: AtomicBool::new(false),
+            preparing: Preparing::default(),
             primary: watch::Sender::default(),
             address_check: CheckTimer::new(),
         })
@@ -239,16 +239,14 @@ impl Server {
         }
     }
 
-    /// Closes the connections that have been idle for `age`, as long as more than `kept` are idle. The cache must have no
-    /// other server.
-    pub(crate) async fn close_surplus(&self, kept: usize, age: Duration) {
-        let take_oldest = || {
-            let idle = &mut self.cache.state().idle;
-            let is_surplus = idle.len() > kept;
-            idle.pop_front_if(|oldest| is_surplus && oldest.since.elapsed() >= age)
-        };
-        while let Some(idle) = take_oldest() {
-            close(idle.open.connection).await;
+    /// Closes the connections that have been idle for `age` in the background, as long as more than `kept` are idle. The
+    /// cache must have no other server.
+    pub(crate) fn close_surplus(&self, kept: usize, age: Duration) {
+        let idle = &mut self.cache.state().idle;
+        while idle.len() > kept
+            && let Some(oldest) = idle.pop_front_if(|oldest| oldest.since.elapsed() >= age)
+        {
+            tokio::spawn(close(oldest.open.connection));
         }
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod connect;
 pub(crate) mod dedicated;
 pub(crate) mod error;
 pub(crate) mod password;
+pub(crate) mod preparing;
 pub(crate) mod primary;
 pub(crate) mod row;
 pub(crate) mod schema;

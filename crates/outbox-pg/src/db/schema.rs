@@ -98,10 +98,9 @@ impl SchemaName {
         &self.quoted
     }
 
-    /// Returns a qualified table name as a string literal. The `E'…'` form does not depend on
-    /// `standard_conforming_strings`.
+    /// Returns a qualified table name as a string literal.
     pub(crate) fn literal(&self, table: &str) -> String {
-        format!("E'{}.{table}'", self.quoted.replace('\\', "\\\\").replace('\'', "''"))
+        text_literal(&format!("{}.{table}", self.quoted))
     }
 
     /// Substitutes the quoted schema name into a statement from an `sql/` directory.
@@ -142,6 +141,11 @@ pub(crate) fn filled(statement: &str, replacements: &[(impl AsRef<str>, &str)]) 
         text.push_str(rest);
     }
     text
+}
+
+/// Quotes text as a string literal. The `E'…'` form does not depend on `standard_conforming_strings`.
+pub(crate) fn text_literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
 }
 
 /// Formats IDs as a PostgreSQL array literal. The values are not escaped.

@@ -5,6 +5,8 @@ use sqlx::Postgres;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 
+use crate::db::schema::text_literal;
+
 /// The patterns that select a route's rows. A row matches if its aggregate type is in `aggregate_types`, its event type
 /// is in `event_types`, and no earlier route matches it.
 #[derive(Debug, PartialEq, Eq)]
@@ -83,8 +85,9 @@ impl Matching {
 
     /// The pattern arrays as SQL literals, for `EXECUTE`, whose arguments cannot be bound.
     pub(crate) fn literals(&self) -> [String; 6] {
-        let literal = |pattern: &String| format!("E'{}'", pattern.replace('\\', r"\\").replace('\'', "''"));
-        let array = |patterns: &Vec<String>| patterns.iter().map(literal).collect::<Vec<_>>().join(", ");
+        let array = |patterns: &Vec<String>| {
+            patterns.iter().map(|pattern| text_literal(pattern)).collect::<Vec<_>>().join(", ")
+        };
         self.patterns().map(|patterns| format!("ARRAY[{}]::text[]", array(patterns)))
     }
 

@@ -3,15 +3,17 @@
 //!
 //! They are created with SQL `PREPARE` and named by a hash of their text. The driver would number them instead, and
 //! behind a transaction pooler a number can refer to another client's statement. A hashed name refers to the same
-//! statement or to none.
+//! statement or to none, and is prepared on whichever backend turns out to lack it.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use outbox_core::Buckets;
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
+use tokio::time::Instant;
 
-use crate::db::schema::{SchemaName, array_literal, filled};
+use crate::db::preparing::Mode;
+use crate::db::schema::{SchemaName, array_literal, filled, text_literal};
 use crate::db::session::Session;
 use crate::db::sqlstate;
 use crate::reader::cursor::QuickBounds;
@@ -24,20 +26,50 @@ const BEGIN_SAMPLE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY;
 SET LOCAL statement_timeout = '20s';
 SET LOCAL bytea_output = 'hex'";
 
+/// The name and text of a prepared statement.
+#[derive(Debug)]
+struct Named {
+    name: String,
+    text: String,
+}
+
+impl Named {
+    fn new(text: String) -> Self {
+        let mut hasher = DefaultHasher::new();
+        text.hash(&mut hasher);
+        Self { name: format!("outbox_{:016x}", hasher.finish()), text }
+    }
+
+    fn prepare(&self) -> String {
+        format!("PREPARE {} AS {}", self.name, self.text)
+    }
+
+    fn prepare_if_missing(&self) -> String {
+        let values = [("{name}", text_literal(&self.name)), ("{prepare}", text_literal(&self.prepare()))];
+        let values = values.each_ref().map(|(placeholder, value)| (*placeholder, value.as_str()));
+        format!("DO {}", text_literal(&filled(include_str!("sql/prepare_if_missing.sql"), &values)))
+    }
+
+    fn execute(&self, arguments: &[String]) -> String {
+        match arguments {
+            [] => format!("EXECUTE {}", self.name),
+            _ => format!("EXECUTE {} ({})", self.name, arguments.join(", ")),
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Statement {
-    name: String,
-    prepared: String,
-    /// Also lists the server's processes.
-    plain: String,
+    /// Lists the server's processes, which reveals a crash.
+    checking: Named,
+    /// Omits that list, so it is only for a backend that is known not to follow a crash.
+    trusting: Named,
 }
 
 impl Statement {
     fn new(text: &str, processes: &str) -> Self {
-        let [prepared, plain] = ["'{}'::int[]", processes].map(|list| filled(text, &[("{processes}", list)]));
-        let mut hasher = DefaultHasher::new();
-        prepared.hash(&mut hasher);
-        Self { name: format!("outbox_{:016x}", hasher.finish()), prepared, plain }
+        let named = |list| Named::new(filled(text, &[("{processes}", list)]));
+        Self { checking: named(processes), trusting: named("'{}'::int[]") }
     }
 }
 
@@ -58,16 +90,31 @@ impl Part<'_> {
                 // `$10` must be tried before `$1`.
                 let numbered = arguments.iter().enumerate().rev();
                 let values: Vec<_> = numbered.map(|(at, value)| (format!("${}", at + 1), value.as_str())).collect();
-                filled(&statement.plain, &values)
+                filled(&statement.checking.text, &values)
             }
         }
     }
 
-    fn prepared(self, session: &mut Session<'_>) -> String {
-        let Self::Call(Statement { name, prepared, .. }, arguments) = self else { return self.plain() };
-        let prepare = if session.prepares(name) { format!("PREPARE {name} AS {prepared};\n") } else { String::new() };
-        let arguments = if arguments.is_empty() { String::new() } else { format!(" ({})", arguments.join(", ")) };
-        format!("{prepare}EXECUTE {name}{arguments}")
+    /// Renders the part for a connection that has its own backend.
+    fn direct(self, session: &mut Session<'_>) -> String {
+        match self {
+            Self::Text(text) => text.to_owned(),
+            Self::Call(Statement { trusting, .. }, arguments) if session.prepares(&trusting.name) => {
+                format!("{};\n{}", trusting.prepare(), trusting.execute(arguments))
+            }
+            Self::Call(Statement { trusting, .. }, arguments) => trusting.execute(arguments),
+        }
+    }
+
+    /// Renders the part for any backend of a pooler. Without `may_be_missing`, it fails on one that lacks the statement.
+    fn pooled(self, may_be_missing: bool) -> String {
+        match self {
+            Self::Text(text) => text.to_owned(),
+            Self::Call(Statement { checking, .. }, arguments) if may_be_missing => {
+                format!("{};\n{}", checking.prepare_if_missing(), checking.execute(arguments))
+            }
+            Self::Call(Statement { checking, .. }, arguments) => checking.execute(arguments),
+        }
     }
 }
 
@@ -151,28 +198,42 @@ impl Plans {
 /// Sends one message, and returns its rows except for the first `ignored`. The next one must have `identity.sql`'s
 /// columns.
 ///
-/// Statements are prepared only on a backend that is known not to follow a crash, because they omit the process list.
-/// `server_verified` means that the list was checked after this connection was opened.
+/// `server_verified` means that the server's process list was checked after this connection was opened.
 async fn send(
     session: &mut Session<'_>,
     server_verified: bool,
     parts: &[Part<'_>],
     ignored: usize,
 ) -> Result<Vec<PgRow>, sqlx::Error> {
-    let mut rollback = None;
-    if server_verified && session.has_own_backend() {
-        let message = parts.iter().map(|part| part.prepared(session)).collect();
-        match run(session, message, ignored).await {
-            Ok(rows) if session.has_own_backend() => return Ok(rows),
-            // A pooler switched to a backend that may have started after a crash.
-            Ok(_) => {}
-            // A pooler switched backends: `EXECUTE` found no such statement, or `PREPARE` found that it exists.
-            Err(error) if sqlstate::PREPARED_MISMATCH.matches(&error) => session.found_pooled(),
-            Err(error) => return Err(error),
+    let mode = session.preparing().mode(Instant::now());
+    let message = match mode {
+        Mode::Direct if server_verified && session.has_met_backend() => {
+            parts.iter().map(|part| part.direct(session)).collect()
         }
-        rollback = Some("ROLLBACK".to_owned());
+        Mode::Pooled => parts.iter().map(|part| part.pooled(false)).collect(),
+        Mode::Direct | Mode::Unprepared => {
+            return run(session, parts.iter().map(|part| part.plain()).collect(), ignored).await;
+        }
+    };
+    match run(session, message, ignored).await {
+        // A pooler switched to a backend that may have started after a crash.
+        Ok(_) if mode == Mode::Direct && session.preparing().is_pooled() => {}
+        // `EXECUTE` found no such statement, or `PREPARE` found that it exists.
+        Err(error) if sqlstate::PREPARED_MISMATCH.matches(&error) => session.preparing().missed(Instant::now()),
+        result => return recorded(session, result),
     }
-    run(session, rollback.into_iter().chain(parts.iter().map(|part| part.plain())).collect(), ignored).await
+    let again = parts.iter().map(|part| part.pooled(true));
+    let result = run(session, std::iter::once("ROLLBACK".to_owned()).chain(again).collect(), ignored).await;
+    recorded(session, result)
+}
+
+/// Records the outcome of a prepared read, and passes it through.
+fn recorded(session: &Session<'_>, result: Result<Vec<PgRow>, sqlx::Error>) -> Result<Vec<PgRow>, sqlx::Error> {
+    match &result {
+        Ok(_) => session.preparing().hit(),
+        Err(_) => session.preparing().failed(Instant::now()),
+    }
+    result
 }
 
 async fn run(session: &mut Session<'_>, message: Vec<String>, ignored: usize) -> Result<Vec<PgRow>, sqlx::Error> {
@@ -192,6 +253,6 @@ mod tests {
     #[test]
     fn watermark_query_reads_the_sequence_with_pg_sequence_last_value() {
         let plans = Plans::new(&SchemaName::default());
-        assert!(plans.sample.prepared.contains("coalesce(pg_sequence_last_value(tableoid), last_value - 1)"));
+        assert!(plans.sample.trusting.text.contains("coalesce(pg_sequence_last_value(tableoid), last_value - 1)"));
     }
 }

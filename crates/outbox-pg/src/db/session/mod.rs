@@ -4,7 +4,6 @@
 //! connection attempt, and would reuse a connection whose transaction was interrupted.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
@@ -17,6 +16,7 @@ use crate::db::allowance::{Allowance, Borrowed, limited};
 use crate::db::cache::{Cache, Open, Server, Slot};
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
+use crate::db::preparing::Preparing;
 use crate::db::schema::SchemaName;
 
 /// The timeout for obtaining an idle or new connection. It covers a ping and a connection attempt, but not a long wait
@@ -36,6 +36,11 @@ pub(crate) const PER_ROUTE: u32 = WORK_PER_ROUTE + 1;
 /// The default number of connections that all routes share. They let a busy route poll retry state and write back
 /// failures while it reads and settles.
 pub(crate) const SHARED: u32 = 2;
+
+/// A burst can open connections for every route. All but this many are closed once they have been idle for
+/// [`IDLE_TIMEOUT`].
+const KEPT_IDLE: usize = 4;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connections of one store, and the permits that its routes share.
 #[derive(Debug)]
@@ -221,6 +226,7 @@ impl Sessions {
             Some(allowance) => Some(allowance.borrow(purpose == Purpose::Ownership).await),
             None => {
                 self.pool.follow_address();
+                self.pool.server.close_surplus(KEPT_IDLE, IDLE_TIMEOUT);
                 None
             }
         };
@@ -283,17 +289,17 @@ impl Session<'_> {
     /// Records the backend that answered a read. A change of backend reveals a transaction pooler.
     pub(crate) fn met(&mut self, pid: i32) {
         if self.open.backend.replace(pid).is_some_and(|before| before != pid) {
-            self.found_pooled();
+            self.preparing().found_pooler();
         }
     }
 
-    /// Whether the connection's backend is known, and no connection of this pool was found to go through a pooler.
-    pub(crate) fn has_own_backend(&self) -> bool {
-        self.open.backend.is_some() && !self.pool.server.is_pooled.load(Ordering::Relaxed)
+    /// Whether a backend has answered a read on this connection.
+    pub(crate) fn has_met_backend(&self) -> bool {
+        self.open.backend.is_some()
     }
 
-    pub(crate) fn found_pooled(&self) {
-        self.pool.server.is_pooled.store(true, Ordering::Relaxed);
+    pub(crate) fn preparing(&self) -> &Preparing {
+        &self.pool.server.preparing
     }
 }
 

@@ -1,0 +1,117 @@
+//! Decides whether reads use prepared statements, from what earlier reads have shown about a pooler. No I/O.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// How long reads stay unprepared once preparing has failed or has not paid off.
+const PAUSE: Duration = Duration::from_secs(600);
+
+/// A read that finds its statement missing costs an error in the server's log. It is offset by this many reads that find it.
+const HITS_PER_MISS: u32 = 10;
+
+/// Preparing pauses after this many misses that were not offset. A pooler's backends each cause a few.
+const MAX_MISSES: u32 = 100;
+
+/// How the next read is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// Each connection seems to have its own backend, so it knows which statements exist.
+    Direct,
+    /// Connections share backends, so a statement may or may not exist.
+    Pooled,
+    Unprepared,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Preparing(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    is_pooled: bool,
+    /// A prepared statement has been executed, so `PREPARE` is not refused.
+    has_worked: bool,
+    /// The number of hits that would offset all misses.
+    debt: u32,
+    paused_until: Option<Instant>,
+}
+
+impl Preparing {
+    pub(crate) fn mode(&self, now: Instant) -> Mode {
+        let state = self.state();
+        match state.paused_until {
+            Some(until) if now < until => Mode::Unprepared,
+            _ if state.is_pooled => Mode::Pooled,
+            _ => Mode::Direct,
+        }
+    }
+
+    pub(crate) fn is_pooled(&self) -> bool {
+        self.state().is_pooled
+    }
+
+    pub(crate) fn found_pooler(&self) {
+        self.state().is_pooled = true;
+    }
+
+    /// Records that a prepared statement was executed.
+    pub(crate) fn hit(&self) {
+        let mut state = self.state();
+        state.has_worked = true;
+        state.debt = state.debt.saturating_sub(1);
+    }
+
+    /// Records that a backend did not have the expected statements, which reveals a pooler. One that resets its sessions
+    /// causes this at every read.
+    pub(crate) fn missed(&self, now: Instant) {
+        let mut state = self.state();
+        state.is_pooled = true;
+        state.debt += HITS_PER_MISS;
+        if state.debt >= MAX_MISSES * HITS_PER_MISS {
+            state.debt = 0;
+            state.paused_until = Some(now + PAUSE);
+        }
+    }
+
+    /// Records any other failure of a prepared read. Some poolers refuse `PREPARE`, or close the connection.
+    pub(crate) fn failed(&self, now: Instant) {
+        let mut state = self.state();
+        if !state.has_worked {
+            state.paused_until = Some(now + PAUSE);
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn preparing_pauses_only_if_statements_keep_disappearing() {
+        let (preparing, now) = (Preparing::default(), Instant::now());
+        assert_eq!(preparing.mode(now), Mode::Direct);
+        preparing.found_pooler();
+        for _ in 0..1_000 {
+            preparing.missed(now);
+            (0..HITS_PER_MISS).for_each(|_| preparing.hit());
+        }
+        assert_eq!(preparing.mode(now), Mode::Pooled);
+        (0..MAX_MISSES).for_each(|_| preparing.missed(now));
+        assert_eq!([now, now + PAUSE].map(|now| preparing.mode(now)), [Mode::Unprepared, Mode::Pooled]);
+    }
+
+    #[test]
+    fn failure_counts_as_a_refusal_only_if_preparing_has_never_worked() {
+        let (preparing, now) = (Preparing::default(), Instant::now());
+        preparing.failed(now);
+        assert_eq!(preparing.mode(now), Mode::Unprepared);
+        preparing.hit();
+        preparing.failed(now + PAUSE);
+        assert_eq!(preparing.mode(now + PAUSE), Mode::Direct);
+    }
+}
