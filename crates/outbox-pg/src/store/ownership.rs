@@ -328,10 +328,13 @@ pub(super) async fn renew(
     let renewal = async {
         let mut session = sessions.open_for(Purpose::Ownership).await?;
         session.begin(&sql.begin, deadline).await?;
+        // Planning these statements costs more than running them, but a pooler would mix up prepared ones.
+        let mut is_prepared = false;
         if let Some(detector) = detector
             && let Some(marker) = detector.check(&mut session, &sql.begin, deadline).await?
         {
             condition = marker.added_to(&condition);
+            is_prepared = detector.shares_address() && !session.preparing().is_pooled();
         }
         // Each field is inserted at the start of the JSON object. The destination is added last, because
         // `standing.sql` expects it to be the first field.
@@ -339,7 +342,7 @@ pub(super) async fn renew(
             condition = destination.added_to(&condition);
         }
         let renewed: Option<(bool, bool)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
-            .persistent(false)
+            .persistent(is_prepared)
             .bind(ownership.owner)
             .bind(ownership.lease.as_secs_f64())
             .bind(condition)
@@ -350,7 +353,7 @@ pub(super) async fn renew(
         let (mut standing, mut differs) = (Standing { relays: 1, share: Buckets::COUNT, free: 0 }, false);
         if is_shared || ownership.tokens.len() < Buckets::COUNT {
             let query = sqlx::query_as(AssertSqlSafe(&*sql.standing))
-                .persistent(false)
+                .persistent(is_prepared)
                 .bind(ownership.owner)
                 .bind(bucket_numbers(ownership))
                 .bind(destination.map(|destination| &destination.digest));

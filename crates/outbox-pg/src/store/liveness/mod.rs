@@ -19,9 +19,13 @@ use crate::db::session::{Begin, CallError, Session};
 /// which is a third of the lease.
 const STARTUP_WAIT: Duration = Duration::from_millis(500);
 
+/// The routes of a relay share one check for this long. It is just below the shortest interval between one route's
+/// renewals.
+const CHECK_INTERVAL: Duration = Duration::from_millis(750);
+
 /// A value that a relay stores with its lease, to show that it has held its liveness lock since the server last
 /// started. Only then does a missing lock indicate a crash, so only relays with a marker can be evicted.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Marker(String);
 
 impl Marker {
@@ -64,6 +68,8 @@ pub(super) struct CrashDetector {
     liveness: Arc<Liveness>,
     lock: Mutex<Option<Arc<LivenessLock>>>,
     suspects: Mutex<Suspects>,
+    /// When the last check that found this relay's lock was sent, and its marker.
+    last_check: Mutex<Option<(Instant, Marker)>>,
     check: Arc<str>,
     evict: Arc<str>,
 }
@@ -74,6 +80,7 @@ impl CrashDetector {
             liveness,
             lock: Mutex::default(),
             suspects: Mutex::default(),
+            last_check: Mutex::default(),
             check: config.schema.sql(include_str!("../sql/liveness_check.sql")),
             evict: config.schema.sql(include_str!("../sql/liveness_evict.sql")),
         }
@@ -84,13 +91,18 @@ impl CrashDetector {
         let _ = timeout(STARTUP_WAIT, self.state().wait_for(|state| *state != State::Starting)).await; // on timeout, a later renewal adds the marker
     }
 
+    /// Whether the lock's connection uses the store's address. Holding the lock then shows that no pooler is in between.
+    pub(super) fn shares_address(&self) -> bool {
+        self.liveness.config.listen_url.is_none() && self.liveness.config.listen_url_source.is_none()
+    }
+
     /// Releases the lock. The next renewal or join takes it again.
     pub(super) fn stop(&self) {
         self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
     /// Ends the leases of crashed relays and returns the [`Marker`] to store with this relay's lease. Does neither
-    /// unless this relay holds its own liveness lock.
+    /// unless this relay holds its own liveness lock. Repeats a recent check's marker instead of checking again.
     ///
     /// Must be called first in a transaction. After an eviction it commits and begins a new transaction, so that the
     /// caller never waits for a row lock while it holds locks on other relays' rows.
@@ -102,6 +114,10 @@ impl CrashDetector {
     ) -> Result<Option<Marker>, CallError> {
         let State::Held { reconnected } = *self.state().borrow() else { return Ok(None) };
         let sent = Instant::now();
+        let last_check = || self.last_check.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, marker)) = last_check().as_ref().filter(|(at, _)| sent < *at + CHECK_INTERVAL) {
+            return Ok(Some(marker.clone()));
+        }
         let check = sqlx::query_as(AssertSqlSafe(&*self.check)).persistent(false).bind(self.liveness.key);
         let Some((marker, missing)) = check.fetch_optional(session.connection()).await? else { return Ok(None) };
         let crashed = self.suspects.lock().unwrap_or_else(PoisonError::into_inner).observe(
@@ -119,7 +135,7 @@ impl CrashDetector {
             }
             session.begin(begin, deadline).await?;
         }
-        Ok(Some(Marker(marker)))
+        Ok(Some(last_check().insert((sent, Marker(marker))).1.clone()))
     }
 
     /// Returns a receiver for the liveness lock's state. The first call starts the task that holds the lock.
