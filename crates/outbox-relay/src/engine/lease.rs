@@ -88,6 +88,11 @@ impl Lease {
         }
     }
 
+    /// The number of the route's relays at the last renewal.
+    pub(super) fn relays(&self) -> usize {
+        self.relays
+    }
+
     pub(super) fn is_paused(&self) -> bool {
         self.paused
     }

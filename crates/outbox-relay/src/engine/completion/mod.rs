@@ -27,7 +27,11 @@ use crate::{OnDead, RouteConfig};
 
 /// How long an acknowledged event waits for its deletion, unless the window is half full. Events acknowledged one by one
 /// then share a commit. After a crash they are duplicates, within the bound of one window.
+///
+/// The delay grows with the number of routes and relays, so that an outbox has about as many deletions with many as with
+/// one.
 const LINGER: Duration = Duration::from_millis(100);
+const MAX_LINGER: Duration = Duration::from_secs(1);
 
 /// The results of a write-back that concern other stages.
 #[derive(Debug, Default)]
@@ -40,6 +44,7 @@ pub(super) struct Written {
 pub(super) struct Completion {
     settles: SettleQueue,
     writes: WriteQueue,
+    linger: Duration,
     /// When the acknowledged events are deleted, or `None` for at once.
     next_settle: Option<Instant>,
     history_error: String,
@@ -47,7 +52,13 @@ pub(super) struct Completion {
 
 impl Completion {
     pub(super) fn new() -> Self {
-        Self { settles: SettleQueue::new(), writes: WriteQueue::new(), next_settle: None, history_error: String::new() }
+        let (settles, writes) = (SettleQueue::new(), WriteQueue::new());
+        Self { settles, writes, linger: LINGER, next_settle: None, history_error: String::new() }
+    }
+
+    /// Sets the number of pipelines that delete from the outbox, in all relays.
+    pub(super) fn set_pipelines(&mut self, pipelines: usize) {
+        self.linger = LINGER.saturating_mul(u32::try_from(pipelines).unwrap_or(u32::MAX)).clamp(LINGER, MAX_LINGER);
     }
 
     /// Whether every acknowledged event has been deleted, except those whose rows another transaction has locked.
@@ -97,7 +108,7 @@ impl Completion {
         cx.reporter.observers.published(&event.envelope);
         cx.queue.finish(&event);
         cx.recovery.finished(id);
-        self.next_settle.get_or_insert(cx.now + LINGER);
+        self.next_settle.get_or_insert(cx.now + self.linger);
         let confirmed = Confirmed { id, event_id, retried: event.retried, locked: false };
         self.settles.push(Acked { event: confirmed, permit, timer: event.timer, refused: false, locked_since: None });
     }

@@ -41,6 +41,7 @@ impl<'a> Pipeline<'a> {
         self.cx.now = now;
         let Self { cx, lease, fetch, refresh, dispatch, completion, stop, .. } = self;
         cx.resize(fetch.has_backlog());
+        completion.set_pipelines(lease.relays() * lease.ownership().selection.routes().len());
         let is_store_ready = now >= cx.store_ready_at();
         if *stop != Some(Stop::LeaseLost)
             && let Some(ownership) = lease.poll_renewal(cx)
