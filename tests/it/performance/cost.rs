@@ -3,10 +3,13 @@
 //! These tests count a relay's calls. `plans.rs` in `outbox-pg` checks the query plan and messages of each call.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use outbox_pg::PgConfig;
 use outbox_relay::Ordering;
+use outbox_testkit::memory::MemoryPublisher;
 use outbox_testkit::services::postgres::Options;
 use sqlx::PgConnection;
 
@@ -135,4 +138,26 @@ async fn single_event_costs_one_round_trip_of_three_statements_and_no_lock_sampl
     let count = |text: &str| trips.iter().flatten().filter(|trip| trip.contains(text)).count();
     assert!(count("pg_current_snapshot") <= 5 + millis / 5_000, "too many samples in {millis} ms: {trips:#?}");
     assert!((1..=2 + millis / 100).contains(&count("DELETE FROM \"outbox\".events")), "{millis} ms: {trips:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_of_one_aggregate_is_fetched_about_once() {
+    let db = Database::shared("cost_hot").await;
+    let write = format!(
+        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 'order', 'hot', 'order.changed', to_json(repeat('x', 300)) FROM generate_series(1, {EVENTS})"
+    );
+    within(seconds(200), async {
+        for (config, max_run) in [(config(), 700), (config().with_large_batches(), 1_300)] {
+            run(&mut db.connect().await, &write).await;
+            let publisher = Arc::new(MemoryPublisher::new().with_ordered_batches(max_run));
+            let relay = Embedded::alone(&db.url(), config, &publisher).await;
+            until(seconds(90), "the outbox is empty", async || db.count("events").await == 0).await;
+            let again = usize::try_from(relay.health.counters().spilled.load(Relaxed)).unwrap();
+            println!("{again} of {EVENTS} events were fetched twice, with runs of {max_run}");
+            assert!(again <= EVENTS / 5, "{again} of {EVENTS} events were fetched twice");
+            relay.stop().await;
+        }
+    })
+    .await;
 }

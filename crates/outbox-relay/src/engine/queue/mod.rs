@@ -100,7 +100,7 @@ pub(super) struct Queue {
     has_runs: bool,
     /// The memory limit for events that wait for a retry, a paused topic or isolation.
     budget: Load,
-    /// The byte limit for one refill, and for the queued events of one key.
+    /// The byte limit for the queued events of one key.
     refill_bytes: usize,
     /// For each paused topic, the ordering keys that were spilled while waiting for it. A refill reloads their events
     /// when the topic resumes.
@@ -542,8 +542,9 @@ impl Queue {
         self.spill.has_requests()
     }
 
+    /// The byte limit of a refill, which leaves room for what a key may still have queued when its refill starts.
     pub(super) fn refill_bytes(&self) -> usize {
-        self.refill_bytes
+        self.refill_bytes - self.refill_bytes / 4
     }
 
     pub(super) fn begin_refill(&mut self, now: Instant) -> Option<Refill> {
@@ -553,12 +554,18 @@ impl Queue {
 
     /// Queues the events that a refill returned. The refill scanned all IDs up to `covered`.
     pub(super) fn end_refill(&mut self, refill: &Refill, covered: i64, events: Vec<Claimed>, now: Instant) {
+        // A key's share follows the size of its last batch, so it may have shrunk during the read. Each key may still
+        // queue its part of what the refill asked for, or those events would be read twice.
+        let part = refill.room / refill.keys.len().max(1);
+        let mut limits = HashMap::new();
         for claimed in events {
             let (key, id) = (claimed.key, claimed.envelope.id);
             // If an earlier event of the key was spilled while this read ran, spill this one too, to preserve their
             // order.
             let follows_spilled = self.is_ordered && self.spill.spilled_meanwhile(key);
-            if follows_spilled || !self.insert(claimed, self.spill.share(key), now) {
+            let queued = || self.keys.get(key).map_or(0, |queue| queue.events.len());
+            let limit = *limits.entry(key).or_insert_with(|| self.spill.share(key).max(queued() + part));
+            if follows_spilled || !self.insert(claimed, limit, now) {
                 self.spill_event(key, id);
             }
         }
