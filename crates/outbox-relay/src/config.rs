@@ -133,6 +133,14 @@ impl RouteConfig {
         }
     }
 
+    /// Raises [`window`](Self::window) to 8,000, [`batch_size`](Self::batch_size) to 2,000 and
+    /// [`queue_events`](Self::queue_events) to 20,000, which keeps a distant Kafka busy. A crash can then cause up to
+    /// 8,000 duplicates. The binary starts from these values on a Kafka route.
+    #[must_use]
+    pub const fn with_large_batches(self) -> Self {
+        self.with_window(8_000).with_batch_size(2_000).with_queue_events(20_000)
+    }
+
     /// Sets which events the route matches.
     #[must_use]
     pub fn with_filter(mut self, filter: Filter) -> Self {

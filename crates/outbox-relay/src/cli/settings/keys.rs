@@ -175,7 +175,11 @@ impl Key {
 
     /// The default in configuration syntax, or `None` if there is no fixed default.
     pub(crate) fn default_text(&self) -> Option<String> {
-        let mut defaults = RouteConfig::new("default");
+        self.default_text_in(RouteConfig::new("default"))
+    }
+
+    /// Like [`default_text`](Self::default_text), for a route with these defaults.
+    pub(crate) fn default_text_in(&self, mut defaults: RouteConfig) -> Option<String> {
         match self.default {
             Default::Of(Field::Attempts(field)) => Some(field(&mut defaults).to_string()),
             Default::Of(Field::Count(field)) => Some(field(&mut defaults).to_string()),

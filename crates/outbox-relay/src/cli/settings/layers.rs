@@ -10,6 +10,7 @@ use super::keys::{Key, Kind, Place, reserved_key};
 use super::path::{DESTINATION_KEYS, Path, Scope, parse_index};
 use super::registry::Registry;
 use super::secret_file;
+use crate::RouteConfig;
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin};
 
 /// The prefix of the relay's environment variables.
@@ -70,6 +71,13 @@ impl Layers {
     pub(crate) fn brokers_of(&self, scope: Scope) -> impl Iterator<Item = (&str, &Origin)> {
         let own = self.brokers.iter().filter(move |((owner, _), _)| *owner == scope);
         own.map(|((_, name), origin)| (name.as_str(), origin))
+    }
+
+    /// The settings of a route before any key is applied. They depend on its broker.
+    pub(crate) fn route_defaults(&self, route: Option<usize>, name: String) -> RouteConfig {
+        let has_kafka = |route| self.brokers_of(Scope::of_route(route)).any(|(broker, _)| broker == "kafka");
+        let config = RouteConfig::new(name);
+        if route.is_some_and(has_kafka) { config.with_large_batches() } else { config }
     }
 
     /// Parses a configuration file. Errors never quote its text, which may contain secrets.

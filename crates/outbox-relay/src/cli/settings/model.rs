@@ -304,7 +304,7 @@ impl Reader<'_> {
     /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
     fn config(&self, index: Option<usize>, problems: &mut Vec<InvalidInput>) -> RouteConfig {
         let name = self.text(&Path::new(index, "route.name")).unwrap_or_default();
-        let mut config = RouteConfig::new(name);
+        let mut config = self.layers.route_defaults(index, name);
         config.filter = self.filter(index);
         if self.route_text(index, "ordering").as_deref() == Some("none") {
             config.ordering = Ordering::None;

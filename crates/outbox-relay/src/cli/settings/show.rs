@@ -33,7 +33,10 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
         let own = Scope::of_route(route);
         for key in KEYS {
             match key.place {
-                Place::RelayOrRoute => shown.extend(line(key, own.path(key.name), values, false)),
+                Place::RelayOrRoute => {
+                    let set = line(key, own.path(key.name), values, false);
+                    shown.extend(set.or_else(|| broker_default(key, route, values, layers)));
+                }
                 Place::Table(table) if of_routes(&key) => {
                     shown.extend(line(key, Path::new(Some(route), format!("{table}.{}", key.name)), values, true));
                 }
@@ -48,6 +51,18 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
         }
     }
     shown
+}
+
+/// Returns a line if the route's broker changes the default of a key that `[relay]` does not set.
+fn broker_default(key: &Key, route: usize, values: &Values, layers: &Layers) -> Option<Shown> {
+    let value = key.default_text_in(layers.route_defaults(Some(route), String::new()))?;
+    let is_set = values.contains_key(&Path::new(None, format!("relay.{}", key.name)));
+    let path = Scope::of_route(route).path(key.name);
+    (!is_set && key.default_text().as_ref() != Some(&value)).then(|| Shown {
+        key: path.to_string(),
+        value,
+        origin: Origin::Default,
+    })
 }
 
 fn broker_lines(scope: Scope, values: &Values, layers: &Layers) -> Vec<Shown> {

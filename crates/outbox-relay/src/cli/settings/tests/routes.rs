@@ -190,3 +190,18 @@ fn minimum_connection_count_depends_on_routes() {
         None
     );
 }
+
+#[test]
+fn kafka_route_has_larger_defaults_unless_a_key_is_set() {
+    let kafka = "[[route]]\nname = 'rest'\nbatch_size = 1000\n[route.kafka]\nbrokers = 'x:9092'\n";
+    let text = format!("{DATABASE}[relay]\nqueue_events = 10000\n{CARTS}{kafka}");
+    let settings = load_text_for(&text, &[], &[], &["stdout", "kafka"]).unwrap();
+    let limits = |route: &RouteSettings| (route.config.window, route.config.batch_size, route.config.queue_events);
+    assert_eq!(
+        settings.routes.iter().map(limits).collect::<Vec<_>>(),
+        [(2_000, 1_000, 10_000), (8_000, 1_000, 10_000)]
+    );
+    let shown = |key: &str| settings.shown.iter().find(|shown| shown.key == key).map(|shown| shown.value.as_str());
+    let keys = ["route[0].window", "route[1].window", "route[1].batch_size", "route[1].queue_events"];
+    assert_eq!(keys.map(shown), [None, Some("8000"), Some("1000"), None]);
+}
