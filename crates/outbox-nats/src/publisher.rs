@@ -122,28 +122,20 @@ impl Publisher for NatsPublisher {
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
-        let mut messages = Vec::with_capacity(events.len());
-        for (index, event) in events.iter().enumerate() {
-            match self.encoder.encode(event) {
-                Ok(message) => messages.push((index, message)),
-                Err(error) => report.set(index, Err(error)),
-            }
-        }
-        if messages.is_empty() {
-            return report;
-        }
-        let session = match self.session().await {
+        let encode = |index: usize| self.encoder.encode(&events[index]);
+        // An event that cannot be encoded is rejected with or without a connection.
+        let is_any_valid = (0..events.len()).any(|index| encode(index).is_ok());
+        let session = match if is_any_valid { self.session().await } else { Err(closed()) } {
             Ok(session) => session,
             Err(error) => {
-                messages.iter().for_each(|(index, _)| report.set(*index, Err(error.clone())));
+                (0..events.len()).for_each(|index| report.set(index, encode(index).and(Err(error.clone()))));
                 return report;
             }
         };
         let started = Instant::now();
         let send_by = started + self.config.confirm_timeout;
         self.batch_state.before_send(events);
-        let encode = |index: usize| self.encoder.encode(&events[index]);
-        let results = self.transmitter.publish_each(&session, messages, &encode, send_by).await;
+        let results = self.transmitter.publish_each(&session, 0..events.len(), &encode, send_by).await;
         self.batch_state.after_send(events, &results, started);
         self.transmitter.report(&session, results, &mut report).await;
         report

@@ -85,26 +85,27 @@ impl Transmitter {
 
     /// Sends the messages in order, without the batch protocol, and waits for their acknowledgements.
     ///
-    /// Sending consumes a message, so `encode` recreates the one at an index to resend it after a leader change.
+    /// `encode` creates the message at an index just before it is sent, while its memory is still cached. Sending
+    /// consumes a message, so it is created again to resend it after a leader change.
     pub(crate) async fn publish_each(
         &self,
         session: &Session,
-        messages: Vec<(usize, Message)>,
+        indexes: impl IntoIterator<Item = usize>,
         encode: &(dyn Fn(usize) -> Result<Message, PublishError> + Sync),
         send_by: Instant,
     ) -> Vec<(usize, SendResult)> {
-        let send = |(index, mut message)| async move {
+        let send = |index| async move {
             loop {
-                message = match self.publish_one(session, message, send_by).await {
-                    SendResult::Interrupted(_) if Instant::now() < send_by => match encode(index) {
-                        Ok(message) => message,
-                        Err(error) => return (index, SendResult::Completed(Err(error))),
-                    },
-                    result => return (index, result),
+                let result = match encode(index) {
+                    Ok(message) => self.publish_one(session, message, send_by).await,
+                    Err(error) => SendResult::Completed(Err(error)),
                 };
+                if !matches!(result, SendResult::Interrupted(_)) || Instant::now() >= send_by {
+                    return (index, result);
+                }
             }
         };
-        messages.into_iter().map(send).collect::<FuturesUnordered<_>>().collect().await
+        indexes.into_iter().map(send).collect::<FuturesUnordered<_>>().collect().await
     }
 
     /// Writes the results to `report`, after diagnosing any acknowledgement timeouts.

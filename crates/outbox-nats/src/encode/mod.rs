@@ -2,7 +2,7 @@
 
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
-use outbox_core::wire::{Format, encode_header, is_plain_in_http, percent_encode};
+use outbox_core::wire::{Format, PLAIN_HEADERS, encode_header, is_plain_in_http, percent_encode};
 use outbox_core::{Envelope, PublishError, TopicTemplate};
 
 use crate::config::NatsConfig;
@@ -18,6 +18,8 @@ const DATA_CONTENT_TYPE: &str = "ce-datacontenttype";
 const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// The header that names the only stream allowed to store the message.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
+/// The headers that most messages have. Their names are valid, and need not be copied.
+const COMMON_HEADERS: [&[&str]; 2] = [PLAIN_HEADERS, &["content-type", MESSAGE_ID, EXPECTED_STREAM]];
 /// A header whose name contains this text, in any case, is reserved for the server. Checking only the prefix is not
 /// enough, because older servers matched header names by suffix.
 pub(crate) const CONTROL_HEADER_MARKER: &str = "nats-";
@@ -145,24 +147,34 @@ impl Headers {
     /// Adds a header whose value is already encoded. Uses `parse`, because the client's other conversions panic on
     /// invalid input.
     fn add_encoded(&mut self, name: &str, value: &str) -> Result<(), PublishError> {
-        let bad = name.char_indices().find(|(_, c)| !c.is_ascii_graphic() || *c == ':');
-        if let Some((at, c)) = bad {
-            return Err(rejected(format!(
-                "the header name {} ({} bytes) is invalid: {c:?} at byte {at}; NATS allows printable ASCII except spaces and `:`",
-                excerpt(name),
-                name.len()
-            )));
-        }
-        if name.is_empty() {
-            return Err(rejected("a header has an empty name (0 bytes), which NATS does not allow".to_owned()));
-        }
+        let key = header_name(name)?;
         self.bytes += name.len() + value.len() + PER_HEADER_BYTES;
-        let invalid = |problem: String| rejected(format!("the header {} is invalid: {problem}", excerpt(name)));
-        let key: HeaderName = name.parse().map_err(|_| invalid("its name".to_owned()))?;
-        let value: HeaderValue = value.parse().map_err(|_| invalid("its value".to_owned()))?;
+        let value: HeaderValue = value.parse().map_err(|_| invalid_header(name, "its value"))?;
         self.map.insert(key, value);
         Ok(())
     }
+}
+
+fn header_name(name: &str) -> Result<HeaderName, PublishError> {
+    if let Some(common) = COMMON_HEADERS.into_iter().flatten().find(|common| **common == name) {
+        return Ok(HeaderName::from_static(common));
+    }
+    let bad = name.char_indices().find(|(_, c)| !c.is_ascii_graphic() || *c == ':');
+    if let Some((at, c)) = bad {
+        return Err(rejected(format!(
+            "the header name {} ({} bytes) is invalid: {c:?} at byte {at}; NATS allows printable ASCII except spaces and `:`",
+            excerpt(name),
+            name.len()
+        )));
+    }
+    if name.is_empty() {
+        return Err(rejected("a header has an empty name (0 bytes), which NATS does not allow".to_owned()));
+    }
+    name.parse().map_err(|_| invalid_header(name, "its name"))
+}
+
+fn invalid_header(name: &str, part: &str) -> PublishError {
+    rejected(format!("the header {} is invalid: {part}", excerpt(name)))
 }
 
 fn excerpt(text: &str) -> String {

@@ -74,7 +74,7 @@ struct Item {
 
 #[derive(Default)]
 struct Plan {
-    ordinary: Vec<(usize, Message)>,
+    ordinary: Vec<usize>,
     batches: HashMap<Arc<str>, Vec<Item>>,
     /// Batches of one message, which test whether a subject's stream accepts batches.
     trials: Vec<Vec<Item>>,
@@ -145,20 +145,20 @@ impl OrderedCall<'_> {
                     streams.insert(aggregate, Some(Arc::clone(stream)));
                 }
                 SubjectSupport::Untried if is_first => plan.trials.push(vec![Item { index, message, is_first }]),
-                _ if is_first => plan.ordinary.push((index, message)),
+                _ if is_first => plan.ordinary.push(index),
                 _ => report.set(index, Err(PublishError::deferred())),
             }
         }
         plan
     }
 
-    async fn publish_each(self, messages: Vec<(usize, Message)>) -> Vec<(usize, SendResult)> {
+    async fn publish_each(self, indexes: Vec<usize>) -> Vec<(usize, SendResult)> {
         let encode = |index: usize| self.encoder.encode(&self.events[index]);
-        self.transmitter.publish_each(self.session, messages, &encode, self.send_by).await
+        self.transmitter.publish_each(self.session, indexes, &encode, self.send_by).await
     }
 
     async fn publish_batch(self, mut items: Vec<Item>, started: Instant) -> Vec<(usize, SendResult)> {
-        let Self { encoder, transmitter, state, session, events, send_by, .. } = self;
+        let Self { transmitter, state, session, send_by, .. } = self;
         let mut result = self.send_batch(&mut items).await;
         if items.len() > 1 {
             session.warn_if_elections_are_missed();
@@ -187,7 +187,7 @@ impl OrderedCall<'_> {
                 // No time is left in this call to resend the event as a single message, so report a timeout.
                 Ok(_) if Instant::now() > send_by => SendResult::TimedOut(message),
                 Ok(_) => {
-                    resend.extend(encoder.encode(&events[index]).map(|message| (index, message)));
+                    resend.push(index);
                     continue;
                 }
             };
