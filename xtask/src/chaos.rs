@@ -7,6 +7,8 @@ const OPTIONS: &str = "  --minutes N  duration of fault injection per seed (defa
   --seed S     first seed (default 1); the seed determines the fault schedule
   --seeds N    number of consecutive seeds to run (default 1)
   --broker B   destination broker (default rabbitmq)
+  --second-relay FILE
+               absolute path of another release's binary, to run as one of the relays
 
 Prints the fault schedule, a timeline and the result of the history check.";
 
@@ -15,10 +17,11 @@ const TEST: &str = "test(=chaos::delivery_guarantees_hold_under_random_faults)";
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     let names = broker_names();
     let help = format!(
-        "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N] [--broker {}]\n\n{OPTIONS}",
+        "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N] [--broker {}] [--second-relay FILE]\n\n{OPTIONS}",
         names.join("|")
     );
     let (mut minutes, mut seed, mut seeds, mut broker) = (1, 1, 1, "rabbitmq".to_owned());
+    let mut second_relay = None;
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         let value = rest.next().ok_or_else(|| format!("{argument} needs a value\n\n{help}"))?;
@@ -28,6 +31,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
             "--seed" => seed = number()?,
             "--seeds" => seeds = number()?,
             "--broker" => broker.clone_from(value),
+            "--second-relay" => second_relay = Some(("OUTBOX_CHAOS_SECOND_RELAY", value.clone())),
             unknown => return Err(format!("unknown argument `{unknown}`\n\n{help}")),
         }
     }
@@ -40,11 +44,12 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
 
     for seed in seed..seed + seeds {
         println!("== seed {seed}: {minutes} min on {broker}");
-        let environment = [
+        let mut environment = vec![
             ("OUTBOX_CHAOS_SEED", seed.to_string()),
             ("OUTBOX_CHAOS_BROKER", broker.clone()),
             ("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string()),
         ];
+        environment.extend(second_relay.clone());
         test::run_with(&["-p", "outbox-tests", "--no-capture", "-E", TEST], &environment)?;
     }
     Ok(())

@@ -6,6 +6,7 @@
 mod fan_out;
 mod schedule;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use outbox_testkit::kafka_gateway::Gateway;
@@ -22,7 +23,7 @@ use crate::fixtures::database::{Database, authority, run as run_sql};
 use crate::fixtures::deadline::{pass, seconds, until, within};
 use crate::fixtures::destination::{Destination as _, KafkaTopic, NatsStream, Proxyable, RabbitMqQueue};
 use crate::fixtures::load::{self, Background, Load};
-use crate::fixtures::relay::{Relay, RelayConfig};
+use crate::fixtures::relay::{Relay, RelayConfig, binary};
 
 /// The default seed. Its schedule contains every kind of fault within about 30 seconds.
 const SEED: u64 = 90;
@@ -96,7 +97,7 @@ struct Member {
 }
 
 impl Member {
-    async fn new(database: &str, destination: &impl Proxyable) -> Self {
+    async fn new(database: &str, destination: &impl Proxyable, binary: PathBuf) -> Self {
         let to_database = FaultProxy::start(authority(database)).await.unwrap();
         let to_broker = FaultProxy::start(authority(&destination.url())).await.unwrap();
         let config = destination.configure(RelayConfig::new(&to_database.url_for(database)));
@@ -109,7 +110,7 @@ impl Member {
             let key = format!("route.0.{}.url", destination.kind());
             (config.with(&key, &to_broker.url_for(&destination.url())), None)
         };
-        let config = config.with_short_lease().with("relay.window", &WINDOW.to_string());
+        let config = config.with_binary(binary).with_short_lease().with("relay.window", &WINDOW.to_string());
         let relay = Some(config.start().await);
         Self { config, to_database, to_broker, _gateway: gateway, relay }
     }
@@ -201,8 +202,10 @@ impl<D: Proxyable> Scenario<D> {
         load::prepare(&db).await;
         destination.provision().await;
         let mut members = Vec::new();
-        for _ in 0..RELAYS {
-            members.push(Member::new(&as_role(db.url()), &destination).await);
+        for index in 0..RELAYS {
+            let other_release = std::env::var_os("OUTBOX_CHAOS_SECOND_RELAY").filter(|_| index == 1);
+            let binary = other_release.map_or_else(binary, PathBuf::from);
+            members.push(Member::new(&as_role(db.url()), &destination, binary).await);
         }
         Self { db, destination, members }
     }
