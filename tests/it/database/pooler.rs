@@ -182,12 +182,13 @@ async fn reads_through_a_pooler_are_prepared_once_per_backend() {
     let config = RelayConfig::new(&tap.url(&pooled.url)).with("database.listen_url", &pooled.db.url());
     within(seconds(100), async {
         let relay = config.with("route.0.stdout", "{}").start().await;
-        statements_of_a_trickle(&pooled.db, &relay, &tap).await;
-        let statements = statements_of_a_trickle(&pooled.db, &relay, &tap).await;
-        let count = |text: &str| statements.iter().filter(|statement| statement.contains(text)).count();
-        // A read whose text is sent is planned. The pooler has four backends, and there are two kinds of read.
-        let (executed, planned) = (count("EXECUTE outbox_"), count("AS processes"));
-        assert!(executed >= 30 && planned <= 8, "{executed} reads executed a plan, and {planned} made one");
+        // A read whose text is sent may be planned. That ends once each of the pooler's backends has been met.
+        until(seconds(60), "30 reads only execute their plans", async || {
+            let statements = statements_of_a_trickle(&pooled.db, &relay, &tap).await;
+            let count = |text: &str| statements.iter().filter(|statement| statement.contains(text)).count();
+            count("EXECUTE outbox_") >= 30 && count("AS processes") == 0
+        })
+        .await;
     })
     .await;
 }

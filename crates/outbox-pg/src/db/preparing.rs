@@ -14,6 +14,9 @@ const HITS_PER_MISS: u32 = 10;
 /// Preparing pauses after this many misses that were not offset. A pooler's backends each cause a few.
 const MAX_MISSES: u32 = 100;
 
+/// A pooler can give the repeated read to another backend, so this many reads after a miss also bring their statements.
+const WARM_UP_READS: u32 = 16;
+
 /// How the next read is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -21,6 +24,8 @@ pub(crate) enum Mode {
     Direct,
     /// Connections share backends, so a statement may or may not exist.
     Pooled,
+    /// A backend has just lacked a statement, so each read prepares those that are missing.
+    WarmingUp,
     Unprepared,
 }
 
@@ -34,6 +39,7 @@ struct State {
     has_worked: bool,
     /// The number of hits that would offset all misses.
     debt: u32,
+    warm_up_reads: u32,
     paused_until: Option<Instant>,
 }
 
@@ -42,6 +48,7 @@ impl Preparing {
         let state = self.state();
         match state.paused_until {
             Some(until) if now < until => Mode::Unprepared,
+            _ if state.warm_up_reads > 0 => Mode::WarmingUp,
             _ if state.is_pooled => Mode::Pooled,
             _ => Mode::Direct,
         }
@@ -59,14 +66,19 @@ impl Preparing {
     pub(crate) fn hit(&self) {
         let mut state = self.state();
         state.has_worked = true;
-        state.debt = state.debt.saturating_sub(1);
+        if state.warm_up_reads > 0 {
+            state.warm_up_reads -= 1;
+        } else {
+            state.debt = state.debt.saturating_sub(1);
+        }
     }
 
     /// Records that a backend did not have the expected statements, which reveals a pooler. One that resets its sessions
-    /// causes this at every read.
+    /// causes this after every warm-up.
     pub(crate) fn missed(&self, now: Instant) {
         let mut state = self.state();
         state.is_pooled = true;
+        state.warm_up_reads = WARM_UP_READS;
         state.debt += HITS_PER_MISS;
         if state.debt >= MAX_MISSES * HITS_PER_MISS {
             state.debt = 0;
@@ -98,10 +110,14 @@ mod tests {
         preparing.found_pooler();
         for _ in 0..1_000 {
             preparing.missed(now);
-            (0..HITS_PER_MISS).for_each(|_| preparing.hit());
+            assert_eq!(preparing.mode(now), Mode::WarmingUp);
+            (0..WARM_UP_READS + HITS_PER_MISS).for_each(|_| preparing.hit());
         }
         assert_eq!(preparing.mode(now), Mode::Pooled);
-        (0..MAX_MISSES).for_each(|_| preparing.missed(now));
+        for _ in 0..MAX_MISSES {
+            preparing.missed(now);
+            (0..WARM_UP_READS).for_each(|_| preparing.hit());
+        }
         assert_eq!([now, now + PAUSE].map(|now| preparing.mode(now)), [Mode::Unprepared, Mode::Pooled]);
     }
 
