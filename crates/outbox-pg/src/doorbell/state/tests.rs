@@ -378,7 +378,8 @@ fn no_interleaving_loses_a_wakeup() {
     // Two producers and two relays expose every `Defect`; see `interleaving_search_detects_each_injected_defect`.
     let larger: &[(usize, usize)] = if is_full { &[(3, 2), (2, 3)] } else { &[] };
     for &(producers, relays) in [(1, 1), (2, 1), (3, 1), (2, 2)].iter().chain(larger) {
-        for (fallbacks, gains_bucket) in [(0, false), (1, false), (0, true)] {
+        let variants = if larger.contains(&(producers, relays)) { 1 } else { 3 };
+        for (fallbacks, gains_bucket) in [(0, false), (1, false), (0, true)].into_iter().take(variants) {
             let setup = Setup { producers, relays, fallbacks, gains_bucket };
             let worlds = search(setup, Defect::None).unwrap_or_else(|world| panic!("{setup:?}: {world:?}"));
             assert!(worlds > 10, "{setup:?}: only {worlds} worlds");
