@@ -1,12 +1,16 @@
-//! Failover to an up-to-date or lagging replica, and a database that is temporarily read-only.
+//! Failover to an up-to-date or lagging replica, and a database that is temporarily read-only. Each test runs with one
+//! outbox and with 40.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{self, Postgres};
 use tokio::task::block_in_place;
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
@@ -22,11 +26,13 @@ struct Scenario {
     address: FaultProxy,
     config: RelayConfig,
     consumer: Consumer,
+    /// The schemas of the outboxes beside `outbox`, which has the writers.
+    tenants: Vec<String>,
     _queue: Queue,
 }
 
 impl Scenario {
-    async fn start() -> Self {
+    async fn start(outboxes: usize) -> Self {
         let url = broker();
         let db = Database::own().await;
         let address = FaultProxy::start(db.authority()).await.unwrap();
@@ -35,13 +41,40 @@ impl Scenario {
         let config = config.with_short_lease().with("relay.window", &WINDOW.to_string());
         let consumer = queue.consume().await;
         load::prepare(&db).await;
-        Self { db, address, config, consumer, _queue: queue }
+        let tenants: Vec<String> = (1..outboxes).map(|number| format!("outbox_{number}")).collect();
+        let mut conn = db.connect().await;
+        for tenant in &tenants {
+            migrate::up(&mut conn, &SchemaName::new(tenant).unwrap()).await.unwrap();
+        }
+        let config = if tenants.is_empty() { config } else { config.with("outboxes.schemas", "outbox*") };
+        Self { db, address, config, consumer, tenants, _queue: queue }
     }
 
     async fn relay(&self) -> Relay {
         let relay = self.config.start().await;
-        relay.wait_owner(seconds(20)).await;
+        if self.tenants.is_empty() {
+            relay.wait_owner(seconds(20)).await;
+        }
+        wait_ready(&relay).await;
         relay
+    }
+
+    /// Commits an event to every outbox, and waits until all of them have arrived.
+    async fn deliver_one_each(&self, limit: Duration) {
+        let (mut conn, mut written) = (self.db.connect().await, HashSet::new());
+        for schema in self.tenants.iter().map(String::as_str).chain(["outbox"]) {
+            let id = Uuid::now_v7();
+            let write = format!(
+                "INSERT INTO ledger VALUES ('{id}', '{id}', 1);
+                 SELECT {schema}.enqueue('order', '{id}', 'changed', '1', event_id => '{id}')"
+            );
+            run(&mut conn, &write).await;
+            written.insert(EventId::from_uuid(id));
+        }
+        until(limit, "every outbox delivers", async || {
+            written.is_subset(&self.consumer.events().into_iter().collect())
+        })
+        .await;
     }
 
     /// Starts a standby that replicates from `upstream`.
@@ -60,27 +93,92 @@ impl Scenario {
     }
 
     async fn drained(&self, relay: &Relay) {
+        self.deliver_one_each(seconds(60)).await;
         until(seconds(60), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
-        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        wait_ready(relay).await;
         assert!(relay.is_alive());
         assert_eq!((self.db.count("retries").await, self.db.count("dead_letters").await), (0, 0));
     }
 }
 
+async fn wait_ready(relay: &Relay) {
+    until(seconds(30), "the relay is ready", async || relay.probe("/readyz").await.0 == 200).await;
+}
+
+/// Waits until `/readyz` gives this reason. One of many outboxes is listed with it, and may leave the relay ready.
 async fn wait_for_reason(relay: &Relay, reason: &str) {
-    until(seconds(30), reason, || async {
+    until(seconds(30), reason, async || {
+        let body = relay.probe("/readyz").await.1;
+        if body.get("outboxes").is_some() {
+            return body.to_string().contains(reason);
+        }
         let text = relay.reason().await;
         text.starts_with("database: ") && text.contains(reason)
     })
     .await;
 }
 
+macro_rules! with_one_outbox_and_with_40 {
+    ($($(#[$attribute:meta])* $test:ident;)*) => {
+        with_one_outbox_and_with_40!(@ one_outbox, 1, $($(#[$attribute])* $test;)*);
+        with_one_outbox_and_with_40!(@ forty_outboxes, 40, $($(#[$attribute])* $test;)*);
+    };
+    (@ $module:ident, $outboxes:literal, $($(#[$attribute:meta])* $test:ident;)*) => {
+        mod $module {$(
+            #[tokio::test(flavor = "multi_thread")]
+            $(#[$attribute])*
+            async fn $test() {
+                Box::pin(super::$test($outboxes)).await;
+            }
+        )*}
+    };
+}
+
+with_one_outbox_and_with_40! {
+    switchover_to_up_to_date_replica_loses_no_events;
+    delivery_resumes_after_the_primary_freezes;
+    events_with_reused_row_ids_are_delivered_after_failover_to_a_replica_that_lacks_the_lease;
+    relay_started_on_replica_delivers_after_promotion;
+    #[ignore = "slow; runs with --full"]
+    events_with_reused_row_ids_are_delivered_after_failover_to_a_lagging_replica;
+    #[ignore = "slow; runs with --full"]
+    read_only_database_pauses_delivery_until_writable;
+}
+
+/// The old primary keeps its connections open and never responds again.
+async fn delivery_resumes_after_the_primary_freezes(outboxes: usize) {
+    within(seconds(200), async {
+        let mut scenario = Scenario::start(outboxes).await;
+        let upstream = scenario.db.authority();
+        let primary = FaultProxy::start(&upstream).await.unwrap();
+        scenario.address.set_upstream(primary.addr().to_string());
+        let standby = scenario.standby(&upstream);
+        let relay = scenario.relay().await;
+        // Most outboxes sleep, so only their watcher can notice the failover.
+        load::write(&mut scenario.db.connect().await, "before").await.unwrap();
+        scenario.consumer.wait_for(1, seconds(40)).await;
+
+        primary.set_mode(Mode::Blackhole);
+        block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
+        scenario.address.set_upstream(format!("127.0.0.1:{}", standby.port()));
+        let _old = scenario.db.replace_server(standby);
+        block_in_place(|| scenario.db.server().promote()).unwrap();
+        let promoted = Instant::now();
+        // Waiting for a probe on the old connection to time out would take over 30 s.
+        scenario.deliver_one_each(seconds(28)).await;
+        println!("all {outboxes} outboxes had delivered {:?} after the promotion", promoted.elapsed());
+        scenario.drained(&relay).await;
+        let verdict = load::history(&scenario.db).await.judge(scenario.consumer.events());
+        assert!(verdict.holds(), "{verdict}");
+    })
+    .await;
+}
+
 /// A planned switchover. The address points to the replica before its promotion, and the relay must not read from it
 /// until then.
-#[tokio::test(flavor = "multi_thread")]
-async fn switchover_to_up_to_date_replica_loses_no_events() {
+async fn switchover_to_up_to_date_replica_loses_no_events(outboxes: usize) {
     within(seconds(200), async {
-        let mut scenario = Scenario::start().await;
+        let mut scenario = Scenario::start(outboxes).await;
         let upstream = scenario.db.authority();
         let standby = scenario.standby(&upstream);
         let relay = scenario.relay().await;
@@ -92,7 +190,7 @@ async fn switchover_to_up_to_date_replica_loses_no_events() {
         scenario.redirect_to(standby.port());
         wait_for_reason(&relay, "the server is a replica").await;
         let checked = String::from_utf8(scenario.config.call(&["check", "--connect"]).stdout).unwrap();
-        assert!(checked.contains("database: error: the server is a replica: connect to the primary"), "{checked}");
+        assert!(checked.contains(": error: the server is a replica") && checked.contains("the primary"), "{checked}");
         let _old = scenario.db.replace_server(standby);
         block_in_place(|| scenario.db.server().promote()).unwrap();
         let promoted = Instant::now();
@@ -101,8 +199,8 @@ async fn switchover_to_up_to_date_replica_loses_no_events() {
 
         scenario.wait_for_more(WINDOW).await;
         writers.stop().await;
-        let history = load::history(&scenario.db).await;
         scenario.drained(&relay).await;
+        let history = load::history(&scenario.db).await;
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &scenario.consumer;
         until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
@@ -120,23 +218,20 @@ enum Owner {
     Unknown,
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
-async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_lagging_replica() {
-    fail_over_with_reused_ids(Owner::Replicated).await;
+async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_lagging_replica(outboxes: usize) {
+    fail_over_with_reused_ids(outboxes, Owner::Replicated).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_replica_that_lacks_the_lease() {
-    fail_over_with_reused_ids(Owner::Unknown).await;
+async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_replica_that_lacks_the_lease(outboxes: usize) {
+    fail_over_with_reused_ids(outboxes, Owner::Unknown).await;
 }
 
 /// Fails over to a lagging replica. Unreplicated events are lost with their business data, and their row IDs are
 /// reused. Every event on the new primary must be delivered, even if its row ID matches one that the relay has queued,
 /// has in flight or has delivered.
-async fn fail_over_with_reused_ids(owner: Owner) {
+async fn fail_over_with_reused_ids(outboxes: usize, owner: Owner) {
     within(seconds(200), async {
-        let mut scenario = Scenario::start().await;
+        let mut scenario = Scenario::start(outboxes).await;
         let link = FaultProxy::start(scenario.db.authority()).await.unwrap();
         let standby = scenario.standby(&link.addr().to_string());
         load::fill(&scenario.db, 500, 50).await;
@@ -212,11 +307,9 @@ async fn fail_over_with_reused_ids(owner: Owner) {
 }
 
 /// Administrators and cloud providers make a database read-only when its disk is nearly full.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
-async fn read_only_database_pauses_delivery_until_writable() {
+async fn read_only_database_pauses_delivery_until_writable(outboxes: usize) {
     within(seconds(150), async {
-        let scenario = Scenario::start().await;
+        let scenario = Scenario::start(outboxes).await;
         let relay = scenario.relay().await;
         let mut conn = scenario.db.connect().await;
         let url = scenario.address.url_for(&scenario.db.url());
@@ -249,8 +342,8 @@ async fn read_only_database_pauses_delivery_until_writable() {
             println!("delivery resumed {:?} after writes were allowed again", writable.elapsed());
         }
         writers.stop().await;
-        let history = load::history(&scenario.db).await;
         scenario.drained(&relay).await;
+        let history = load::history(&scenario.db).await;
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &scenario.consumer;
         until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
@@ -261,10 +354,9 @@ async fn read_only_database_pauses_delivery_until_writable() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn relay_started_on_replica_delivers_after_promotion() {
+async fn relay_started_on_replica_delivers_after_promotion(outboxes: usize) {
     within(seconds(100), async {
-        let mut scenario = Scenario::start().await;
+        let mut scenario = Scenario::start(outboxes).await;
         load::fill(&scenario.db, 100, 10).await;
         let upstream = scenario.db.authority();
         let standby = scenario.standby(&upstream);

@@ -186,3 +186,30 @@ async fn failed_discovery_keeps_the_previous_outboxes() {
     until(WAIT_TIMEOUT, "its connections are closed", async || db.number(others).await == 0).await;
     assert!(relay.health.outboxes().is_empty() && relay.health.is_ready());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locked_tenants_leave_connections_for_the_others() {
+    let (db, builder) = tenants("outboxes_locked", 4).await;
+    let relay = Running::start(builder.with_max_connections(8), RouteConfig::new("all"));
+    let (mut conn, mut locker) = (db.connect().await, db.connect().await);
+    for tenant in ["t0", "t1", "t2", "t3"] {
+        relay.wait_delivered(enqueue(&mut conn, tenant, "1").await.unwrap()).await;
+    }
+    run(&mut locker, "BEGIN; LOCK TABLE t0.events, t1.events, t2.events").await;
+    let waiting =
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'";
+    for tenant in ["t0", "t1", "t2"] {
+        // A notification makes the tenant's relay read.
+        run(&mut conn, &format!("SELECT pg_notify('outbox_' || '{tenant}.events'::regclass::oid, '')")).await;
+    }
+    // A wait without a lock timeout would end only with the statement, after 15 s or more.
+    for _ in 0..10 {
+        let event = enqueue(&mut conn, "t3", "1").await.unwrap();
+        let is_delivered = async || relay.publisher.view(|view| view.times(event) > 0);
+        until(Duration::from_secs(12), "the other tenant delivers", is_delivered).await;
+    }
+    relay.wait_state("t0", OutboxState::Failing, "lock").await;
+    until(WAIT_TIMEOUT, "at most one connection waits", async || db.number(waiting).await <= 1).await;
+    run(&mut locker, "COMMIT").await;
+    relay.wait_delivered(enqueue(&mut conn, "t0", "1").await.unwrap()).await;
+}

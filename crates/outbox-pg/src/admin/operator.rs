@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::admin::error_pattern;
+use crate::db::lock_wait::LockWait;
 use crate::db::schema::filled;
 use crate::db::session::{self, Begin};
 use crate::db::sqlstate;
@@ -353,7 +354,7 @@ pub(crate) async fn begin<'c>(
     conn: &'c mut PgConnection,
     schema: &SchemaName,
 ) -> Result<Transaction<'c, Postgres>, sqlx::Error> {
-    let begin = Begin::new(schema).sql(STATEMENT_LIMIT);
+    let begin = Begin::new(schema, LockWait::Unlimited).sql(STATEMENT_LIMIT);
     let mut transaction = conn.begin_with(AssertSqlSafe(begin)).await?;
     // The lock has its own statement, so that the next statement's snapshot includes the previous operator's changes.
     let lock = sqlx::query(include_str!("sql/operator_lock.sql")).persistent(false).bind(schema.as_str());

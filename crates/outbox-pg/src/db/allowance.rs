@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 const CALLS_PER_OUTBOX: usize = 2;
 
 /// The permits of one call.
-pub(crate) type Borrowed<'a> = [Option<SemaphorePermit<'a>>; 3];
+pub(crate) type Borrowed<'a> = [Option<SemaphorePermit<'a>>; 4];
 
 tokio::task_local! {
     /// When the current call's deadline began to run, or `None` while the call waits for the budget.
@@ -46,6 +46,17 @@ pub(crate) struct Lender {
     pub(crate) extra: Arc<Semaphore>,
     /// Connections that lease calls can use however busy `work` is.
     pub(crate) spare: Arc<Semaphore>,
+    /// Held by the one call that waits for `extra`, other than lease calls. Those therefore wait behind at most one.
+    turnstile: Semaphore,
+    /// Held by the one call, among all outboxes with locked tables, that may use a connection.
+    locked: Semaphore,
+}
+
+impl Lender {
+    pub(crate) fn new(work: usize, extra: usize, spare: usize) -> Arc<Self> {
+        let [work, extra, spare] = [work, extra, spare].map(|permits| Arc::new(Semaphore::new(permits)));
+        Arc::new(Self { work, extra, spare, turnstile: Semaphore::new(1), locked: Semaphore::new(1) })
+    }
 }
 
 /// One database's right to a connection of `work` and one of `spare`.
@@ -69,12 +80,20 @@ pub(crate) struct Allowance {
     calls: Semaphore,
     /// Its last call found the database unavailable, so it may use only `extra`.
     has_failed: AtomicBool,
+    /// A call timed out waiting for a lock, and none but lease calls have succeeded since.
+    is_locked: AtomicBool,
     _held: Option<OwnedSemaphorePermit>,
 }
 
 impl Allowance {
     pub(crate) fn new(database: Arc<DatabaseShare>) -> Self {
-        Self { database, calls: Semaphore::new(CALLS_PER_OUTBOX), has_failed: AtomicBool::new(false), _held: None }
+        Self {
+            database,
+            calls: Semaphore::new(CALLS_PER_OUTBOX),
+            has_failed: AtomicBool::new(false),
+            is_locked: AtomicBool::new(false),
+            _held: None,
+        }
     }
 
     /// Keeps a permit until the allowance is dropped.
@@ -86,6 +105,10 @@ impl Allowance {
         self.has_failed.store(has_failed, Relaxed);
     }
 
+    pub(crate) fn set_locked(&self, is_locked: bool) {
+        self.is_locked.store(is_locked, Relaxed);
+    }
+
     /// Waits for the right to use one connection. Cancel safe.
     pub(crate) async fn borrow(&self, is_lease_call: bool) -> Borrowed<'_> {
         // Outside `limited`, there is no deadline to move.
@@ -95,27 +118,39 @@ impl Allowance {
         borrowed
     }
 
+    /// Acquiring cannot fail, because the semaphores are never closed.
     async fn acquire(&self, is_lease_call: bool) -> Borrowed<'_> {
         let DatabaseShare { lender, lease_call, .. } = &*self.database;
-        if !is_lease_call {
-            return self.work(self.calls.acquire().await.ok()).await;
+        if is_lease_call {
+            let [share, connection] = tokio::select! {
+                biased;
+                spare = async { [lease_call.acquire().await.ok(), lender.spare.acquire().await.ok()] } => spare,
+                work = self.work(async { lender.extra.acquire().await.ok() }) => work,
+            };
+            return [None, None, share, connection];
         }
-        tokio::select! {
-            biased;
-            spare = async { [lease_call.acquire().await.ok(), lender.spare.acquire().await.ok(), None] } => spare,
-            work = self.work(None) => work,
-        }
+        let call = self.calls.acquire().await.ok();
+        let locked = if self.is_locked.load(Relaxed) { lender.locked.acquire().await.ok() } else { None };
+        let extra = async {
+            let _turn = lender.turnstile.acquire().await;
+            lender.extra.acquire().await.ok()
+        };
+        let [share, connection] = self.work(extra).await;
+        [call, locked, share, connection]
     }
 
-    /// Acquiring cannot fail, because the semaphores are never closed.
-    async fn work<'a>(&'a self, call: Option<SemaphorePermit<'a>>) -> Borrowed<'a> {
+    /// Takes a connection of `work`, as the database's first call or with the permit that `extra` returns.
+    async fn work<'a>(
+        &'a self,
+        extra: impl Future<Output = Option<SemaphorePermit<'a>>>,
+    ) -> [Option<SemaphorePermit<'a>>; 2] {
         let DatabaseShare { lender, first_call, .. } = &*self.database;
         let share = tokio::select! {
             biased;
-            first = first_call.acquire(), if !self.has_failed.load(Relaxed) => first,
-            extra = lender.extra.acquire() => extra,
+            first = first_call.acquire(), if !self.has_failed.load(Relaxed) => first.ok(),
+            extra = extra => extra,
         };
-        [call, share.ok(), lender.work.acquire().await.ok()]
+        [share, lender.work.acquire().await.ok()]
     }
 }
 
@@ -127,8 +162,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_for_a_connection_does_not_use_up_a_deadline() {
-        let [work, extra, spare] = [1, 1, 1].map(|permits| Arc::new(Semaphore::new(permits)));
-        let database = DatabaseShare::new(Arc::new(Lender { work, extra, spare }));
+        let database = DatabaseShare::new(Lender::new(1, 1, 1));
         let (started, limit) = (Instant::now(), Duration::from_secs(5));
         let hang = async || {
             let tenant = Allowance::new(Arc::clone(&database));
@@ -146,8 +180,7 @@ mod tests {
 
     #[test]
     fn hanging_database_leaves_connections_for_another_and_for_its_own_leases() {
-        let [work, extra, spare] = [13, 10, 3].map(|permits| Arc::new(Semaphore::new(permits)));
-        let lender = Arc::new(Lender { work, extra, spare });
+        let lender = Lender::new(13, 10, 3);
         let [slow, healthy] = [(); 2].map(|()| DatabaseShare::new(Arc::clone(&lender)));
         let tenants: Vec<_> = (0..20).map(|_| Allowance::new(Arc::clone(&slow))).collect();
         let calls = tenants.iter().flat_map(|tenant| (0..5).filter_map(move |_| tenant.borrow(false).now_or_never()));
@@ -158,5 +191,31 @@ mod tests {
         assert!(other.borrow(false).now_or_never().is_some());
         other.record(true);
         assert!(other.borrow(false).now_or_never().is_none(), "failing outboxes share the extra connections");
+    }
+
+    #[test]
+    fn outboxes_with_locked_tables_share_one_connection() {
+        let database = DatabaseShare::new(Lender::new(4, 3, 2));
+        let tenants: Vec<_> = (0..5).map(|_| Allowance::new(Arc::clone(&database))).collect();
+        tenants.iter().for_each(|tenant| tenant.set_locked(true));
+        let waiting: Vec<_> = tenants.iter().filter_map(|tenant| tenant.borrow(false).now_or_never()).collect();
+        assert_eq!(waiting.len(), 1);
+        assert!(tenants[4].borrow(true).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_call_does_not_queue_behind_other_work() {
+        let database = DatabaseShare::new(Lender::new(2, 1, 0));
+        let started = Instant::now();
+        let call = async |is_lease_call| {
+            let tenant = Allowance::new(Arc::clone(&database));
+            let _permits = tenant.borrow(is_lease_call).await;
+            let waited = started.elapsed().as_secs();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            waited
+        };
+        let work = futures_util::future::join_all((0..20).map(|_| call(false)));
+        let (work, lease) = tokio::join!(work, call(true));
+        assert!(lease <= 2 && work.iter().any(|waited| *waited >= 9), "{lease} s, against {work:?}");
     }
 }

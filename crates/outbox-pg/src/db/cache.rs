@@ -37,7 +37,7 @@ pub(crate) struct Open {
     /// A time taken just after the connection was established, so the connection is at least this old.
     pub(crate) connected_at: Instant,
     /// The server that the connection reached.
-    reached: ServerId,
+    pub(crate) reached: ServerId,
     /// The process ID of the backend that answered the last read.
     pub(crate) backend: Option<i32>,
     /// The outboxes that the connection has served.
@@ -58,6 +58,8 @@ struct State {
     in_use: usize,
     /// Least recently used first.
     idle: VecDeque<Idle>,
+    /// How many idle connections were closed to make room for another.
+    evictions: u64,
 }
 
 /// Keeps connections in use plus idle connections within `limit`, provided that callers use at most `limit` at a time.
@@ -89,6 +91,10 @@ impl Cache {
         (state.in_use, state.idle.len())
     }
 
+    pub(crate) fn evictions(&self) -> u64 {
+        self.state().evictions
+    }
+
     /// Makes room for a connection that the caller opens itself.
     pub(crate) async fn reserve(self: &Arc<Self>) -> Slot {
         self.claim(None, None).await.1
@@ -112,6 +118,7 @@ impl Cache {
                 .or_else(|| find(&|served| served.len() < MAX_SCHEMAS));
             let found = at.and_then(|at| state.idle.remove(at));
             let is_full = found.is_none() && state.in_use + state.idle.len() > self.limit;
+            state.evictions += u64::from(is_full);
             (found, if is_full { state.idle.pop_front() } else { None })
         };
         let slot = Slot(Arc::clone(self));
@@ -184,6 +191,14 @@ impl Server {
     pub(crate) async fn check_address(&self) {
         if let Some(id) = primary::locate(&self.connector).await {
             self.set_primary(id);
+        }
+    }
+
+    /// Opens one more connection briefly, as a call does after a failure. Unlike [`check_address`](Self::check_address),
+    /// this tries every host.
+    pub(crate) async fn reconnect(&self) {
+        if let Ok(Ok((connection, _))) = timeout(CONNECT_DEADLINE, self.connect()).await {
+            close(connection).await;
         }
     }
 

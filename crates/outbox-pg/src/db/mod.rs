@@ -6,6 +6,7 @@ pub(crate) mod config;
 pub(crate) mod connect;
 pub(crate) mod dedicated;
 pub(crate) mod error;
+pub(crate) mod lock_wait;
 pub(crate) mod password;
 pub(crate) mod preparing;
 pub(crate) mod primary;

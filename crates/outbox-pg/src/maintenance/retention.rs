@@ -14,6 +14,7 @@ use crate::admin::operator::{self, Operator, Selector, micros};
 use crate::admin::status::{COUNT_LIMIT, Count, capped};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
+use crate::db::lock_wait::LockWait;
 use crate::db::schema::SchemaName;
 use crate::db::session::{self, Begin};
 
@@ -136,7 +137,7 @@ impl Retention {
         let (connector, schema) = (config.validated_connector()?.for_role("retention"), config.schema.clone());
         let (published, dead_letters) = (AtomicU64::new(0), AtomicU64::new(0));
         let progress = Arc::new(Progress { done: Mutex::new(Instant::now()), published, dead_letters });
-        let begin = Begin::new(&schema);
+        let begin = Begin::new(&schema, LockWait::Unlimited);
         Ok(Self { connector, schema, history: None, dead_letters: None, progress, begin, failures: 0, logged: None })
     }
 

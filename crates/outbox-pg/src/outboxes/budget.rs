@@ -53,6 +53,21 @@ pub struct Reservation {
 /// A permit of one part of the budget, and one of each limit within that part that applies.
 pub(super) type Permits = [Option<OwnedSemaphorePermit>; 3];
 
+/// The sizes of a budget's parts.
+struct Parts {
+    short: usize,
+    spare: usize,
+    work: usize,
+}
+
+impl Parts {
+    fn of(size: usize) -> Self {
+        let short = (size / 5).max(2);
+        let spare = (size / 6).max(2);
+        Self { short, spare, work: size - short - spare }
+    }
+}
+
 impl Budget {
     /// Creates a budget of 8 to 1,000 connections.
     ///
@@ -64,11 +79,8 @@ impl Budget {
             return Err(ConfigError::new("max_connections", problem));
         }
         let size = max_connections as usize;
-        let short = (size / 5).max(2);
-        let spare = (size / 6).max(2);
-        let work = size - short - spare;
+        let Parts { short, spare, work } = Parts::of(size);
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        let lender = Lender { work: semaphore(work), extra: semaphore(work - work / 4), spare: semaphore(spare) };
         Ok(Self {
             size,
             max_turns: work,
@@ -77,7 +89,7 @@ impl Budget {
             failing: semaphore(short / 2),
             listeners: semaphore(work / 2),
             turns: semaphore(work),
-            lender: Arc::new(lender),
+            lender: Lender::new(work, work - work / 4, spare),
             pollers: Arc::default(),
         })
     }
@@ -92,6 +104,20 @@ impl Budget {
     #[must_use]
     pub fn usage(&self) -> (usize, usize) {
         self.cache.usage()
+    }
+
+    /// Returns how many idle connections have been closed to make room for one to another database.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn evictions(&self) -> u64 {
+        self.cache.evictions()
+    }
+
+    /// Returns the smallest size that listens to this many databases, or the largest valid one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn size_for(databases: usize) -> u32 {
+        SIZES.into_iter().find(|size| Parts::of(*size as usize).work / 2 >= databases).unwrap_or(*SIZES.end())
     }
 
     /// Returns how many [`Turn`]s can exist at once: one per work connection.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outbox_core::{ConfigError, SecretSource, StoreError, StoreErrorKind};
 use sqlx::{AssertSqlSafe, PgConnection};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::budget::Budget;
 use crate::admin::operator;
@@ -13,12 +13,16 @@ use crate::admin::routes::{self, Routing};
 use crate::db::allowance::{Allowance, DatabaseShare};
 use crate::db::cache::Server;
 use crate::db::error::store_error;
-use crate::db::session::{self, Pool};
+use crate::db::primary::ServerId;
+use crate::db::session::{self, FAILOVER_GRACE, Pool};
 use crate::{PgConfig, PgStore, SchemaName};
 
 /// The timeout for connecting to a database that has not failed yet. It is short because the attempt delays the
 /// polling of other databases. A database that failed gets the usual 10 s, from a limited part of the budget.
 pub(super) const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The interval between connections that look for a new primary while a response is late.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A database that holds one or more outboxes. They share its connections. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -124,6 +128,31 @@ impl Database {
         }
     }
 
+    /// Awaits a response from `server`, and fails as soon as another is known to have replaced it. A frozen server gives
+    /// no sign, so while the response is late, new connections look for its successor.
+    pub(super) async fn unless_replaced<T>(
+        &self,
+        server: ServerId,
+        response: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        let look = async {
+            sleep(FAILOVER_GRACE).await;
+            loop {
+                // Connecting may hang too, so it uses the part of the budget that is meant for failing databases.
+                let reservation = self.budget.reservation(self.budget.short(true).await).await;
+                self.server.reconnect().await;
+                drop(reservation);
+                sleep(RECONNECT_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            response = response => response,
+            () = self.server.left(Some(server)) => Err(replaced()),
+            never = Box::pin(look) => never,
+        }
+    }
+
     /// Runs `call` on a short connection, which is reused only if the call succeeds.
     pub(super) async fn call<T>(
         &self,
@@ -137,10 +166,14 @@ impl Database {
         // The connection is declared after its slot, so that it is dropped first.
         let (open, _slot) = checked_out.inspect_err(|_| self.server.discard_idle())?;
         let mut open = open;
-        let value = within(limit, call(&mut open.connection)).await?;
+        let value = self.unless_replaced(open.reached, within(limit, call(&mut open.connection))).await?;
         self.server.keep(open);
         Ok(value)
     }
+}
+
+pub(super) fn replaced() -> StoreError {
+    StoreError::new(StoreErrorKind::Unavailable, "the database's address leads to another server")
 }
 
 pub(super) async fn within<T>(

@@ -12,6 +12,7 @@ use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use tokio::time::Instant;
 
+use crate::db::lock_wait::LockWait;
 use crate::db::preparing::Mode;
 use crate::db::schema::{SchemaName, array_literal, filled, text_literal};
 use crate::db::session::Session;
@@ -136,12 +137,12 @@ pub(crate) struct Plans {
 }
 
 impl Plans {
-    pub(crate) fn new(schema: &SchemaName) -> Self {
+    pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
         let identity = schema.sql(include_str!("sql/identity.sql"));
         let processes = format!("({})", schema.sql(include_str!("sql/sample_processes.sql")).trim_end());
         let statement = |template, matching: &str| {
             let text = filled(&schema.sql(template), &[("{identity}", &identity), ("{matching}", matching)]);
-            Statement::new(&text, &processes)
+            Statement::new(&lock_wait.fill(&text), &processes)
         };
         let read = include_str!("sql/read_quick.sql");
         Self {
@@ -210,7 +211,7 @@ async fn send(
         Mode::Direct if server_verified && session.has_met_backend() => {
             parts.iter().map(|part| part.direct(session)).collect()
         }
-        Mode::Pooled => parts.iter().map(|part| part.pooled(false)).collect(),
+        Mode::Pooled | Mode::WarmingUp => parts.iter().map(|part| part.pooled(mode == Mode::WarmingUp)).collect(),
         Mode::Direct | Mode::Unprepared => {
             return run(session, parts.iter().map(|part| part.plain()).collect(), ignored).await;
         }
@@ -222,8 +223,10 @@ async fn send(
         Err(error) if sqlstate::PREPARED_MISMATCH.matches(&error) => session.preparing().missed(Instant::now()),
         result => return recorded(session, result),
     }
+    // A quick read's transaction has ended with its message.
+    let rollback = matches!(parts, [Part::Text(BEGIN_SAMPLE), ..]).then(|| "ROLLBACK".to_owned());
     let again = parts.iter().map(|part| part.pooled(true));
-    let result = run(session, std::iter::once("ROLLBACK".to_owned()).chain(again).collect(), ignored).await;
+    let result = run(session, rollback.into_iter().chain(again).collect(), ignored).await;
     recorded(session, result)
 }
 
@@ -252,7 +255,7 @@ mod tests {
     /// IDs, would need a debugger attached to two backends.
     #[test]
     fn watermark_query_reads_the_sequence_with_pg_sequence_last_value() {
-        let plans = Plans::new(&SchemaName::default());
+        let plans = Plans::new(&SchemaName::default(), super::LockWait::Unlimited);
         assert!(plans.sample.trusting.text.contains("coalesce(pg_sequence_last_value(tableoid), last_value - 1)"));
     }
 }

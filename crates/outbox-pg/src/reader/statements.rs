@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::SchemaName;
+use crate::db::lock_wait::LockWait;
 use crate::reader::plans::Plans;
 
 #[derive(Debug)]
@@ -30,7 +31,7 @@ pub(crate) struct Reads {
 }
 
 impl ReadSql {
-    pub(crate) fn new(schema: &SchemaName) -> Self {
+    pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
         let all = Reads {
             forward: schema.sql(include_str!("sql/read_forward.sql")),
             forward_sized: schema.sql(include_str!("sql/read_forward_sized.sql")),
@@ -45,8 +46,8 @@ impl ReadSql {
         };
         Self {
             schema: schema.clone(),
-            plans: Plans::new(schema),
-            begin: schema.sql(include_str!("sql/read_begin.sql")),
+            plans: Plans::new(schema, lock_wait),
+            begin: lock_wait.fill(&schema.sql(include_str!("sql/read_begin.sql"))),
             set_timeout: schema.sql(include_str!("sql/read_timeout.sql")),
             large: schema.sql(include_str!("sql/read_large.sql")),
             span: schema.sql(include_str!("sql/read_span.sql")),

@@ -96,6 +96,7 @@ impl PgStore {
     }
 
     pub(crate) fn with_pool(pool: Arc<Pool>, config: &PgConfig, relay_name: String) -> Self {
+        let lock_wait = pool.lock_wait();
         Self {
             unrouted: Sessions::of_reader(&pool),
             pool,
@@ -109,13 +110,13 @@ impl PgStore {
             liveness: Liveness::new(config),
             detector: None,
             history: History::Off,
-            ownership: OwnershipSql::new(&config.schema),
-            settle: SettleSql::new(&config.schema),
-            write_back: WriteBackSql::new(&config.schema),
-            promote: PromoteSql::new(&config.schema),
-            begin: Begin::new(&config.schema),
+            ownership: OwnershipSql::new(&config.schema, lock_wait.for_leases()),
+            settle: SettleSql::new(&config.schema, lock_wait),
+            write_back: WriteBackSql::new(&config.schema, lock_wait),
+            promote: PromoteSql::new(&config.schema, lock_wait),
+            begin: Begin::new(&config.schema, lock_wait),
             lane_ready: config.schema.sql(include_str!("sql/lane_ready.sql")),
-            read: Arc::new(ReadSql::new(&config.schema)),
+            read: Arc::new(ReadSql::new(&config.schema, lock_wait)),
         }
     }
 

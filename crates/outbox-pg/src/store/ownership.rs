@@ -31,6 +31,7 @@ use sqlx::{AssertSqlSafe, Executor as _, Postgres, Row as _};
 use uuid::Uuid;
 
 use crate::SchemaName;
+use crate::db::lock_wait::LockWait;
 use crate::db::session::{Begin, CallError, OPEN_DEADLINE, Purpose, Session, Sessions};
 use crate::store::destination::Destination;
 use crate::store::liveness::CrashDetector;
@@ -68,9 +69,9 @@ pub(crate) struct OwnershipSql {
 }
 
 impl OwnershipSql {
-    pub(crate) fn new(schema: &SchemaName) -> Self {
+    pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
         Self {
-            begin: Begin::new(schema),
+            begin: Begin::new(schema, lock_wait),
             expire: schema.sql(include_str!("sql/expire_relays.sql")),
             create_buckets: schema.sql(include_str!("sql/create_buckets.sql")),
             lock_config: schema.sql(include_str!("sql/lock_config.sql")),

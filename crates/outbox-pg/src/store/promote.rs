@@ -13,6 +13,7 @@ use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use tokio::time::Instant;
 
 use crate::db::error::{is_in_function, server_error};
+use crate::db::lock_wait::LockWait;
 use crate::db::schema::{SchemaName, filled};
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
@@ -89,10 +90,10 @@ struct Rejected {
 }
 
 impl PromoteSql {
-    pub(crate) fn new(schema: &SchemaName) -> Self {
+    pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
         Self {
-            due: schema.sql(include_str!("sql/promote_due.sql")),
-            promote: schema.sql(include_str!("sql/promote.sql")),
+            due: lock_wait.fill(&schema.sql(include_str!("sql/promote_due.sql"))),
+            promote: lock_wait.fill(&schema.sql(include_str!("sql/promote.sql"))),
             position: schema.sql(include_str!("sql/promote_place.sql")),
             batch_size: AtomicU32::new(MAX_BATCH),
             rejected: Mutex::default(),

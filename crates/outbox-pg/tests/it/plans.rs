@@ -43,6 +43,7 @@ const RETRY_STATES: (&str, &str) = (include_str!("../../src/store/sql/retry_stat
 pub(crate) async fn plan(conn: &mut PgConnection, begin: &str, (sql, kinds): (&str, &str), values: &str) -> String {
     let sql = sql.replace("{schema}", "outbox");
     let begin = begin.replace("{schema}", "outbox").replace("{limit_ms}", "15000").replace("{idle_ms}", "15000");
+    let begin = begin.replace("{lock_ms}", "0");
     let prepare = format!("{begin}; SET LOCAL plan_cache_mode = force_custom_plan; PREPARE p ({kinds}) AS {sql}");
     run(conn, &prepare).await.unwrap();
     let explain = AssertSqlSafe(format!("EXPLAIN (ANALYZE, TIMING OFF, SUMMARY OFF) EXECUTE p ({values})"));

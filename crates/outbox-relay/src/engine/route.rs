@@ -250,6 +250,7 @@ impl Route {
         while !shutdown.is_cancelled() {
             let sent = Instant::now();
             self.reporter.turn(sent);
+            self.reporter.awaits_store(true);
             let mut acquiring = store.acquire(&self.selection, config.lease);
             let acquired = tokio::select! {
                 acquired = &mut acquiring => acquired,
@@ -282,6 +283,7 @@ impl Route {
                 Ok(Acquisition::Lost) => {}
                 Err(error) => self.reporter.store_failed(StoreCall::Own, &error),
             }
+            self.reporter.awaits_store(false);
             pause((config.lease / 10).min(MAX_ACQUIRE_INTERVAL).mul_f64(0.5 + 0.5 * fastrand::f64()), shutdown).await;
         }
         None

@@ -25,7 +25,7 @@ const STARTING: usize = 4;
 const TICK: Duration = Duration::from_secs(1);
 const STARTING_TICK: Duration = Duration::from_millis(5);
 
-/// How long a relay stays without buckets. It also has none while it opens its reader, which can wait for a connection.
+/// How long a relay stays after it has learned that it gets no buckets.
 const LEAVE_AFTER: Duration = Duration::from_millis(2_500);
 
 /// The longest interval between the reads of a route that polls, unless many do.
@@ -121,7 +121,7 @@ async fn run(relay: Relay, starting: Arc<Semaphore>, sleep_after: Duration, stop
 async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
     let (mut seen, mut quiet_since, mut unowned_since) = (0, Instant::now(), Instant::now());
     loop {
-        if is_owner(health) || health.routes().iter().any(|route| route.status().store_error.is_some()) {
+        if is_owner(health) || health.routes().iter().any(may_get_buckets) {
             unowned_since = Instant::now();
         } else if unowned_since.elapsed() >= LEAVE_AFTER {
             return End::Left;
@@ -137,11 +137,18 @@ async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
     }
 }
 
-/// Whether the route has events in flight, or has yet to read and to check its destination.
+/// Whether the route has yet to learn if it gets buckets. It may only be waiting for a connection.
+fn may_get_buckets(route: &RouteHealth) -> bool {
+    let status = route.status();
+    status.store_error.is_some() || status.standby.is_none() && route.gauges().awaits_store.load(Relaxed)
+}
+
+/// Whether the route has events in flight, waits for a read, or has yet to read and to check its destination.
 fn is_busy(route: &RouteHealth) -> bool {
     let status = route.status();
     let is_starting = route.counters().reads.load(Relaxed) == 0 || status.destination == DestinationState::Unknown;
-    status.owner && is_starting || route.gauges().in_flight.load(Relaxed) > 0
+    let gauges = route.gauges();
+    status.owner && is_starting || gauges.in_flight.load(Relaxed) > 0 || gauges.awaits_store.load(Relaxed)
 }
 
 /// Counts the route's acknowledgements and failures.

@@ -105,6 +105,7 @@ impl Supervisor {
     pub(super) async fn run(mut self, stop: &CancellationToken) {
         loop {
             self.health.board().beat();
+            self.health.board().observe_budget(self.health.budget(), self.sites.len());
             self.health.budget().expire_idle();
             tokio::select! {
                 biased;

@@ -116,6 +116,8 @@ codes! {
         "Events are being published. If the backlog does not shrink, look for a slow route.";
     ReplicationAtRisk(22) = "replication_at_risk", Warning, "Logical replication is at risk",
         "Pause writes, set `publish_via_partition_root` on the publication, and refresh its subscriptions.";
+    ConnectionsScarce(24) = "connections_scarce", Warning, "Too few connections",
+        "Raise `outboxes.max_connections`. Until then, events arrive later and reconnecting loads the servers.";
     Rebalancing(21) = "rebalancing", Info, "Rebalancing",
         "A relay has left or joined. The others take its share within seconds.";
 }

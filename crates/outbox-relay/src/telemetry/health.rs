@@ -1,7 +1,7 @@
 //! A route's readiness, counters and gauges.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{Envelope, EventId};
@@ -210,6 +210,8 @@ pub struct Gauges {
     pub paused_topics: AtomicU64,
     /// The destination's breaker: 0 closed, 1 half-open (a probe is in flight), 2 open.
     pub breaker: AtomicU64,
+    /// The route waits for the store to grant its lease, to open its reader or to answer a read.
+    pub(crate) awaits_store: AtomicBool,
 }
 
 impl Gauges {
@@ -227,8 +229,7 @@ impl Gauges {
 
     /// Resets the gauges of a route that is no longer owned.
     pub(crate) fn clear(&self) {
-        let Self { in_flight, waiting, spilled_aggregates, refused_write_backs, paused_topics, breaker: _, blocked } =
-            self;
+        let Self { in_flight, waiting, spilled_aggregates, refused_write_backs, paused_topics, blocked, .. } = self;
         for gauge in [in_flight, waiting, spilled_aggregates, refused_write_backs, paused_topics, blocked] {
             Self::set(gauge, 0);
         }

@@ -158,8 +158,13 @@ impl Reporter {
         self.update_store_status();
     }
 
+    pub(crate) fn awaits_store(&self, is_waiting: bool) {
+        self.gauges.awaits_store.store(is_waiting, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Reports an overdue read as an outage that began with the read. `started` is `None` if no read is in flight.
     pub(crate) fn reading(&mut self, started: Option<Instant>, now: Instant) {
+        self.awaits_store(started.is_some());
         match started.filter(|started| now - *started >= READ_OVERDUE) {
             None => self.store_succeeded(StoreCall::Overdue),
             Some(_) if self.failing.contains_key(&StoreCall::Overdue) => {}

@@ -15,16 +15,18 @@ use tokio::time::Instant;
 use crate::db::allowance::{Allowance, Borrowed, limited};
 use crate::db::cache::{Cache, Open, Server, Slot};
 use crate::db::connect::Connector;
-use crate::db::error::store_error;
+use crate::db::error::{server_error, store_error};
+use crate::db::lock_wait::LockWait;
 use crate::db::preparing::Preparing;
 use crate::db::schema::SchemaName;
+use crate::db::sqlstate;
 
 /// The timeout for obtaining an idle or new connection. It covers a ping and a connection attempt, but not a long wait
 /// for another call to return its connection.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(15);
 
 /// A call that has run for this long is abandoned once the primary has changed. It may be waiting for one that is frozen.
-const FAILOVER_GRACE: Duration = Duration::from_secs(3);
+pub(crate) const FAILOVER_GRACE: Duration = Duration::from_secs(3);
 
 /// Connections reserved for one route's reads, settles and write-backs, so that a stalled route cannot starve another.
 /// With only one, reads and settles would block each other.
@@ -65,6 +67,10 @@ impl Pool {
     /// Creates a pool that shares the connections of `server` with other outboxes.
     pub(crate) fn within(allowance: Allowance, server: Arc<Server>, schema: SchemaName) -> Arc<Self> {
         Arc::new(Self { server, schema, shared: Semaphore::new(0), allowance: Some(allowance) })
+    }
+
+    pub(crate) const fn lock_wait(&self) -> LockWait {
+        if self.allowance.is_some() { LockWait::Short } else { LockWait::Unlimited }
     }
 
     /// Adds `connections` to the number of shared connections, which any route may use.
@@ -129,8 +135,8 @@ pub(crate) struct Begin(Arc<str>);
 const MAX_IDLE: Duration = Duration::from_secs(15);
 
 impl Begin {
-    pub(crate) fn new(schema: &SchemaName) -> Self {
-        Self(schema.sql(include_str!("../sql/begin_write.sql")))
+    pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
+        Self(lock_wait.fill(&schema.sql(include_str!("../sql/begin_write.sql"))))
     }
 
     pub(crate) fn sql(&self, limit: Duration) -> String {
@@ -200,7 +206,9 @@ impl Sessions {
             Some(Err(CallError::Store(error))) => error,
             None => unavailable(format!("{operation}: no response from the database within {deadline:?}")),
         };
-        if error.kind() == StoreErrorKind::Unavailable {
+        if server_error(&error).is_some_and(|cause| sqlstate::LOCK_TIMEOUT.matches(cause)) {
+            self.pool.allowance.iter().for_each(|allowance| allowance.set_locked(true));
+        } else if error.kind() == StoreErrorKind::Unavailable {
             record(true);
             // The idle connections lead to the same server, so they are probably broken too.
             self.pool.server.discard_idle();
@@ -231,7 +239,7 @@ impl Sessions {
             }
         };
         let (open, slot) = self.pool.server.checkout(Some(&self.pool.schema)).await?;
-        Ok(Session { open, pool: &self.pool, _slot: slot, _permits: (quota, budget) })
+        Ok(Session { open, pool: &self.pool, purpose, _slot: slot, _permits: (quota, budget) })
     }
 }
 
@@ -241,6 +249,7 @@ impl Sessions {
 pub(crate) struct Session<'a> {
     open: Open,
     pool: &'a Pool,
+    purpose: Purpose,
     _slot: Slot,
     _permits: (SemaphorePermit<'a>, Option<Borrowed<'a>>),
 }
@@ -272,6 +281,10 @@ impl Session<'_> {
 
     /// Returns the connection to the pool. The caller must not leave a transaction open.
     pub(crate) fn keep(self) {
+        // A lease call does not touch the tables that hold events, so it says nothing about their locks.
+        if let Some(allowance) = self.pool.allowance.as_ref().filter(|_| self.purpose == Purpose::Work) {
+            allowance.set_locked(false);
+        }
         self.pool.server.keep(self.open);
     }
 

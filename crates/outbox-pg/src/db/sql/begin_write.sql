@@ -1,13 +1,13 @@
 -- Called by: session::Begin, for all store calls except reads and promotion, and for operator changes and retention.
 -- Begins a transaction with server-side timeouts. Every setting is LOCAL, so none leaks to other clients of a pooler.
--- {limit_ms} is the call's deadline. {idle_ms} is the same, capped at 15 s.
+-- {limit_ms} is the call's deadline. {idle_ms} is the same, capped at 15 s. {lock_ms} is a LockWait.
 --
 -- READ COMMITTED overrides the role's default: after waiting for a row lock, a statement must see the committed row
 -- instead of failing with a serialization error. READ WRITE is omitted, so that a database that an administrator has
 -- made read-only also stops relays.
 --
 -- statement_timeout ends a call that the client has abandoned, because a backend that waits for a lock does not notice
--- a disconnect. lock_timeout is disabled, because a role's value is meant for applications and would also apply to the
+-- a disconnect. lock_timeout is always set, because a role's value is meant for applications and would also apply to the
 -- lock that NOTIFY takes at commit. idle_in_transaction_session_timeout releases the locks of a frozen or unreachable
 -- relay long before TCP would. Otherwise a relay that froze during a renewal would keep its row locked, and so block a
 -- takeover, beyond the end of its lease.
@@ -24,6 +24,6 @@ BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off;
-SET LOCAL lock_timeout = 0;
+SET LOCAL lock_timeout = {lock_ms};
 SET LOCAL statement_timeout = '{limit_ms}ms';
 SET LOCAL idle_in_transaction_session_timeout = '{idle_ms}ms'

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Backoff, StoreError, StoreErrorKind};
+use outbox_core::{Backoff, StoreError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -16,7 +16,7 @@ pub use self::bell::Bell;
 use self::listener::Listener;
 pub use self::sleepers::Notice;
 use self::sleepers::{Notification, Sleepers};
-use super::database::{Database, within};
+use super::database::{Database, replaced, within};
 use super::probe::probe;
 use crate::SchemaName;
 use crate::db::primary::CHECK_INTERVAL;
@@ -144,9 +144,7 @@ impl Task {
                     self.apply(command);
                     Ok(())
                 }
-                () = self.database.server.left(listening_to) => {
-                    Err(StoreError::new(StoreErrorKind::Unavailable, "the database's address leads to another server"))
-                }
+                () = self.database.server.left(listening_to) => Err(replaced()),
                 notification = recv(&mut self.listener) => match notification {
                     Ok((doorbell, notification)) => self.on_notification(doorbell, notification).await,
                     Err(error) => Err(error),
@@ -159,7 +157,8 @@ impl Task {
                 failed => failed,
             };
             if let (Err(error), Some(listener)) = (&result, self.listener.take_if(|_| result.is_err())) {
-                listener.close().await;
+                // A frozen server would delay the probes that must take over.
+                tokio::spawn(listener.close());
                 self.listen_failed(error);
                 self.sleepers.set_listening(0, Instant::now());
             }
@@ -192,7 +191,7 @@ impl Task {
         };
         self.rate.record_notification(now, None, 1);
         if self.rate.is_contention_check_due(now) {
-            match listener.has_notify_contention().await? {
+            match self.database.unless_replaced(listener.server, listener.has_notify_contention()).await? {
                 true => self.rate.record_contention(),
                 false => self.rate.record_check(now, Instant::now()),
             }
@@ -222,12 +221,14 @@ impl Task {
             }
             return Ok(());
         };
-        let results = within(PROBE_TIMEOUT, probe(listener.connection().await?, &targets)).await?;
+        let server = listener.server;
+        let probed = within(PROBE_TIMEOUT, probe(listener.connection().await?, &targets));
+        let results = self.database.unless_replaced(server, probed).await?;
         let doorbells = self.sleepers.on_probed(targets, results, Instant::now());
         // Session locks stack, so a pending release must come before the next attempt.
         self.release().await?;
         if let Some(listener) = self.listener.as_mut().filter(|_| !doorbells.is_empty()) {
-            let holders = listener.lock(&doorbells).await?;
+            let holders = self.database.unless_replaced(server, listener.lock(&doorbells)).await?;
             self.sleepers.on_locked(&holders, Instant::now());
         }
         Ok(())
@@ -237,10 +238,10 @@ impl Task {
         let (unlock, forget) = (std::mem::take(&mut self.sleepers.unlock), self.sleepers.take_forgotten());
         let Some(listener) = &mut self.listener else { return Ok(()) };
         if !unlock.is_empty() {
-            listener.unlock(&unlock).await?;
+            self.database.unless_replaced(listener.server, listener.unlock(&unlock)).await?;
         }
         for doorbell in forget {
-            listener.forget(doorbell).await?;
+            self.database.unless_replaced(listener.server, listener.forget(doorbell)).await?;
         }
         Ok(())
     }

@@ -5,5 +5,5 @@
 SELECT set_config('enable_seqscan', 'off', true) || set_config('enable_bitmapscan', 'off', true)
        || set_config('enable_sort', 'off', true) || set_config('jit', 'off', true)
        || set_config('plan_cache_mode', 'force_generic_plan', true) || set_config('bytea_output', 'hex', true)
-       || set_config('extra_float_digits', '1', true) || set_config('lock_timeout', '0', true)
+       || set_config('extra_float_digits', '1', true) || set_config('lock_timeout', '{lock_ms}', true)
        || set_config('statement_timeout', '20s', true) IS NULL

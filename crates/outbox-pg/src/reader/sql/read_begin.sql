@@ -17,7 +17,7 @@ SET LOCAL enable_material = off;
 SET LOCAL jit = off;
 SET LOCAL bytea_output = hex;
 SET LOCAL extra_float_digits = 1;
-SET LOCAL lock_timeout = 0;
+SET LOCAL lock_timeout = {lock_ms};
 SET LOCAL statement_timeout = '20s';
 SET LOCAL idle_in_transaction_session_timeout = '20s';
 LOCK TABLE {schema}.events, {schema}.retries IN ACCESS SHARE MODE;

@@ -12,6 +12,7 @@ use sqlx::{AssertSqlSafe, Executor as _};
 use uuid::Uuid;
 
 use crate::db::error::server_error;
+use crate::db::lock_wait::LockWait;
 use crate::db::schema::{SchemaName, array_literal, filled};
 use crate::db::session::{Begin, Sessions};
 use crate::db::sqlstate;
@@ -43,10 +44,10 @@ pub(crate) struct SettleSql {
 }
 
 impl SettleSql {
-    pub(crate) fn new(schema: &SchemaName) -> Self {
+    pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
         Self {
             deadline: DEADLINE,
-            begin: Begin::new(schema),
+            begin: Begin::new(schema, lock_wait),
             last_failed: AtomicBool::new(false),
             settle: schema.sql(include_str!("../sql/settle.sql")),
             settle_range: schema.sql(include_str!("../sql/settle_range.sql")),
@@ -111,8 +112,8 @@ pub(crate) async fn settle(
                 }
             }
         }
-        // This attempt skips locked rows but has no `lock_timeout`, so it waits for a lock on the whole table. Such a
-        // lock blocks all events, and must not be reported as individual locked rows.
+        // This attempt skips locked rows but has the store's own `lock_timeout`, so it fails on a lock on the whole
+        // table. Such a lock blocks all events, and must not be reported as individual locked rows.
         copying = false;
         let begin = format!("{rollback}{}", sql.begin.sql(sql.deadline.saturating_sub(started.elapsed())));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;

@@ -56,8 +56,8 @@ async fn timed_out_store_calls_do_not_pile_up_as_server_sessions_waiting_for_a_l
     let (database, mut conn) = migrated("pile_up").await;
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 2);
-    let mut sql = SettleSql { deadline: SHORT, ..SettleSql::new(&SchemaName::default()) };
-    let mut write_back_sql = WriteBackSql::new(&SchemaName::default());
+    let mut sql = SettleSql { deadline: SHORT, ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited) };
+    let mut write_back_sql = WriteBackSql::new(&SchemaName::default(), LockWait::Unlimited);
     write_back_sql.deadline = SHORT;
     let event_id = EventId::from_uuid(Uuid::now_v7());
     let (plain, retried) = (
@@ -87,7 +87,7 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
     let (database, mut conn) = migrated("slow_renewal").await;
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 0);
-    let sql = OwnershipSql::new(&SchemaName::default());
+    let sql = OwnershipSql::new(&SchemaName::default(), LockWait::Unlimited);
     let lease = Duration::from_secs(12);
     let owned = acquire(&sessions, &sql, lease).await;
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
@@ -107,7 +107,7 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
 async fn renewal_succeeds_while_all_work_connections_are_busy() {
     let (database, _) = migrated("reserved").await;
     let sessions = sessions(&database, 0);
-    let sql = OwnershipSql::new(&SchemaName::default());
+    let sql = OwnershipSql::new(&SchemaName::default(), LockWait::Unlimited);
     let lease = Duration::from_secs(60);
     let owned = acquire(&sessions, &sql, lease).await;
     let (_read, _settle) = (sessions.open().await.unwrap(), sessions.open().await.unwrap());
@@ -135,7 +135,7 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
     assert!(tokio::time::timeout(SHORT, hanging.open()).await.is_err(), "the quota is two reserved and one shared");
     let _both = (other.open().await.unwrap(), other.open().await.unwrap());
     assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "the route must not exceed its quota");
-    let sql = OwnershipSql::new(&SchemaName::default());
+    let sql = OwnershipSql::new(&SchemaName::default(), LockWait::Unlimited);
     let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
     assert!(
         ownership::renew(&hanging, &sql, &owned, Condition::default().to_json(), None, &Pauses::default(), None)
@@ -152,7 +152,8 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
 async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enabled() {
     let (database, mut conn) = migrated("locked_history").await;
     let sessions = sessions(&database, 2);
-    let mut sql = SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default()) };
+    let mut sql =
+        SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited) };
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.history IN ACCESS EXCLUSIVE MODE").await.unwrap();
     for expected in [StoreErrorKind::Unavailable, StoreErrorKind::HistoryRefused] {
@@ -186,7 +187,7 @@ fn nearly_consecutive_ids_are_deleted_as_a_range() {
 #[tokio::test]
 async fn settling_a_range_of_row_ids_keeps_the_unacknowledged_events_in_that_range() {
     let (database, mut conn) = migrated("settled_range").await;
-    let (sessions, sql) = (sessions(&database, 2), SettleSql::new(&SchemaName::default()));
+    let (sessions, sql) = (sessions(&database, 2), SettleSql::new(&SchemaName::default(), LockWait::Unlimited));
     let nil = Uuid::nil();
     for history in [History::Off, History::Kept] {
         let insert = "INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload)
@@ -216,7 +217,8 @@ async fn settling_a_range_of_row_ids_keeps_the_unacknowledged_events_in_that_ran
 async fn locked_events_table_is_reported_as_unavailable() {
     let (database, mut conn) = migrated("locked_table").await;
     let sessions = sessions(&database, 2);
-    let sql = SettleSql { deadline: Duration::from_secs(1), ..SettleSql::new(&SchemaName::default()) };
+    let sql =
+        SettleSql { deadline: Duration::from_secs(1), ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited) };
     let insert =
         "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')";
     conn.execute(insert).await.unwrap();
@@ -229,7 +231,7 @@ async fn locked_events_table_is_reported_as_unavailable() {
     }
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     await_no_lock_waiters(&mut watch).await;
-    let sql = SettleSql::new(&SchemaName::default());
+    let sql = SettleSql::new(&SchemaName::default(), LockWait::Unlimited);
     let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept), async {
         let end = tokio::time::Instant::now() + Duration::from_secs(10);
         // Wait until the first attempt has timed out and the second is blocked on the table lock.

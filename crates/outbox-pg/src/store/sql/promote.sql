@@ -14,7 +14,7 @@ BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off;
-SET LOCAL lock_timeout = 0;
+SET LOCAL lock_timeout = {lock_ms};
 SET LOCAL statement_timeout = '15s';
 WITH due AS MATERIALIZED (
   SELECT id, due_at,

@@ -8,6 +8,7 @@ BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off;
+SET LOCAL lock_timeout = {lock_ms};
 SET LOCAL statement_timeout = '5s';
 SELECT EXISTS (SELECT FROM {schema}.scheduled WHERE due_at <= now());
 COMMIT

@@ -13,6 +13,7 @@ use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use uuid::Uuid;
 
 use crate::db::error::server_error;
+use crate::db::lock_wait::LockWait;
 use crate::db::schema::SchemaName;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::{row, sqlstate};
@@ -36,10 +37,10 @@ pub(crate) struct WriteBackSql {
 }
 
 impl WriteBackSql {
-    pub(crate) fn new(schema: &SchemaName) -> Self {
+    pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
         Self {
             deadline: DEADLINE,
-            begin: Begin::new(schema),
+            begin: Begin::new(schema, lock_wait),
             locked: schema.sql(include_str!("../sql/locked.sql")),
             fence: schema.sql(include_str!("../sql/fence.sql")),
             retry: schema.sql(include_str!("../sql/retry.sql")),

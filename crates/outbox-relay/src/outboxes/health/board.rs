@@ -6,11 +6,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::Publisher;
-use outbox_pg::outboxes::{Backlog, Database, Notice};
+use outbox_pg::outboxes::{Backlog, Budget, Database, Notice};
 use outbox_pg::{PgConfig, SchemaName};
 use tokio::time::Instant;
 
 use super::entry::{Entry, Inspection};
+use super::shortage::Shortage;
 use super::status::{OutboxState, OutboxStatus};
 use crate::metrics::RetentionFigures;
 use crate::outboxes::awake::{self, End, Id};
@@ -55,6 +56,7 @@ pub(in crate::outboxes) struct Board {
     relay: String,
     poll_interval: Duration,
     heartbeat: Option<Instant>,
+    shortage: Shortage,
     log: LogLimit,
     pub(in crate::outboxes) has_crashed: bool,
     pub(in crate::outboxes) retention: Option<RetentionFigures>,
@@ -86,6 +88,7 @@ impl Board {
             relay: relay.to_owned(),
             poll_interval,
             heartbeat: None,
+            shortage: Shortage::default(),
             log: LogLimit::new(LINES),
             has_crashed: false,
             retention: None,
@@ -94,6 +97,13 @@ impl Board {
 
     pub(in crate::outboxes) fn beat(&mut self) {
         self.heartbeat = Some(Instant::now());
+    }
+
+    /// Checks whether the budget is too small for this many databases.
+    pub(in crate::outboxes) fn observe_budget(&mut self, budget: &Budget, databases: usize) {
+        if let Some(problem) = self.shortage.observe(budget.evictions(), budget.size(), databases, Instant::now()) {
+            tracing::warn!(cause = problem.cause, "too few connections");
+        }
     }
 
     pub(in crate::outboxes) fn add(&mut self, id: Id, name: &Arc<str>, database: &Database, schema: &SchemaName) {
@@ -234,7 +244,7 @@ impl Board {
         let destinations = self.destinations().into_iter().filter_map(|(route, error)| {
             Some(failure(Code::BrokerUnavailable, &error?).on_route(&route).on_relay(&self.relay))
         });
-        let mut problems: Vec<_> = sources.chain(destinations).collect();
+        let mut problems: Vec<_> = sources.chain(destinations).chain(self.shortage.problem()).collect();
         rules::sort(&mut problems);
         problems
     }

@@ -2,6 +2,7 @@
 
 mod board;
 mod entry;
+mod shortage;
 mod status;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
