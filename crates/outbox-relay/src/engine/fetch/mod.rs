@@ -3,6 +3,7 @@
 
 mod refresh;
 mod size;
+mod stall;
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use tokio::time::Instant;
 
 pub(super) use self::refresh::Refresh;
 use self::size::FetchSize;
+use self::stall::Stall;
 use super::command::{Command, Grant, Stop, StoreResult};
 use super::context::Context;
 use super::queue::Refill;
@@ -23,10 +25,6 @@ const LINGER: (Duration, Duration) = (Duration::from_millis(2), Duration::from_s
 /// The interval between reads while nothing can be published. Reads must continue, because they detect a database
 /// failover or restore, which invalidates the queued events.
 const OUTAGE_READ_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How long a queue that is filled by a few slow aggregates may block reads. Their excess events are then spilled, so
-/// that other aggregates can be read.
-const MAX_PREFETCH_STALL: Duration = Duration::from_secs(1);
 
 const SWEEP_RETRY: Duration = Duration::from_secs(5);
 
@@ -45,8 +43,8 @@ pub(super) struct Fetch {
     next_read: Option<Instant>,
     read_started: Instant,
     size: FetchSize,
-    /// When to spill excess events to make room for a read. Set only while the queue is too full to read.
-    spill_at: Option<Instant>,
+    /// Set only while the queue is too full to read.
+    stall: Option<Stall>,
     /// The last forward read queued few events, so the next one probably needs little room.
     is_skimming: bool,
     refilled_last: bool,
@@ -69,7 +67,7 @@ impl Fetch {
             next_read: Some(cx.now),
             read_started: cx.now,
             size: FetchSize::new(cx.config.batch_size, cx.config.queue_events),
-            spill_at: None,
+            stall: None,
             is_skimming: false,
             refilled_last: false,
             swept_last: false,
@@ -82,7 +80,7 @@ impl Fetch {
     }
 
     pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
-        [self.next_read, self.spill_at, Some(self.next_sweep)]
+        [self.next_read, self.stall.map(Stall::deadline), Some(self.next_sweep)]
     }
 
     /// Whether the next forward read waits for a wakeup.
@@ -137,7 +135,7 @@ impl Fetch {
             let (route, aggregates) = (&cx.config.name, cx.queue.spilled_keys());
             tracing::warn!(route, aggregates, "too many waiting aggregates; pausing reads until some are published");
         }
-        if self.spill_at.take_if(|at| *at <= cx.now).is_some() {
+        if self.stall.take_if(|stall| stall.must_spill(cx.queue.active().events, cx.now)).is_some() {
             cx.queue.spill_prefetch();
             self.is_skimming = true;
         }
@@ -149,7 +147,7 @@ impl Fetch {
             && has_bytes
             && cx.queue.spilled_keys() > 0
             && active.events < cx.share.events(cx.config.queue_events);
-        self.spill_at = (is_flowing && !has_room).then(|| self.spill_at.unwrap_or(cx.now + MAX_PREFETCH_STALL));
+        self.stall = (is_flowing && !has_room).then(|| self.stall.unwrap_or(Stall::new(active.events, cx.now)));
         let is_useful = is_flowing || !cx.queue.has_ready() || cx.now - self.read_started >= OUTAGE_READ_INTERVAL;
         let forward = self.next_read.is_some_and(|at| at <= cx.now) && (has_room || may_skim) && is_useful && !is_full;
         // Refills alternate with reads of new events, and pages of the full sweep alternate with both, so that none

@@ -232,7 +232,7 @@ async fn slow_backlog_of_100_aggregates_does_not_delay_another() {
     insert(&store, (0..40_000).map(|n| n % 100));
     insert(&store, ["other"]);
     let running = run(config(), &store, &publisher);
-    elapse(2 * SECOND).await;
+    elapse(SECOND).await;
     assert!(publisher.delivered().iter().any(|event| event.aggregate_id == "other"));
     assert_eq!(publisher.view(|view| view.inversions().len()), 0);
     running.stop().await;

@@ -86,7 +86,7 @@ enum State {
 #[derive(Debug)]
 pub(super) struct Spill {
     ordering: Ordering,
-    /// The batch size. Once a key has spilled this many events, reads of new events skip it.
+    /// The batch size. Once a key has spilled its part of this many events, reads of new events skip it.
     batch: usize,
     /// The total number of events that may be queued by spilled keys that publish several events per batch.
     run_budget: usize,
@@ -145,6 +145,7 @@ impl Spill {
     pub(super) fn add(&mut self, key: u64, id: i64) {
         let event = Range { first: id, last: id };
         let is_known = self.keys.contains_key(&key);
+        let heavy_from = (self.batch / self.keys.len().max(1)).max(EVENTS_PER_KEY).min(self.batch);
         let spilled = self.keys.entry(key).or_insert(SpilledKey {
             range: event,
             fresh: None,
@@ -157,7 +158,7 @@ impl Spill {
             next_from: None,
         });
         spilled.count += 1;
-        if spilled.count >= self.batch && !spilled.is_heavy && self.heavy.len() < MAX_HEAVY {
+        if spilled.count >= heavy_from && !spilled.is_heavy && self.heavy.len() < MAX_HEAVY {
             spilled.is_heavy = true;
             self.heavy.push(key);
         }
