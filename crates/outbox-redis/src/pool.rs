@@ -44,7 +44,7 @@ impl Pool {
         Ok(connection)
     }
 
-    /// The warning of any connection that could not check the eviction policy.
+    /// The first warning about the eviction policy that any connection has returned.
     pub(crate) fn eviction_warning(&self) -> Option<&'static str> {
         self.eviction_warning.get().copied()
     }

@@ -64,6 +64,7 @@ async fn server_that_can_evict_streams_is_refused_unless_allowed() {
 
     run(&server.url(), "CONFIG SET maxmemory-policy volatile-lru").await;
     assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
+    assert!(publisher.warnings().await.unwrap()[0].contains("deduplication keys"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
