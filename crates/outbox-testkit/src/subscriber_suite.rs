@@ -25,6 +25,13 @@ pub trait Subscription: Send + Sync {
     /// Publishes a message without the outbox's headers.
     async fn publish_raw(&self, body: &str);
 
+    /// Publishes messages with the body `odd`, each with bytes that another client can send and this one may not expect,
+    /// such as a header that is not UTF-8. Returns their number. The default publishes one plain message.
+    async fn publish_odd(&self) -> usize {
+        self.publish_raw("odd").await;
+        1
+    }
+
     /// Returns another subscriber, with a short takeover time.
     fn subscriber(&self) -> Box<dyn Subscriber>;
 }
@@ -143,6 +150,39 @@ pub async fn acknowledged_messages_arrive_once_and_unchanged(subscription: &dyn 
         publish(subscription, ledger, 1).await;
         consume(&mut *subscription.subscriber(), ledger, 2 * sent.len()).await;
         assert_eq!(ledger.lock().expect("no check has panicked").stored.len(), 2 * sent.len(), "no duplicates");
+    })
+    .await;
+}
+
+/// Odd messages are returned as undecodable, and the events before and after them arrive in order.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn no_message_stops_the_subscriber(subscription: &dyn Subscription) {
+    judged(async |ledger| {
+        let mut events = publish(subscription, ledger, 2).await.len();
+        let odd = subscription.publish_odd().await;
+        events += publish(subscription, ledger, 2).await.len();
+        let (mut subscriber, mut stored, mut undecodable) = (subscription.subscriber(), HashSet::new(), HashSet::new());
+        while stored.len() < events || undecodable.len() < odd {
+            for delivery in next_batch(&mut *subscriber, 5).await {
+                match delivery {
+                    Delivery::Event(event) => {
+                        stored.insert(event.event_id);
+                        ledger.lock().expect("no check has panicked").stored.push(event.event_id);
+                    }
+                    Delivery::Undecodable(message) => {
+                        assert_eq!(message.body, "odd", "{message:?}");
+                        undecodable.insert(message.origin.position);
+                    }
+                }
+            }
+            subscriber.acknowledge().await.expect("the broker is healthy");
+        }
+        // `consume` fails if an odd message returns.
+        events += publish(subscription, ledger, 1).await.len();
+        subscriber.close().await;
+        consume(&mut *subscription.subscriber(), ledger, events).await;
     })
     .await;
 }

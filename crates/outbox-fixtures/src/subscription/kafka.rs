@@ -36,6 +36,20 @@ pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
     let _stored = Box::pin(producer.send(Record::new(name, body.to_owned()))).await.unwrap();
 }
 
+pub(super) async fn send_odd(url: &str, name: &str) -> usize {
+    let record = || Record::new(name, "odd");
+    let latin1 = &b"Z\xfcrich"[..];
+    let odd =
+        [record().header("event-id", latin1), record().null_header("event-id"), record().header("", "").key(latin1)];
+    let client = client(brokers(url)).await;
+    let producer = Box::pin(client.producer().build()).await.unwrap();
+    let count = odd.len();
+    for record in odd {
+        let _stored = Box::pin(producer.send(record)).await.unwrap();
+    }
+    count
+}
+
 fn brokers(url: &str) -> &str {
     url.trim_start_matches("kafka://").trim_end_matches('/')
 }

@@ -115,6 +115,10 @@ impl outbox_testkit::subscriber_suite::Subscription for Connected {
         on_broker!(&*self.0.broker, send_raw(&self.0.url, &self.0.name, body).await);
     }
 
+    async fn publish_odd(&self) -> usize {
+        on_broker!(&*self.0.broker, send_odd(&self.0.url, &self.0.name).await)
+    }
+
     fn subscriber(&self) -> Box<dyn Subscriber> {
         self.0.subscriber()
     }

@@ -7,6 +7,8 @@ use async_nats::jetstream;
 use outbox_core::{Provision, Publisher, Subscriber};
 use outbox_nats::{NatsConfig, NatsPublisher, NatsSubscriber, NatsSubscriberConfig};
 use outbox_testkit::services::nats::Version;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
 use uuid::Uuid;
 
 use crate::nats::topic_template;
@@ -33,6 +35,32 @@ pub(super) fn subscriber(url: &str, name: &str) -> Box<dyn Subscriber> {
 pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
     let context = context(url).await;
     context.publish(format!("{name}.raw"), body.to_owned().into()).await.unwrap().await.unwrap();
+}
+
+/// Speaks the protocol directly, because async-nats refuses to send these.
+pub(super) async fn send_odd(url: &str, name: &str) -> usize {
+    let odd: [(&[u8], &[u8]); 6] = [
+        (b"raw", b"NATS/1.0\r\ncity: Z\xfcrich\r\n\r\n"),
+        (b"raw", b"NATS/1.0\r\nnote: one\rtwo\r\n\r\n"),
+        (b"raw", b"NATS/1.0\r\ncaf\xc3\xa9: 1\r\n\r\n"),
+        (b"raw", b"NATS/1.0\r\nno colon\r\n\r\n"),
+        (b"raw", b"NATS/1.0 404 No Messages\r\n\r\n"),
+        (b"caf\xe9", b"NATS/1.0\r\n\r\n"),
+    ];
+    let mut request = b"CONNECT {\"headers\":true,\"verbose\":false}\r\nSUB acks 1\r\n".to_vec();
+    for (token, headers) in odd {
+        let sizes = format!(" acks {} {}\r\n", headers.len(), headers.len() + 3);
+        request.extend([b"HPUB ", name.as_bytes(), b".", token, sizes.as_bytes(), headers, b"odd\r\n"].concat());
+    }
+    let mut server = BufReader::new(TcpStream::connect(url.trim_start_matches("nats://")).await.unwrap());
+    server.write_all(&request).await.unwrap();
+    let (mut lines, mut stored) = (server.lines(), 0);
+    while stored < odd.len() {
+        let line = lines.next_line().await.unwrap().unwrap();
+        assert!(!line.contains("-ERR") && !line.contains("\"error\""), "{line}");
+        stored += usize::from(line.contains("\"seq\""));
+    }
+    stored
 }
 
 async fn context(url: &str) -> jetstream::Context {

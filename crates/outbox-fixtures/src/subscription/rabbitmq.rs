@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use lapin::BasicProperties;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
-use lapin::types::AMQPValue;
+use lapin::types::{AMQPValue, FieldTable};
 use outbox_core::{Publisher, Subscriber};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher, RabbitMqSubscriber, RabbitMqSubscriberConfig};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy};
+use tokio::net::{TcpListener, TcpStream};
 use uuid::Uuid;
 
 use crate::rabbitmq::{Kind, Topology};
@@ -47,4 +49,50 @@ pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
     let sent = topology.channel.basic_publish(name.into(), "raw".into(), options, body.as_bytes(), properties).await;
     assert!(sent.unwrap().await.unwrap().is_ack());
     topology.close().await;
+}
+
+/// lapin sends only UTF-8, so a proxy turns this into Latin-1.
+const MARKER: &str = "~latin~";
+
+pub(super) async fn send_odd(url: &str, name: &str) -> usize {
+    let header = |name: &str, value| {
+        let mut table = FieldTable::default();
+        table.insert(name.into(), value);
+        BasicProperties::default().with_headers(table)
+    };
+    let odd = [
+        (MARKER, BasicProperties::default()),
+        ("raw", BasicProperties::default().with_content_type(MARKER.into())),
+        ("raw", header(MARKER, AMQPValue::Boolean(true))),
+        ("raw", header("city", AMQPValue::LongString(MARKER.into()))),
+        ("raw", header("nothing", AMQPValue::Void)),
+    ];
+    let broker = url.rsplit(['@']).next().unwrap().trim_start_matches("amqp://").split('/').next().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxied = url.replacen(broker, &listener.local_addr().unwrap().to_string(), 1);
+    let proxy = tokio::spawn(forward_as_latin1(listener, broker.to_owned()));
+    let topology = Topology::connect(&proxied, name, name).await;
+    topology.channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
+    for (key, properties) in odd.clone() {
+        let sent =
+            topology.channel.basic_publish(name.into(), key.into(), Default::default(), b"odd", properties).await;
+        assert!(sent.unwrap().await.unwrap().is_ack());
+    }
+    topology.close().await;
+    proxy.abort();
+    odd.len()
+}
+
+async fn forward_as_latin1(listener: TcpListener, broker: String) -> std::io::Result<()> {
+    let (mut requests, mut client) = listener.accept().await?.0.into_split();
+    let (mut responses, mut broker) = TcpStream::connect(broker).await?.into_split();
+    tokio::spawn(async move { copy(&mut responses, &mut client).await });
+    let mut buffer = vec![0; 65_536];
+    while let read @ 1.. = requests.read(&mut buffer).await? {
+        if let Some(at) = buffer[..read].windows(MARKER.len()).position(|bytes| bytes == MARKER.as_bytes()) {
+            buffer[at] = 0xE9;
+        }
+        broker.write_all(&buffer[..read]).await?;
+    }
+    Ok(())
 }

@@ -25,3 +25,13 @@ pub(super) fn subscriber(url: &str, name: &str) -> Box<dyn Subscriber> {
 pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
     command::<()>(url, &["XADD", name, "*", "payload", body]).await;
 }
+
+pub(super) async fn send_odd(url: &str, name: &str) -> usize {
+    let odd: [[&[u8]; 2]; 3] = [[b"caf\xe9", b"1"], [b"event-id", b"Z\xfcrich"], [b"", b"\0\r\n"]];
+    let mut connection = crate::redis::client(url).await;
+    for field in &odd {
+        let mut add = redis::cmd("XADD");
+        add.arg(&[name, "*", "payload", "odd"]).arg(field).query_async::<()>(&mut connection).await.unwrap();
+    }
+    odd.len()
+}

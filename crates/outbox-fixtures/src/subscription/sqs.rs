@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use aws_sdk_sqs::primitives::Blob;
+use aws_sdk_sqs::types::MessageAttributeValue;
 use outbox_core::{Publisher, Subscriber};
 use outbox_sqs::{SqsConfig, SqsPublisher, SqsSubscriber, SqsSubscriberConfig};
 use uuid::Uuid;
@@ -35,6 +37,17 @@ pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
     let request = sqs::client(url).send_message().queue_url(queue_url(url, name)).message_body(body);
     let request = request.message_group_id("raw").message_deduplication_id(Uuid::now_v7().to_string());
     Box::pin(request.send()).await.unwrap();
+}
+
+pub(super) async fn send_odd(url: &str, name: &str) -> usize {
+    let value = |kind: &str| MessageAttributeValue::builder().data_type(kind);
+    let odd = [value("Binary").binary_value(Blob::new(*b"Z\xfcrich")), value("Number.custom").string_value("1e100")];
+    for value in odd.clone() {
+        let request = sqs::client(url).send_message().queue_url(queue_url(url, name)).message_body("odd");
+        let request = request.message_group_id("raw").message_deduplication_id(Uuid::now_v7().to_string());
+        Box::pin(request.message_attributes("event-id", value.build().unwrap()).send()).await.unwrap();
+    }
+    odd.len()
 }
 
 fn config(url: &str, name: &str) -> SqsConfig {

@@ -12,9 +12,11 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::config::NatsSubscriberConfig;
+use super::stored::{Stored, StoredResponse};
 use crate::connection::Session;
 use crate::response::ApiError;
 
+const INVALID_RESPONSE: &str = "the JetStream API response is invalid";
 /// How long a pull request waits for its first message.
 const PULL_EXPIRY: Duration = Duration::from_secs(1);
 /// The idle time after which the server deletes a temporary consumer that the subscriber failed to delete.
@@ -25,6 +27,9 @@ const MAX_ACK_PENDING: u32 = 10_000;
 const CONSUMER_NOT_FOUND: u64 = 10014;
 /// The JetStream error code for a `max_ack_pending` above the limit of the stream, account or server.
 const MAX_ACK_PENDING_EXCEEDED: u64 = 10121;
+
+/// The JetStream error code for a stream that has no further message.
+const MESSAGE_NOT_FOUND: u64 = 10037;
 
 /// A consumer's settings and state, or the error that the server returned instead.
 #[derive(Default, Deserialize)]
@@ -46,6 +51,19 @@ impl ConsumerInfo {
         self.error.as_ref().is_some_and(|error| error.err_code == CONSUMER_NOT_FOUND)
     }
 
+    /// Returns the subject that acknowledges everything delivered so far.
+    pub(super) fn ack_subject(&self, stream: &str) -> Subject {
+        let Position { stream_seq, consumer_seq } = self.delivered;
+        format!("$JS.ACK.{stream}.{}.1.{stream_seq}.{consumer_seq}.0.0", self.name).into()
+    }
+
+    fn filters(&self) -> Vec<&str> {
+        let list = self.config["filter_subjects"].as_array().into_iter().flatten();
+        let filters = list.chain([&self.config["filter_subject"]]).filter_map(Value::as_str);
+        let filters: Vec<&str> = filters.filter(|filter| !filter.is_empty()).collect();
+        if filters.is_empty() { vec![">"] } else { filters }
+    }
+
     /// Returns the most messages that one pull can get. A request for more would wait until it expires.
     pub(super) fn max_batch(&self) -> usize {
         let limit = self.config["max_ack_pending"].as_u64().filter(|limit| *limit > 0);
@@ -63,20 +81,19 @@ pub(super) struct Position {
 /// A message from a pull request.
 pub(super) struct Pulled {
     pub(super) message: Message,
-    pub(super) ack_subject: Subject,
     pub(super) stream_seq: u64,
     pub(super) consumer_seq: u64,
+    pub(super) has_valid_headers: bool,
 }
 
 impl Pulled {
     /// Parses `$JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<count>.<stream seq>.<consumer seq>.<time>.<pending>`.
     fn parse(message: Message) -> Option<Self> {
-        let ack_subject = message.reply.clone()?;
-        let tokens: Vec<&str> = ack_subject.as_str().split('.').collect();
+        let tokens: Vec<&str> = message.reply.as_ref()?.as_str().split('.').collect();
         let index = if tokens.len() == 9 { 5 } else { 7 };
         let stream_seq = tokens.get(index)?.parse().ok()?;
         let consumer_seq = tokens.get(index + 1)?.parse().ok()?;
-        Some(Self { message, ack_subject, stream_seq, consumer_seq })
+        Some(Self { message, stream_seq, consumer_seq, has_valid_headers: true })
     }
 }
 
@@ -180,7 +197,8 @@ impl Api<'_> {
             };
             let is_full =
                 message.description.as_ref().is_some_and(|text| text.contains("MaxBytes") || text == "Batch Completed");
-            match message.status.map(|status| status.as_u16()) {
+            // A stored message can have a status line too, but only such a message has a reply subject.
+            match message.status.filter(|_| message.reply.is_none()).map(|status| status.as_u16()) {
                 None | Some(200) => {}
                 Some(status) if matches!(status, 404 | 408) || is_full => {
                     // A replicated consumer sends this status ahead of the messages, which first await replication.
@@ -234,6 +252,51 @@ impl Api<'_> {
         Ok(numbered.take_while(|(pulled, number)| pulled.consumer_seq == *number).map(|(pulled, _)| pulled).collect())
     }
 
+    /// Reads up to `max` messages with sequences above `after` and up to `through`, with one request each. That works
+    /// for any message. Also returns the sequence up to which none is left.
+    pub(super) async fn fetch(
+        &self,
+        durable: &ConsumerInfo,
+        mut after: u64,
+        through: u64,
+        max: usize,
+    ) -> Result<(Vec<Pulled>, u64), SubscribeError> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        loop {
+            let mut candidates = Vec::new();
+            for filter in durable.filters() {
+                candidates.extend(self.next_stored(filter, after).await?);
+            }
+            let next = candidates.into_iter().min_by_key(|stored| stored.seq);
+            let Some(next) = next.filter(|next| next.seq <= through) else { return Ok((batch, through)) };
+            if batch.len() >= max || bytes >= MAX_RECEIVE_BYTES {
+                return Ok((batch, after));
+            }
+            after = next.seq;
+            let (message, has_valid_headers) = next.decode().ok_or_else(|| self.error(INVALID_RESPONSE))?;
+            bytes += message.length;
+            batch.push(Pulled { message, stream_seq: after, consumer_seq: 0, has_valid_headers });
+        }
+    }
+
+    async fn next_stored(&self, filter: &str, after: u64) -> Result<Option<Stored>, SubscribeError> {
+        let subject = format!("$JS.API.STREAM.MSG.GET.{}", self.config.stream);
+        let body = json!({ "seq": after + 1, "next_by_subj": filter }).to_string();
+        let response = self.request(subject.as_str().into(), body.into()).await.map_err(|error| {
+            SubscribeError::new(format!(
+                "{error}; reading past a failed pull needs permission to publish on `{subject}`"
+            ))
+        })?;
+        match serde_json::from_slice(&response.payload) {
+            Ok(StoredResponse { error: Some(error), .. }) if error.err_code == MESSAGE_NOT_FOUND => Ok(None),
+            Ok(StoredResponse { error: Some(error), .. }) => {
+                Err(self.error(format!("{} ({})", error.description, error.err_code)))
+            }
+            Ok(StoredResponse { message: Some(message), .. }) if message.seq > after => Ok(Some(message)),
+            _ => Err(self.error(INVALID_RESPONSE)),
+        }
+    }
+
     /// Sends a request and waits for the response.
     pub(super) async fn request(&self, subject: Subject, body: Bytes) -> Result<Message, SubscribeError> {
         let request = Request::new().payload(body).timeout(None);
@@ -243,7 +306,7 @@ impl Api<'_> {
     async fn last_sequence(&self) -> Result<u64, SubscribeError> {
         let info = self.call(format!("$JS.API.STREAM.INFO.{}", self.config.stream), Bytes::new()).await?;
         self.check_response(&info)?;
-        info.state["last_seq"].as_u64().ok_or_else(|| self.error("the JetStream API response is invalid"))
+        info.state["last_seq"].as_u64().ok_or_else(|| self.error(INVALID_RESPONSE))
     }
 
     async fn create(&self, subject: String, settings: Value) -> Result<ConsumerInfo, SubscribeError> {
@@ -253,7 +316,7 @@ impl Api<'_> {
 
     async fn call(&self, subject: String, body: Bytes) -> Result<ConsumerInfo, SubscribeError> {
         let response = self.request(subject.into(), body).await?;
-        serde_json::from_slice(&response.payload).map_err(|_| self.error("the JetStream API response is invalid"))
+        serde_json::from_slice(&response.payload).map_err(|_| self.error(INVALID_RESPONSE))
     }
 
     fn check_response(&self, info: &ConsumerInfo) -> Result<(), SubscribeError> {

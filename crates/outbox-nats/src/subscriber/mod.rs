@@ -5,6 +5,7 @@
 
 mod api;
 mod config;
+mod stored;
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,6 +43,11 @@ use crate::receive::{header_value, receive};
 /// it, because their acknowledgements would skip messages. Stop the subscribers before recreating the stream or the
 /// consumer.
 ///
+/// # Malformed messages
+/// The client drops its connection at a header that is not UTF-8 or has a bare CR. After a failed pull, the subscriber
+/// therefore reads the unacknowledged messages through `$JS.API.STREAM.MSG.GET.<stream>`, and returns such a message as
+/// undecodable.
+///
 /// # Takeover
 /// After a crash, another subscriber takes over with the next new message, or after `ack_wait` at the latest.
 pub struct NatsSubscriber {
@@ -52,6 +58,8 @@ pub struct NatsSubscriber {
     claim: Option<Claim>,
     /// The consumer's limit on a pull, read once per session.
     max_batch: usize,
+    /// The last pull failed, possibly because of one of its messages.
+    has_pull_failed: bool,
 }
 
 /// The last message of a pull from the durable consumer, and the progress towards acknowledging it.
@@ -64,6 +72,8 @@ struct Claim {
     returned: u64,
     /// Whether the caller has acknowledged the messages up to `returned`.
     is_stored: bool,
+    /// Whether its messages are fetched one by one, because the client may be unable to parse one.
+    is_suspect: bool,
 }
 
 impl NatsSubscriber {
@@ -73,7 +83,7 @@ impl NatsSubscriber {
     /// Returns the first invalid setting.
     pub fn connect(config: NatsSubscriberConfig) -> Result<Self, ConfigError> {
         let connection = ConnectionManager::new(config.check()?);
-        Ok(Self { config, connection, session: None, claim: None, max_batch: usize::MAX })
+        Ok(Self { config, connection, session: None, claim: None, max_batch: usize::MAX, has_pull_failed: false })
     }
 }
 
@@ -91,7 +101,11 @@ impl Subscriber for NatsSubscriber {
         if !previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session)) {
             self.max_batch = api.consumer().await?.max_batch();
         }
-        let (batch, claim) = Box::pin(next_batch(&api, claim, max.min(self.max_batch))).await?;
+        // If fetching fails too, for example for lack of permission, the next call pulls again.
+        let claim = if std::mem::take(&mut self.has_pull_failed) { claim_delivered(&api).await? } else { claim };
+        let is_pull = claim.as_ref().is_none_or(|claim| !claim.is_suspect);
+        let next = Box::pin(next_batch(&api, claim, max.min(self.max_batch))).await;
+        let (batch, claim) = next.inspect_err(|_| self.has_pull_failed = is_pull)?;
         self.claim = claim;
         self.session = Some(session);
         Ok(batch.iter().map(|pulled| decode(&self.config.format, pulled)).collect())
@@ -153,6 +167,19 @@ impl fmt::Debug for NatsSubscriber {
 /// A batch without gaps, and the claim that it advances.
 type Batch = (Vec<Pulled>, Option<Claim>);
 
+/// Claims all messages that have been delivered and not acknowledged, if there are any.
+async fn claim_delivered(api: &Api<'_>) -> Result<Option<Claim>, SubscribeError> {
+    let info = api.consumer().await?;
+    Ok((info.num_ack_pending > 0).then(|| Claim {
+        ack_subject: info.ack_subject(&api.config.stream),
+        stream_seq: info.delivered.stream_seq,
+        created: info.created,
+        returned: 0,
+        is_stored: true,
+        is_suspect: true,
+    }))
+}
+
 /// Continues with an unfinished claim, or else pulls from the durable consumer.
 async fn next_batch(api: &Api<'_>, unfinished: Option<Claim>, max: usize) -> Result<Batch, SubscribeError> {
     if let Some(claim) = unfinished {
@@ -164,15 +191,17 @@ async fn next_batch(api: &Api<'_>, unfinished: Option<Claim>, max: usize) -> Res
     let mut batch = api.pull(&api.config.consumer, max).await?;
     batch.sort_by_key(|pulled| pulled.stream_seq);
     batch.dedup_by_key(|pulled| pulled.stream_seq);
-    let Some(last) = batch.last() else { return Ok((batch, None)) };
+    let last = batch.last().and_then(|last| Some((last.message.reply.clone()?, last.stream_seq)));
+    let Some((ack_subject, stream_seq)) = last else { return Ok((batch, None)) };
     // Read the state after the pull; otherwise a delivery to another subscriber in between is missed.
     let info = api.consumer().await?;
     let claim = Claim {
-        ack_subject: last.ack_subject.clone(),
-        stream_seq: last.stream_seq,
+        ack_subject,
+        stream_seq,
         created: info.created.clone(),
         returned: 0,
         is_stored: false,
+        is_suspect: false,
     };
     // If every message of the batch is pending and the counts match, no other message is pending. In a cluster, the
     // reported state can lag behind the deliveries.
@@ -193,6 +222,10 @@ async fn catch_up(api: &Api<'_>, info: &ConsumerInfo, claim: Claim, max: usize) 
         return Ok((Vec::new(), None));
     }
     let max = max.min(usize::try_from(claim.stream_seq - stored).unwrap_or(max));
+    if claim.is_suspect {
+        let (batch, returned) = api.fetch(info, stored, claim.stream_seq, max).await?;
+        return Ok((batch, Some(Claim { returned, is_stored: false, ..claim })));
+    }
     let mut batch = api.replay(info, stored, max).await?;
     // Without a message, give up the claim. The server redelivers the claimed message if it still exists.
     let claim = batch.last().map(|last| Claim { returned: last.stream_seq, is_stored: false, ..claim });
@@ -202,7 +235,12 @@ async fn catch_up(api: &Api<'_>, info: &ConsumerInfo, claim: Claim, max: usize) 
 
 fn decode(format: &Format, pulled: &Pulled) -> Delivery {
     let message = &pulled.message;
-    Delivery::new(receive(format, message), || {
+    let received = if pulled.has_valid_headers {
+        receive(format, message)
+    } else {
+        Err(Unreadable::new("a header", "is not valid in NATS; it is kept percent-encoded"))
+    };
+    Delivery::new(received, || {
         let headers = message.headers.iter().flat_map(HeaderMap::iter);
         let headers = headers.filter_map(|(name, values)| Some((name.to_string(), values.last()?.as_str().to_owned())));
         (headers.collect(), message.payload.clone())

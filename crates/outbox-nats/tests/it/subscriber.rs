@@ -7,6 +7,8 @@ use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
 use outbox_testkit::services::nats::Version;
 use outbox_testkit::subscriber_suite::receive_raw;
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 use uuid::Uuid;
 
 /// A stream whose only subject is its name.
@@ -65,5 +67,25 @@ async fn start_from_now_skips_only_messages_before_the_first_start() {
         assert_eq!(stream.subscriber().receive(9).await.unwrap().len(), 1);
         stream.send("second").await;
         assert_eq!(receive_raw(&mut stream.subscriber(), 2).await[0].body, "first");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn header_that_the_client_cannot_parse_is_undecodable_and_can_be_acknowledged() {
+    for version in [Version::Old, Version::New] {
+        let url = shared_url(version);
+        let mut stream =
+            Stream::create(&url, json!({ "subjects": [format!("odd{}.*", Uuid::now_v7().simple())] })).await;
+        let info = stream.context.get_stream(&stream.config.stream).await.unwrap();
+        let subject = info.cached_info().config.subjects[0].replace('*', "wanted");
+        stream.config = stream.config.with_filter_subject(&subject);
+        let mut raw = TcpStream::connect(url.trim_start_matches("nats://")).await.unwrap();
+        let odd = format!("HPUB {subject} 20 23\r\nNATS/1.0\r\na: b\rc\r\n\r\nodd\r\n");
+        let other = subject.replace("wanted", "other");
+        raw.write_all(format!("CONNECT {{\"headers\":true}}\r\n{odd}PUB {other} 0\r\n\r\n").as_bytes()).await.unwrap();
+        let mut subscriber = stream.subscriber();
+        let [message] = &receive_raw(&mut subscriber, 1).await[..] else { panic!("one message matches the filter") };
+        assert!(message.body == "odd" && message.reason.contains("not valid in NATS"), "{message:?}");
+        assert_eq!(info.consumer_info("test").await.unwrap().num_ack_pending, 0);
     }
 }

@@ -1,7 +1,9 @@
 //! Manages a single connection, opened on demand, and its pool of channels in confirm mode.
 
+mod frames;
 pub(crate) mod nodes;
 pub(crate) mod socket;
+mod stream;
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -12,6 +12,7 @@ use lapin::tcp::AMQPUriTcpExt;
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{AsyncTcpStream, Connection, ConnectionProperties};
 
+use super::stream::{RepairingStream, repairing};
 use crate::config::RabbitMqConfig;
 
 /// The connection name shown in the broker's management interface.
@@ -82,7 +83,7 @@ pub(crate) async fn connect(
     #[cfg(not(feature = "tls"))]
     let secured = false; // validation rejects `amqps://` without the `tls` feature
 
-    let stream = Mutex::new(Some(stream));
+    let stream = Mutex::new(Some(AsyncTcpStream::Plain(RepairingStream::new(stream))));
     let supply_stream = async move |_, _| {
         mute_this_thread();
         let stream = stream.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -90,7 +91,7 @@ pub(crate) async fn connect(
         stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected).into())
     };
     let properties = ConnectionProperties::default().with_connection_name(CONNECTION_NAME.into());
-    match Connection::connector(uri.clone(), runtime, supply_stream, properties).await {
+    match Connection::connector(uri.clone(), repairing(runtime), supply_stream, properties).await {
         Ok(connection) => {
             history.record_success();
             Ok((connection, guard))

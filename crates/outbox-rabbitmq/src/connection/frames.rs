@@ -1,0 +1,145 @@
+//! Replaces the parts of a delivery that lapin cannot parse. No I/O.
+//!
+//! lapin ends the connection at a routing key, property or header name that is not UTF-8. RabbitMQ passes those on
+//! from other clients, and would then redeliver the message for ever.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use lapin::protocol::basic::parse_properties;
+
+/// The header that holds a message's properties, as they arrived, if they cannot be parsed.
+const INVALID_PROPERTIES: &str = "outbox-invalid-properties";
+
+const METHOD: u8 = 1;
+const CONTENT_HEADER: u8 = 2;
+const BODY: u8 = 3;
+const HEARTBEAT: u8 = 8;
+const FRAME_END: u8 = 0xCE;
+
+/// A frame starts with its type, its channel and the size of its payload.
+const PREFIX_BYTES: usize = 7;
+/// A content header's payload starts with the class, a weight and the size of the body.
+const PROPERTIES_START: usize = PREFIX_BYTES + 12;
+/// The class and method numbers of `basic.deliver`.
+const DELIVER: [u8; 4] = [0, 60, 0, 60];
+/// The property flags for a header table alone.
+const ONLY_HEADERS: u16 = 0x2000;
+/// The smallest `frame_max` is 4,096 bytes, and escaping can triple the size.
+const MAX_KEPT_BYTES: usize = 1_024;
+/// Larger frames are passed on unchecked, so that a corrupt size cannot make this wait or allocate.
+const MAX_FRAME_BYTES: usize = 16 * 1024 * 1024;
+
+/// Removes the first frame from `input`, or returns `None` if it is incomplete. Data that is no frame is returned as it
+/// is, for lapin to report.
+pub(super) fn take(input: &mut BytesMut) -> Option<Bytes> {
+    let kind = *input.first()?;
+    if ![METHOD, CONTENT_HEADER, BODY, HEARTBEAT].contains(&kind) {
+        return Some(input.split().freeze());
+    }
+    let size = u32::from_be_bytes(input.get(3..PREFIX_BYTES)?.try_into().ok()?) as usize;
+    if size > MAX_FRAME_BYTES {
+        return Some(input.split().freeze());
+    }
+    let length = PREFIX_BYTES + size + 1;
+    if input.len() < length {
+        return None;
+    }
+    let mut frame = input.split_to(length);
+    match kind {
+        METHOD => {
+            repair_names(&mut frame[PREFIX_BYTES..length - 1]);
+        }
+        CONTENT_HEADER if length > PROPERTIES_START => {
+            let properties = &frame[PROPERTIES_START..length - 1];
+            if parse_properties(properties).is_err() {
+                frame = with_quoted_properties(&frame[..PROPERTIES_START], properties);
+            }
+        }
+        _ => {}
+    }
+    Some(frame.freeze())
+}
+
+/// Replaces the non-ASCII bytes of a delivery's exchange or routing key with `?`, if it is not UTF-8.
+fn repair_names(method: &mut [u8]) -> Option<()> {
+    let consumer_tag = usize::from(*method.strip_prefix(&DELIVER)?.first()?);
+    // The delivery tag and the redelivered flag follow the consumer tag.
+    let mut at = DELIVER.len() + 1 + consumer_tag + 9;
+    for _ in 0..2 {
+        let length = usize::from(*method.get(at)?);
+        let name = method.get_mut(at + 1..at + 1 + length)?;
+        if str::from_utf8(name).is_err() {
+            name.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
+        }
+        at += 1 + length;
+    }
+    Some(())
+}
+
+/// Builds a content header whose only property is the header [`INVALID_PROPERTIES`].
+fn with_quoted_properties(start: &[u8], properties: &[u8]) -> BytesMut {
+    let escape = |byte: &u8| match byte {
+        b' '..=b'~' if *byte != b'%' => char::from(*byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    let quoted: String = properties.iter().take(MAX_KEPT_BYTES).map(escape).collect();
+    let size = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
+    let mut entry = vec![u8::try_from(INVALID_PROPERTIES.len()).unwrap_or(u8::MAX)];
+    entry.put_slice(INVALID_PROPERTIES.as_bytes());
+    entry.put_u8(b'S');
+    entry.put_u32(size(quoted.len()));
+    entry.put_slice(quoted.as_bytes());
+
+    let mut frame = BytesMut::from(start);
+    frame.put_u16(ONLY_HEADERS);
+    frame.put_u32(size(entry.len()));
+    frame.put_slice(&entry);
+    let payload = size(frame.len() - PREFIX_BYTES);
+    frame[3..PREFIX_BYTES].copy_from_slice(&payload.to_be_bytes());
+    frame.put_u8(FRAME_END);
+    frame
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn frame(kind: u8, payload: &[u8]) -> BytesMut {
+        let size = u32::try_from(payload.len()).unwrap().to_be_bytes();
+        BytesMut::from(&[&[kind, 0, 1][..], &size, payload, &[FRAME_END]].concat()[..])
+    }
+
+    fn content_header(properties: &[u8]) -> BytesMut {
+        frame(CONTENT_HEADER, &[&[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5][..], properties].concat())
+    }
+
+    #[test]
+    fn valid_frames_pass_unchanged_once_they_are_complete() {
+        for whole in [content_header(b"\x80\x00\x03a/b"), frame(BODY, b"\xff"), frame(HEARTBEAT, b"")] {
+            for end in 0..whole.len() {
+                assert_eq!(take(&mut BytesMut::from(&whole[..end])), None);
+            }
+            assert_eq!(take(&mut whole.clone()).unwrap(), whole);
+        }
+        assert_eq!(take(&mut BytesMut::from(&b"AMQP"[..])).unwrap(), "AMQP");
+    }
+
+    #[test]
+    fn routing_key_is_changed_only_if_it_is_not_utf8() {
+        let deliver = |key: &[u8]| frame(METHOD, &[&DELIVER[..], b"\x01t\xff\0\0\0\0\0\0\0\0\x01x\x03", key].concat());
+        assert_eq!(take(&mut deliver(b"a\xe9b")).unwrap(), deliver(b"a?b"));
+        assert_eq!(take(&mut deliver("aé".as_bytes())).unwrap(), deliver("aé".as_bytes()));
+    }
+
+    #[test]
+    fn any_properties_become_one_frame_that_lapin_can_parse() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        for _ in 0..20_000 {
+            let noise: Vec<u8> = (0..rng.usize(..24)).map(|_| rng.u8(..) >> rng.u8(..8)).collect();
+            let mut repaired = BytesMut::from(&take(&mut content_header(&noise)).unwrap()[..]);
+            assert!(parse_properties(&repaired[PROPERTIES_START..repaired.len() - 1]).is_ok(), "{noise:?}");
+            assert!(take(&mut repaired).is_some() && repaired.is_empty(), "{noise:?}");
+            let mut method = frame(METHOD, &[&DELIVER[..], &noise].concat());
+            assert_eq!(take(&mut method).unwrap().len(), noise.len() + 12);
+        }
+    }
+}
