@@ -15,12 +15,15 @@ use crate::response::ApiError;
 use crate::topic::subject_filter;
 
 /// The API subject that lists the streams capturing a subject.
-const STREAM_NAMES: &str = "$JS.API.STREAM.NAMES";
+pub(crate) const STREAM_NAMES: &str = "$JS.API.STREAM.NAMES";
 /// The API subject that returns the account's JetStream information.
 const ACCOUNT_INFO: &str = "$JS.API.INFO";
 /// How long to wait for that information. It only shows that the server responds, and the relay publishes nothing after
 /// a failover until the check has passed.
 const ACCOUNT_INFO_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The JetStream error code for an API without a leader.
+const TEMPORARILY_UNAVAILABLE: u64 = 10008;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -91,6 +94,27 @@ pub(crate) async fn diagnose_timeout(
             _ => Diagnosis::StreamUnresponsive(""),
         },
         Ok(None) | Err(_) => Diagnosis::Inconclusive,
+    }
+}
+
+/// The streams of this account that capture a subject.
+#[derive(Debug)]
+pub(crate) enum Listing {
+    Streams(Vec<String>),
+    Denied,
+    Unanswered,
+}
+
+pub(crate) async fn list_streams(session: &Session, subject: &str, deadline: Instant) -> Listing {
+    let body = Bytes::from(serde_json::json!({ "subject": subject }).to_string());
+    match request(session, STREAM_NAMES, body, deadline).await {
+        Ok(Some(Reply::PublishDenied(_))) => Listing::Denied,
+        Ok(Some(Reply::Raw { payload, .. })) => match serde_json::from_slice(&payload).unwrap_or_default() {
+            StreamNames { error: Some(error), .. } if error.err_code == TEMPORARILY_UNAVAILABLE => Listing::Unanswered,
+            // Any other error, or no responder, means that the account has no JetStream.
+            StreamNames { streams, .. } => Listing::Streams(streams.unwrap_or_default()),
+        },
+        _ => Listing::Unanswered,
     }
 }
 

@@ -16,7 +16,7 @@ use crate::config::NatsConfig;
 use crate::connection::{ConnectionManager, Session};
 use crate::encode::Encoder;
 use crate::error::closed;
-use crate::ordered::{BatchState, OrderedCall};
+use crate::ordered::{BatchState, OrderedCall, safety};
 use crate::probe;
 use crate::provision::Provisioner;
 use crate::transmit::Transmitter;
@@ -86,6 +86,15 @@ impl NatsPublisher {
         probe::unbatched_streams(&*self.session().await?, &self.config).await
     }
 
+    /// Returns why `ordered_batches` would have no effect: the publisher could not confirm that it notices a stream's
+    /// elections, so it would send each aggregate's events singly.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Publisher::check`].
+    pub async fn batching_obstacle(&self) -> Result<Option<String>, PublishError> {
+        Ok(safety::obstacle(&*self.session().await?, &self.config).await)
+    }
+
     /// Returns an error text if no stream, or not `expected_stream`, captures any subject that the topic template can
     /// render. Placeholders appear as wildcards in the text. `None` if the user lacks permission to look up streams.
     ///
@@ -136,7 +145,9 @@ impl Publisher for NatsPublisher {
         let send_by = started + self.config.confirm_timeout;
         self.batch_state.before_send(events);
         let results = self.transmitter.publish_each(&session, 0..events.len(), &encode, send_by).await;
-        self.batch_state.after_send(events, &results, started);
+        if self.config.ordered_batches {
+            self.batch_state.after_send(&session, events, &results, started);
+        }
         self.transmitter.report(&session, results, &mut report).await;
         report
     }

@@ -4,6 +4,7 @@
 //! notice is its successor's advisory. If that is denied or lost, the messages time out instead.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::Client;
@@ -21,12 +22,23 @@ const GRACE: Duration = Duration::from_millis(150);
 /// How many elections are handled at once, so that waiting out one does not hide the next.
 const MAX_ELECTIONS: usize = 1_000;
 
+/// Whether the account's streams may have replicas. A server without JetStream reaches streams on other servers.
+pub(super) fn is_clustered(client: &Client) -> bool {
+    let server = client.server_info();
+    server.cluster.is_some() || !server.jetstream
+}
+
 /// Runs until the client closes.
 pub(super) async fn watch(client: Client, monitor: Arc<Monitor>) {
     let (monitor, pending) = (&*monitor, &*monitor.pending);
     // A session that publishes no events, such as a subscriber's, should not need the permission.
     pending.until_stream_is_known().await;
     let Ok(advisories) = client.subscribe(ADVISORIES).await else { return };
+    monitor.watches_elections.store(true, Ordering::Relaxed);
+    if is_clustered(&client) {
+        // An election before the subscription would have gone unnoticed.
+        monitor.on_leader_change();
+    }
     let on_advisory = |advisory: async_nats::Message| async move {
         let stream = advisory.subject.as_str().rsplit('.').next().unwrap_or_default();
         if pending.knows_stream(stream) {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
-use async_nats::{Client, ConnectOptions};
+use async_nats::{Client, ConnectOptions, ReconnectToServer, Server};
 use outbox_core::PublishError;
 use tokio::sync::Mutex;
 use tokio::time::{interval, timeout};
@@ -30,8 +30,9 @@ use crate::error::unavailable;
 const CONNECTION_NAME: &str = "outbox";
 /// Reconnection attempts in addition to one per configured server, to allow for servers discovered through the cluster.
 const EXTRA_RECONNECTS: usize = 4;
-/// The keepalive interval. A dead peer is detected after two intervals, and each interval costs two small packets.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// The client reconnects after three keepalive intervals without a sign of the server. Together they take half of
+/// `confirm_timeout`, within these bounds, which by default is about as long as the election after a leader freezes.
+const PING_INTERVALS: (Duration, Duration) = (Duration::from_millis(1_500), Duration::from_secs(10));
 
 /// Holds the current session and opens a new one when necessary.
 pub(crate) struct ConnectionManager {
@@ -150,24 +151,39 @@ async fn connect(params: &ConnectParams, config: &NatsConfig) -> Result<Session,
         nodes =
             nodes.saturating_add(server.socket_addrs().await.map_or(1, |found| found.count().try_into().unwrap_or(1)));
     }
-    let monitor = Arc::new(Monitor::default());
+    let monitor = Arc::new(Monitor::with_events());
     let events = Arc::clone(&monitor);
     let options = ConnectOptions::new()
         .name(CONNECTION_NAME)
         .custom_inbox_prefix(&config.inbox_prefix)
         .connection_timeout(config.connect_timeout / nodes.max(1))
         .max_reconnects(params.servers.addresses.len() + EXTRA_RECONNECTS)
-        .ping_interval(PING_INTERVAL)
+        .ping_interval((config.confirm_timeout / 6).clamp(PING_INTERVALS.0, PING_INTERVALS.1))
+        .reconnect_to_server_callback(|servers, _| std::future::ready(untried_server(&servers)))
         .require_tls(params.servers.tls)
         .tls_client_config(tls_config(config).await.map_err(OpenError::File)?)
         .event_callback(move |event| {
             events.on_event(&event);
             async {}
         });
-    let options = if config.tls_first { options.tls_first() } else { options };
+    let options = match (config.tls_first, params.servers.tls) {
+        (true, _) => options.tls_first(),
+        // The server lists the cluster before the TLS handshake, so anyone on the path could add an address to log in to.
+        (false, true) => options.ignore_discovered_servers(),
+        (false, false) => options,
+    };
     let options = params.credentials.apply(options).await.map_err(OpenError::File)?;
     let client = options.connect(params.servers.addresses.clone()).await.map_err(OpenError::Connect)?;
     Session::open(client, monitor).await.map_err(OpenError::Subscribe)
+}
+
+/// Prefers a server that has been neither used nor found to fail. The client's own choice can be the server that has
+/// just stopped responding, which takes `connect_timeout` to rule out.
+fn untried_server(servers: &[Server]) -> Option<ReconnectToServer> {
+    let is_reconnect = servers.iter().any(|server| server.did_connect);
+    let untried = servers.iter().find(|server| !server.did_connect && server.failed_attempts == 0);
+    // The first connection keeps the client's choice, which tries every configured server.
+    untried.filter(|_| is_reconnect).map(|server| ReconnectToServer { addr: server.addr.clone(), delay: None })
 }
 
 /// Waits until the supplied client is connected, then opens a session on it.

@@ -28,11 +28,19 @@ pub(super) struct Monitor {
     last_server_error: Mutex<Option<String>>,
     /// When a stream's leader last changed, or may have changed unnoticed.
     leader_changed: Mutex<Option<Instant>>,
-    /// Set when the server has denied the subscription to elections, until a warning is logged.
-    pub(super) misses_elections: AtomicBool,
+    /// Whether the client reports its events, without which a denial or a reconnect goes unnoticed.
+    pub(super) has_events: bool,
+    /// Set once the subscription to elections has been sent.
+    pub(super) watches_elections: AtomicBool,
+    /// Set when the server has denied that subscription.
+    pub(super) elections_denied: AtomicBool,
 }
 
 impl Monitor {
+    pub(super) fn with_events() -> Self {
+        Self { has_events: true, ..Self::default() }
+    }
+
     /// Handles a connection event from the client.
     pub(super) fn on_event(&self, event: &Event) {
         match event {
@@ -49,7 +57,7 @@ impl Monitor {
                     self.pending.deny_batches();
                 }
                 Some(Denial::Subscription(ADVISORIES)) => {
-                    self.misses_elections.store(true, Ordering::Relaxed);
+                    self.elections_denied.store(true, Ordering::Relaxed);
                     tracing::info!(
                         subject = ADVISORIES,
                         "no permission to subscribe; a stream leader change can delay events by confirm_timeout"

@@ -125,8 +125,13 @@ impl PendingReplies {
                 state.streams.clear();
             }
             state.streams.insert(stream.to_owned());
-            self.stream_known.notify_one();
+            self.expect_stream();
         }
+    }
+
+    /// Ends [`until_stream_is_known`](Self::until_stream_is_known).
+    pub(super) fn expect_stream(&self) {
+        self.stream_known.notify_one();
     }
 
     /// Waits for the session's first acknowledgement. Only one task may call this, once.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::connection::State;
@@ -69,18 +70,37 @@ impl Session {
 
     /// Whether the session has stayed connected since `moment`, and has seen no election of a stream that it uses.
     pub(crate) fn has_same_leaders(&self, moment: std::time::Instant) -> bool {
-        self.monitor.leader_changed() <= Some(moment)
+        let is_watching = || self.monitor.watches_elections.load(Ordering::Relaxed) || !self.is_clustered();
+        self.monitor.leader_changed() <= Some(moment) && is_watching()
     }
 
-    /// Warns once if batches are sent without notice of elections.
-    pub(crate) fn warn_if_elections_are_missed(&self) {
-        if self.monitor.misses_elections.swap(false, std::sync::atomic::Ordering::Relaxed) {
-            tracing::warn!(
-                subject = ADVISORIES,
-                "on a replicated stream, ordered batches can lose events without permission to subscribe to this \
-                 subject; grant it, or set ordered_batches = false"
-            );
-        }
+    pub(crate) fn is_clustered(&self) -> bool {
+        elections::is_clustered(&self.client)
+    }
+
+    /// Returns why this session would miss an election in its own account, if it would.
+    pub(crate) fn misses_elections(&self) -> Option<String> {
+        let cause = if !self.monitor.has_events {
+            "a client that the application supplied does not report reconnects or denied subscriptions".to_owned()
+        } else if self.monitor.elections_denied.load(Ordering::Relaxed) {
+            format!("this user may not subscribe to `{ADVISORIES}`")
+        } else {
+            return None;
+        };
+        self.is_clustered().then_some(cause)
+    }
+
+    /// Subscribes to elections now, instead of after the first acknowledgement.
+    pub(crate) async fn watch_elections(&self, limit: Duration) {
+        self.monitor.pending.expect_stream();
+        let subscribed = async {
+            let mut ticks = interval(POLL_INTERVAL);
+            while !self.monitor.watches_elections.load(Ordering::Relaxed) {
+                ticks.tick().await;
+            }
+        };
+        // The subscription fails only if the client has closed, which the next request reports.
+        let _ = timeout(limit, subscribed).await;
     }
 
     /// Ends the session and fails all pending replies. The next call opens a new session.

@@ -4,6 +4,7 @@
 //! error.
 
 mod aggregates;
+pub(crate) mod safety;
 mod streams;
 mod unacknowledged;
 
@@ -16,6 +17,7 @@ use outbox_core::{Envelope, PublishError, PublishReport, Receipt};
 use tokio::time::{Instant, timeout_at};
 
 use self::aggregates::BatchableAggregates;
+use self::safety::Safety;
 use self::streams::{BatchStreams, SubjectSupport};
 use self::unacknowledged::UnacknowledgedEvents;
 use crate::batch::{BatchResult, Progress, Support};
@@ -25,12 +27,17 @@ use crate::encode::{Encoder, Message};
 use crate::error::Fault;
 use crate::transmit::{SendResult, Transmitter};
 
+/// The most events of one aggregate in a batch to a cluster. After an election they are resent one per round trip, which
+/// then takes 1.5 s at 10 ms.
+const MAX_CLUSTERED_RUN: usize = 150;
+
 /// Tracks, across calls, which aggregates and subjects may be batched.
 #[derive(Debug, Default)]
 pub(crate) struct BatchState {
     batch_streams: BatchStreams,
     aggregates: BatchableAggregates,
     unacknowledged: UnacknowledgedEvents,
+    safety: Safety,
 }
 
 impl BatchState {
@@ -48,11 +55,17 @@ impl BatchState {
     }
 
     /// Makes an aggregate eligible for batching if the stream stored all of its events in this call and reported none
-    /// as a duplicate.
-    pub(crate) fn after_send(&self, events: &[Envelope], results: &[(usize, SendResult)], started: Instant) {
+    /// as a duplicate, and the session would notice an election.
+    pub(crate) fn after_send(
+        &self,
+        session: &Session,
+        events: &[Envelope],
+        results: &[(usize, SendResult)],
+        started: Instant,
+    ) {
         let acknowledged = results.iter().filter(|(_, result)| matches!(result, SendResult::Completed(Ok(_))));
         self.unacknowledged.remove(acknowledged.map(|(index, _)| &events[*index]));
-        if !self.batch_streams.are_unsupported() {
+        if !self.batch_streams.are_unsupported() && self.safety.sees_elections(session) {
             let events_where = |is_new: bool| {
                 let matching = results.iter().filter(move |(_, result)| {
                     matches!(result, SendResult::Completed(Ok(Receipt { duplicate: false, .. }))) == is_new
@@ -104,7 +117,7 @@ impl OrderedCall<'_> {
         let batches = batches.into_values().chain(trials).map(|items| self.publish_batch(items, started));
         let (mut results, batched) = join(self.publish_each(ordinary), join_all(batches)).await;
         results.extend(batched.into_iter().flatten());
-        state.after_send(events, &results, started);
+        state.after_send(session, events, &results, started);
         transmitter.report(session, results, &mut report).await;
         report
     }
@@ -116,10 +129,19 @@ impl OrderedCall<'_> {
         // For each aggregate, the stream whose batch holds its previous event. `None` means that the previous event is
         // not in a batch, so later events are deferred.
         let mut streams: HashMap<_, Option<Arc<str>>> = HashMap::new();
+        let mut runs: HashMap<_, usize> = HashMap::new();
+        let max_run = if session.is_clustered() { MAX_CLUSTERED_RUN } else { usize::MAX };
+        let may_batch =
+            config.ordered_batches && session.receives_batch_replies() && state.safety.sees_elections(session);
         for (index, event) in events.iter().enumerate() {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
             let previous = streams.insert(aggregate, None);
-            let encoded = if previous == Some(None) { Err(PublishError::deferred()) } else { encoder.encode(event) };
+            let run = runs.entry(aggregate).and_modify(|run| *run += 1).or_insert(1);
+            let encoded = if previous == Some(None) || *run > max_run {
+                Err(PublishError::deferred())
+            } else {
+                encoder.encode(event)
+            };
             let message = match encoded {
                 Ok(message) => message,
                 Err(error) => {
@@ -127,10 +149,8 @@ impl OrderedCall<'_> {
                     continue;
                 }
             };
-            let can_batch = config.ordered_batches
-                && !state.unacknowledged.contains(event)
-                && session.receives_batch_replies()
-                && message.bytes() <= session.max_payload();
+            let can_batch =
+                may_batch && !state.unacknowledged.contains(event) && message.bytes() <= session.max_payload();
             let support =
                 if can_batch { state.batch_streams.get(&message.subject) } else { SubjectSupport::Unsupported };
             let has_room = |stream| plan.batches.get(stream).map_or(0, Vec::len) < config.max_in_flight;
@@ -160,15 +180,17 @@ impl OrderedCall<'_> {
     async fn publish_batch(self, mut items: Vec<Item>, started: Instant) -> Vec<(usize, SendResult)> {
         let Self { transmitter, state, session, send_by, .. } = self;
         let mut result = self.send_batch(&mut items).await;
-        if items.len() > 1 {
-            session.warn_if_elections_are_missed();
-        }
         if result.is_ok() && !session.has_same_leaders(started.into_std()) {
             // The new leader may have skipped IDs that it remembers without having stored them.
             result = Ok(BatchResult::unacknowledged(Support::Unknown));
         }
-        let BatchResult { stored, duplicate, support } =
+        let BatchResult { stored, duplicate, mut support } =
             result.clone().unwrap_or(BatchResult::unacknowledged(Support::Unknown));
+        if let Support::Stream(stream) = &support
+            && !state.safety.is_own(session, &items[0].message.subject, stream).await
+        {
+            support = Support::Missing;
+        }
         // Update the cache of which subjects accept batches. If a batch ended early, the first unstored message's
         // subject may have moved to another stream, so remove that subject from the cache.
         if items.len() == 1 || !matches!(support, Support::Stream(_)) {

@@ -199,3 +199,68 @@ async fn what_one_leader_stored_as_new_permits_no_batch_under_the_next() {
     }
     panic!("every pair was sent as a batch");
 }
+
+/// Publishes as the user `relay`, and asserts that the events are sent singly for this reason.
+async fn assert_sent_singly(namespace: &Namespace, reason: &str) {
+    let publisher = NatsPublisher::connect(namespace.config().with_user_and_password("relay", "x")).unwrap();
+    let events = aggregate_events("one", [300; 6]);
+    assert_eq!(drain(&publisher, &events).await, (6, None));
+    assert!(!publisher.can_batch_in_order(&events[0]));
+    assert_stored(namespace, &events).await;
+    let obstacle = publisher.batching_obstacle().await.unwrap().unwrap();
+    assert!(obstacle.contains(reason), "{obstacle}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_that_is_not_known_to_be_in_the_account_gets_single_messages() {
+    let imported = r#"no_auth_user: admin
+        accounts {
+          STREAMS { jetstream: enabled, users: [{ user: admin, password: x }], exports: [{ service: "shared.>", response_type: stream }] }
+          APP { users: [{ user: relay, password: x }], imports: [{ service: { account: STREAMS, subject: "shared.>" } }] }
+        }"#;
+    let restricted = r#"no_auth_user: admin
+        authorization { users: [{ user: admin, password: x }, { user: relay, password: x, permissions: { publish: "shared.>" } }] }"#;
+    for (config, reason) in [(imported, "this account has no stream"), (restricted, "$JS.API.STREAM.NAMES")] {
+        let server = private_server_with(Version::New, config);
+        let namespace = Namespace { prefix: "shared".to_owned(), ..Namespace::bare(&server.url()).await };
+        set_stream(&namespace, "CREATE", json!({})).await;
+        assert_sent_singly(&namespace, reason).await;
+    }
+}
+
+mod slow {
+    use outbox_testkit::services::process::free_port;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cluster_gets_short_batches_and_none_without_election_advisories() {
+        let users = r#"no_auth_user: admin
+            authorization { users: [{ user: admin, password: x },
+                                    { user: relay, password: x, permissions: { subscribe: "_INBOX.>" } }] }"#;
+        let ports = [(); 2].map(|()| free_port().unwrap());
+        let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
+        let nodes = ports.map(|port| {
+            let cluster = format!("cluster {{ name: outbox, listen: 127.0.0.1:{port}, routes: {routes:?} }}");
+            private_server_with(Version::New, &format!("{cluster}\n{users}"))
+        });
+        let (denied, allowed) = (Namespace::bare(&nodes[0].url()).await, Namespace::bare(&nodes[0].url()).await);
+        for namespace in [&denied, &allowed] {
+            let subjects = [format!("{}.>", namespace.prefix)];
+            let config =
+                json!({ "name": namespace.prefix, "subjects": subjects, "num_replicas": 2, "allow_batched": true });
+            crate::fixture::until(async || {
+                let created = namespace.jetstream.request(format!("STREAM.CREATE.{}", namespace.prefix), &config).await;
+                created.is_ok_and(|response: Value| response["error"].is_null())
+            })
+            .await;
+        }
+        assert_sent_singly(&denied, "LEADER_ELECTED").await;
+
+        let (publisher, events) = (allowed.publisher(), aggregate_events("one", [300; 1_500]));
+        assert_eq!(publisher.batching_obstacle().await.unwrap(), None);
+        let (calls, failure) = drain(&publisher, &events).await;
+        assert!((10..100).contains(&calls) && failure.is_none(), "{calls} calls, {failure:?}");
+        assert_stored(&allowed, &events).await;
+    }
+}

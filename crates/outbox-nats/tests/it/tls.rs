@@ -7,6 +7,8 @@ use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, private_server, publish};
 
@@ -116,4 +118,34 @@ async fn tls_url_rejects_a_plaintext_server() {
     let server = private_server(Version::New, Options::default());
     assert_unavailable(NatsConfig::new(format!("tls://relay:p@localhost:{}", server.port()), "x"), "can't connect")
         .await;
+}
+
+/// Forwards one connection, and adds an address to the server's unencrypted greeting.
+async fn forward_with_extra_address(listener: TcpListener, server: u16, extra: u16) {
+    let (mut client, _) = listener.accept().await.unwrap();
+    drop(listener);
+    let mut server = BufReader::new(TcpStream::connect(("127.0.0.1", server)).await.unwrap());
+    let mut greeting = String::new();
+    server.read_line(&mut greeting).await.unwrap();
+    let greeting = greeting.replacen('{', &format!(r#"{{"connect_urls":["localhost:{extra}"],"#), 1);
+    client.write_all(greeting.as_bytes()).await.unwrap();
+    let _ = copy_bidirectional(&mut client, &mut server).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn address_from_the_unencrypted_greeting_is_not_used() {
+    let authority = Authority::new();
+    let start = || tls_server(Version::New, authority.issue("localhost", Validity::Valid), None);
+    let (server, other) = (start(), start());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config =
+        NatsConfig::new(format!("tls://localhost:{}", listener.local_addr().unwrap().port()), "a.{event_type}");
+    let proxy = tokio::spawn(forward_with_extra_address(listener, server.port(), other.port()));
+    let publisher = NatsPublisher::connect(config.with_ca_file(file(&server, "ca.pem", &authority.pem()))).unwrap();
+    publisher.check().await.unwrap();
+    proxy.abort();
+    assert!(proxy.await.unwrap_err().is_cancelled());
+    // The first check may fail only because it was interrupted. A client that followed the address would pass the second.
+    let _ = publisher.check().await;
+    assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Unavailable);
 }

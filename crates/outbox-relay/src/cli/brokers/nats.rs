@@ -200,6 +200,7 @@ mod publisher {
         Box::pin(async move {
             let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
             let mut warnings = Vec::from_iter(publisher.missing_stream().await?);
+            warnings.extend(publisher.batching_obstacle().await?);
             warnings.extend(publisher.unbatched_streams().await?.iter().map(|name| {
                 format!(
                     "stream {name:?} gets one event per aggregate and round trip; if aggregates need more, set \

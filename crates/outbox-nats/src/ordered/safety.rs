@@ -1,0 +1,87 @@
+//! Confirms that elections would be noticed, without which a batch could [lose events](super::aggregates).
+//!
+//! Advisories appear only in the stream's own account, so the stream must be among those that this account lists.
+
+use std::collections::HashSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::time::Instant;
+
+use crate::config::NatsConfig;
+use crate::connection::Session;
+use crate::probe::{self, Listing, STREAM_NAMES};
+use crate::topic::subject_filter;
+use crate::transmit::QUESTION_TIMEOUT;
+
+/// Each set is cleared at this size.
+const MAX_ENTRIES: usize = 10_000;
+
+const SLOW_PATH: &str =
+    "each aggregate sends one event per round trip, because ordered batches need notice of elections";
+
+#[derive(Debug, Default)]
+pub(crate) struct Safety {
+    /// The streams that this account has listed.
+    own_streams: Mutex<HashSet<String>>,
+    logged: Mutex<HashSet<String>>,
+}
+
+impl Safety {
+    /// Whether the session notices elections in its own account. Logs once why it does not.
+    pub(crate) fn sees_elections(&self, session: &Session) -> bool {
+        session.misses_elections().map(|cause| self.log(cause)).is_none()
+    }
+
+    /// Whether `stream`, which has stored a message on `subject`, is in this account. Logs once why that is not known.
+    pub(crate) async fn is_own(&self, session: &Session, subject: &str, stream: &str) -> bool {
+        if bounded(&self.own_streams).contains(stream) {
+            return true;
+        }
+        match probe::list_streams(session, subject, Instant::now() + QUESTION_TIMEOUT).await {
+            Listing::Streams(streams) if streams.iter().any(|own| own == stream) => {
+                bounded(&self.own_streams).insert(stream.to_owned());
+                return true;
+            }
+            Listing::Streams(_) => self.log(format!("stream `{stream}` belongs to another account")),
+            Listing::Denied => self.log(lookup_denied()),
+            // The API does not respond during an election of its own. A later batch asks again.
+            Listing::Unanswered => {}
+        }
+        false
+    }
+
+    fn log(&self, cause: String) {
+        if bounded(&self.logged).insert(cause.clone()) {
+            tracing::warn!(cause, "{SLOW_PATH}");
+        }
+    }
+}
+
+/// Returns why ordered batches would not be used, without publishing.
+pub(crate) async fn obstacle(session: &Session, config: &NatsConfig) -> Option<String> {
+    if !config.ordered_batches {
+        return None;
+    }
+    session.watch_elections(config.connect_timeout).await;
+    // A denial of that subscription arrives before the response.
+    let listing =
+        probe::list_streams(session, &subject_filter(&config.topic), Instant::now() + config.connect_timeout).await;
+    let cause = match listing {
+        Listing::Denied => Some(lookup_denied()),
+        Listing::Streams(streams) if streams.is_empty() => Some("this account has no stream for the topic".to_owned()),
+        Listing::Streams(_) | Listing::Unanswered => session.misses_elections(),
+    };
+    Some(format!("{SLOW_PATH}: {}; fix that, or set ordered_batches = false", cause?))
+}
+
+fn lookup_denied() -> String {
+    format!("this user may not publish on `{STREAM_NAMES}`, which shows whether the stream is in its account")
+}
+
+fn bounded(set: &Mutex<HashSet<String>>) -> MutexGuard<'_, HashSet<String>> {
+    let mut set = set.lock().unwrap_or_else(PoisonError::into_inner);
+    if set.len() >= MAX_ENTRIES {
+        set.clear();
+    }
+    set
+}
