@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_testkit::kafka_gateway::Gateway;
@@ -15,6 +16,9 @@ use tokio::time::{Instant, sleep_until};
 const CHUNK_BYTES: usize = 64 * 1024;
 const MAX_DELAYED_CHUNKS: usize = 1024;
 
+/// Byte strings to replace in responses, each with its replacement.
+type Replacements = Vec<(Vec<u8>, Vec<u8>)>;
+
 /// Listens on a loopback port until dropped.
 #[derive(Debug)]
 pub(crate) struct DelayProxy {
@@ -25,7 +29,7 @@ pub(crate) struct DelayProxy {
 
 impl DelayProxy {
     pub(crate) async fn start(upstream: SocketAddr, delay: Duration) -> io::Result<Self> {
-        Self::serve(TcpListener::bind("127.0.0.1:0").await?, upstream, delay, None)
+        Self::serve(TcpListener::bind("127.0.0.1:0").await?, upstream, delay, None, Arc::default())
     }
 
     /// Starts a proxy for a Kafka broker. It also replaces the broker's advertised address with its own; otherwise
@@ -34,7 +38,25 @@ impl DelayProxy {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let gateway = Gateway::start(broker, &listener.local_addr()?.to_string()).await?;
         let upstream = gateway.address.parse::<SocketAddr>().map_err(io::Error::other)?;
-        Self::serve(listener, upstream, delay, Some(gateway))
+        Self::serve(listener, upstream, delay, Some(gateway), Arc::default())
+    }
+
+    /// Starts a proxy for each node of a cluster on loopback. `advertised` encodes a port as the nodes announce it, so
+    /// that clients learn of the proxies instead.
+    pub(crate) async fn start_for_cluster(
+        ports: &[u16],
+        advertised: fn(u16) -> Vec<u8>,
+        delay: Duration,
+    ) -> io::Result<Vec<Self>> {
+        let (mut listeners, mut replacements) = (Vec::new(), Vec::new());
+        for port in ports {
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            replacements.push((advertised(*port), advertised(listener.local_addr()?.port())));
+            listeners.push((listener, SocketAddr::from(([127, 0, 0, 1], *port))));
+        }
+        let replacements = Arc::new(replacements);
+        let serve = |(listener, upstream)| Self::serve(listener, upstream, delay, None, Arc::clone(&replacements));
+        listeners.into_iter().map(serve).collect()
     }
 
     fn serve(
@@ -42,12 +64,13 @@ impl DelayProxy {
         upstream: SocketAddr,
         delay: Duration,
         gateway: Option<Gateway>,
+        replacements: Arc<Replacements>,
     ) -> io::Result<Self> {
         let (address, mut task) = (listener.local_addr()?, JoinSet::new());
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                connections.spawn(forward(client, upstream, delay));
+                connections.spawn(forward(client, upstream, delay, Arc::clone(&replacements)));
             }
         });
         Ok(Self { address, _task: task, _gateway: gateway })
@@ -59,7 +82,12 @@ impl DelayProxy {
 }
 
 /// Forwards requests immediately and responses after `delay`, until either side disconnects.
-async fn forward(mut client: TcpStream, upstream: SocketAddr, delay: Duration) -> io::Result<()> {
+async fn forward(
+    mut client: TcpStream,
+    upstream: SocketAddr,
+    delay: Duration,
+    replacements: Arc<Replacements>,
+) -> io::Result<()> {
     let mut server = TcpStream::connect(upstream).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
@@ -68,7 +96,10 @@ async fn forward(mut client: TcpStream, upstream: SocketAddr, delay: Duration) -
     let receive = async {
         let mut buffer = vec![0; CHUNK_BYTES];
         while let length @ 1.. = from_server.read(&mut buffer).await? {
-            queue.send((Instant::now() + delay, buffer[..length].to_vec())).await.map_err(io::Error::other)?;
+            queue
+                .send((Instant::now() + delay, replaced(&buffer[..length], &replacements)))
+                .await
+                .map_err(io::Error::other)?;
         }
         Ok(())
     };
@@ -84,4 +115,14 @@ async fn forward(mut client: TcpStream, upstream: SocketAddr, delay: Duration) -
         result = receive => result,
         result = deliver => result,
     }
+}
+
+fn replaced(chunk: &[u8], replacements: &Replacements) -> Vec<u8> {
+    let mut chunk = chunk.to_vec();
+    for (from, to) in replacements {
+        while let Some(at) = chunk.windows(from.len()).position(|bytes| bytes == from) {
+            chunk.splice(at..at + from.len(), to.iter().copied());
+        }
+    }
+    chunk
 }

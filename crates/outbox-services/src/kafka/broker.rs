@@ -84,6 +84,12 @@ impl Kafka {
         format!("127.0.0.1:{}", self.ports.client)
     }
 
+    /// The port of [`address`](Self::address).
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.ports.client
+    }
+
     /// The `host:port` of the mutual TLS listener. Requires [`Options::with_security`].
     #[must_use]
     pub fn tls_address(&self) -> String {

@@ -13,6 +13,7 @@ use tokio::process::Command;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 
+use super::front::Front;
 use super::load::{Load, Progress, RATE};
 use super::{Action, Cluster, NAME, NODES, TIMEOUT, retry, starting_at};
 use crate::Outcome;
@@ -35,6 +36,7 @@ impl Nodes {
 impl Cluster for Nodes {
     const TITLE: &str = "Kafka maintenance";
     const CLIENT: &str = "the Java producer with default settings";
+    const BUSY_AGGREGATES: u32 = 1;
 
     async fn start() -> Outcome<Self> {
         block_in_place(|| install::kafka(&progress))?;
@@ -47,10 +49,19 @@ impl Cluster for Nodes {
         vec![("KAFKA__BROKERS", self.brokers(node)), ("KAFKA__TOPIC", NAME.to_owned())]
     }
 
-    async fn client(&self, node: usize) -> Outcome<Load> {
+    fn ports(&self) -> Vec<u16> {
+        self.0.iter().map(Kafka::port).collect()
+    }
+
+    /// Kafka sends the host, and then the port as a 32-bit number.
+    fn advertised(port: u16) -> Vec<u8> {
+        [&b"127.0.0.1"[..], &u32::from(port).to_be_bytes()].concat()
+    }
+
+    async fn client(&self, node: usize, front: &Front) -> Outcome<Load> {
         let dir = private_dir("outbox-bench")?;
         let mut guard = Guard::new(&dir)?;
-        let mut command = Command::from(verifiable_producer(&self.brokers(node), NAME, RATE, &dir)?);
+        let mut command = Command::from(verifiable_producer(&front.of(&self.brokers(node)), NAME, RATE, &dir)?);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
         guard.watch(&child.id().and_then(Identity::of).ok_or("the producer exited")?)?;
         let mut lines = BufReader::new(child.stdout.take().ok_or("the producer has no output pipe")?).lines();

@@ -20,12 +20,19 @@ pub(super) const RATE: u32 = 50;
 pub(super) const AGGREGATES: u32 = 10;
 const INTERVAL: Duration = Duration::from_millis(1_000 / RATE as u64);
 
+pub(super) const BACKLOG: u32 = 8_000;
+/// Above the number of any steady event.
+const FIRST_OF_BACKLOGS: u32 = 1_000_000_000;
+const HEAD_START: Duration = Duration::from_millis(150);
+
 /// The default of async-nats. lapin has none.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
     VALUES ('order', $1, 'order.placed', json_build_object('n', $2::bigint))";
+const INSERT_BACKLOG: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+    SELECT 'order', 'busy-' || n % $3, 'order.placed', json_build_object('n', n) FROM generate_series($1, $2) AS n";
 const OLDEST_AGE: &str =
     "SELECT greatest(0, extract(epoch FROM clock_timestamp() - min(created_at)))::float8 FROM outbox.events";
 
@@ -133,16 +140,45 @@ impl Load {
     }
 }
 
+/// Commits backlogs of numbered events.
+pub(super) struct Backlogs {
+    connection: PgConnection,
+    size: u32,
+    aggregates: u32,
+    /// The number of the next event.
+    next: u32,
+}
+
+impl Backlogs {
+    pub(super) async fn new(url: &str, size: u32, aggregates: u32) -> Outcome<Self> {
+        Ok(Self { connection: PgConnection::connect(url).await?, size, aggregates, next: FIRST_OF_BACKLOGS })
+    }
+
+    /// Commits one, and returns while the relay is delivering it.
+    pub(super) async fn commit(&mut self) -> Outcome {
+        let numbers = [self.next, self.next + self.size - 1, self.aggregates].map(i64::from);
+        let insert = numbers.into_iter().fold(sqlx::query(INSERT_BACKLOG), sqlx::query::Query::bind);
+        insert.execute(&mut self.connection).await?;
+        self.next += self.size;
+        // tidy: the relay's head start
+        sleep(HEAD_START).await;
+        Ok(())
+    }
+}
+
 fn aggregate(number: u32) -> String {
     (number % AGGREGATES).to_string()
 }
 
-/// Compares the stored payloads with the events of [`Load::outbox`], ignoring the client's messages.
-pub(super) fn judge(written: u32, payloads: &[Vec<u8>]) -> Verdict {
+/// Compares the stored payloads with the events of [`Load::outbox`] and the backlogs, ignoring the client's messages.
+pub(super) fn judge(written: u32, backlogs: &Backlogs, payloads: &[Vec<u8>]) -> Verdict {
     let id = |number: u64| EventId::from_uuid(Uuid::from_u64_pair(0, number));
     let mut history = History::default();
     for number in 0..written {
         history.committed(id(number.into()), &aggregate(number), number.into());
+    }
+    for number in FIRST_OF_BACKLOGS..backlogs.next {
+        history.committed(id(number.into()), &format!("busy-{}", number % backlogs.aggregates), number.into());
     }
     let numbers = payloads.iter().filter_map(|payload| serde_json::from_slice::<Value>(payload).ok()?["n"].as_u64());
     history.judge(numbers.map(id))

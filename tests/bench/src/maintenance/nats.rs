@@ -7,6 +7,7 @@ use outbox_services::nats::Nats;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
+use super::front::Front;
 use super::load::{Client, Load, TaskResult};
 use super::{Action, Cluster, NAME, NODES, retry};
 use crate::Outcome;
@@ -34,6 +35,7 @@ impl Nodes {
 impl Cluster for Nodes {
     const TITLE: &str = "NATS maintenance";
     const CLIENT: &str = "async-nats, one message at a time, with a 5 s timeout and retries after 100 ms";
+    const BUSY_AGGREGATES: u32 = 1;
 
     async fn start() -> Outcome<Self> {
         let nodes = Self(block_in_place(|| Nats::start_cluster(&nats_binary()?))?);
@@ -48,8 +50,12 @@ impl Cluster for Nodes {
         vec![("NATS__URL", self.0[node].url()), ("NATS__TOPIC", topic_template(NAME))]
     }
 
-    async fn client(&self, node: usize) -> Outcome<Load> {
-        Ok(Load::retrying(self.connect(node).await?))
+    fn ports(&self) -> Vec<u16> {
+        self.0.iter().map(Nats::port).collect()
+    }
+
+    async fn client(&self, node: usize, front: &Front) -> Outcome<Load> {
+        Ok(Load::retrying(jetstream::new(async_nats::connect(front.of(&self.0[node].url())).await?)))
     }
 
     fn apply(&mut self, action: Action, node: usize) -> Result<(), ServiceError> {

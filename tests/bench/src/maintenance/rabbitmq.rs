@@ -8,6 +8,7 @@ use outbox_services::rabbitmq::RabbitMq;
 use outbox_services::{ServiceError, install};
 use tokio::task::block_in_place;
 
+use super::front::Front;
 use super::load::{Client, Load, TaskResult};
 use super::{Action, Cluster, NAME, NODES, retry, starting_at};
 use crate::Outcome;
@@ -39,6 +40,7 @@ impl Nodes {
 impl Cluster for Nodes {
     const TITLE: &str = "RabbitMQ maintenance";
     const CLIENT: &str = "lapin, one message at a time, with a 5 s timeout and retries on the next node after 100 ms";
+    const BUSY_AGGREGATES: u32 = 200;
 
     async fn start() -> Outcome<Self> {
         block_in_place(|| install::rabbitmq(&progress))?;
@@ -55,8 +57,12 @@ impl Cluster for Nodes {
         vec![("RABBITMQ__URL", self.urls(node).join(",")), ("RABBITMQ__EXCHANGE", NAME.to_owned())]
     }
 
-    async fn client(&self, node: usize) -> Outcome<Load> {
-        Ok(Load::retrying(Failover { urls: self.urls(node), session: None }))
+    fn ports(&self) -> Vec<u16> {
+        self.0.iter().map(RabbitMq::port).collect()
+    }
+
+    async fn client(&self, node: usize, front: &Front) -> Outcome<Load> {
+        Ok(Load::retrying(Failover { urls: self.urls(node).map(|url| front.of(&url)), session: None }))
     }
 
     fn apply(&mut self, action: Action, node: usize) -> Result<(), ServiceError> {
