@@ -118,7 +118,10 @@ impl Keys {
         let load = &mut self.loads[usize::from(queue.state.is_stuck())];
         *load = Load { events: load.events + 1, bytes: load.bytes + event.bytes };
         queue.bytes += event.bytes;
-        let index = queue.events.iter().rposition(|queued| queued.id() < event.id()).map_or(0, |index| index + 1);
+        // New events belong at the end, and deferred ones at the start.
+        let is_last = queue.events.last().is_none_or(|last| last.id() < event.id());
+        let index =
+            if is_last { queue.events.len() } else { queue.events.partition_point(|queued| queued.id() < event.id()) };
         queue.events.insert(index, event);
     }
 
