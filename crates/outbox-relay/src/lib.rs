@@ -84,6 +84,8 @@ mod observer;
 pub mod outboxes;
 #[cfg(feature = "postgres")]
 mod pg_relay;
+#[cfg_attr(not(feature = "postgres"), allow(dead_code, unreachable_pub, reason = "`problems` exports it"))]
+mod problem;
 #[cfg(feature = "postgres")]
 pub mod problems;
 mod publishers;
@@ -112,11 +114,11 @@ pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
 #[cfg(feature = "postgres")]
 pub use pg_relay::{PgRelay, builder::PgRelayBuilder, health::PgRelayHealth};
+#[doc(hidden)]
+pub use problem::WAITING_FOR_HANDLER;
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};
 #[cfg(feature = "postgres")]
 pub use service::{Service, shutdown_signal};
-#[doc(hidden)]
-pub use telemetry::WAITING_FOR_HANDLER;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use wakeup::PollWakeup;
 

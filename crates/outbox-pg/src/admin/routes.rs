@@ -4,7 +4,7 @@
 //! paused one inherits its pause. Relays read pauses when they join a route and with each lease renewal.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use outbox_core::{Buckets, Condition, RouteReport, Routes};
 use sqlx::{AssertSqlSafe, PgConnection};
@@ -73,7 +73,7 @@ pub struct Member {
 }
 
 /// The number of undelivered events with one aggregate type and event type.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {
     /// The aggregate type.
@@ -82,14 +82,17 @@ pub struct Backlog {
     pub event_type: String,
     /// The number of events.
     pub events: u64,
+    /// The age of the oldest of them whose aggregate waits for neither a retry nor an operator, or zero.
+    pub waited: Duration,
 }
 
 impl Backlog {
-    fn from_row((aggregate_type, event_type, events): (Vec<u8>, Vec<u8>, i64)) -> Self {
+    fn from_row((aggregate_type, event_type, events, seconds): (Vec<u8>, Vec<u8>, i64, i64)) -> Self {
         Self {
             aggregate_type: String::from_utf8_lossy(&aggregate_type).into_owned(),
             event_type: String::from_utf8_lossy(&event_type).into_owned(),
             events: events.unsigned_abs(),
+            waited: Duration::from_secs(seconds.unsigned_abs()),
         }
     }
 }
@@ -122,6 +125,8 @@ impl Routing {
 }
 
 type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64, bool, bool, Uuid);
+
+type SampledRow = (Vec<u8>, Vec<u8>, i64, i64, bool);
 
 /// The `report` field of the condition JSON that a relay stores with each lease renewal.
 #[derive(serde::Deserialize)]
@@ -202,14 +207,18 @@ pub async fn estimate_backlog(
     }
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/routes_backlog_sample.sql"))));
     let query = query.bind(COUNT_LIMIT.cast_signed()).bind(SAMPLED_PAGES).bind(schema.as_str());
-    let rows: Vec<(Vec<u8>, Vec<u8>, i64, bool)> = session::fetch_all(conn, query).await?;
+    let rows: Vec<SampledRow> = session::fetch_all(conn, query).await?;
     let is_exact = rows.first().is_some_and(|(.., is_whole_table)| *is_whole_table);
-    let middle = rows.into_iter().map(|(aggregate_type, event_type, events, _)| (aggregate_type, event_type, events));
-    let mut totals = BTreeMap::new();
-    for Backlog { aggregate_type, event_type, events } in ends.into_iter().chain(middle.map(Backlog::from_row)) {
-        *totals.entry((aggregate_type, event_type)).or_default() += events;
+    let middle = rows.into_iter().map(|(aggregate_type, event_type, events, seconds, _)| {
+        Backlog::from_row((aggregate_type, event_type, events, seconds))
+    });
+    let mut totals: BTreeMap<_, (u64, Duration)> = BTreeMap::new();
+    for Backlog { aggregate_type, event_type, events, waited } in ends.into_iter().chain(middle) {
+        let total = totals.entry((aggregate_type, event_type)).or_default();
+        *total = (total.0 + events, total.1.max(waited));
     }
-    let group = |((aggregate_type, event_type), events)| Backlog { aggregate_type, event_type, events };
+    let group =
+        |((aggregate_type, event_type), (events, waited))| Backlog { aggregate_type, event_type, events, waited };
     let mut groups: Vec<Backlog> = totals.into_iter().map(group).collect();
     groups.sort_by_key(|group| std::cmp::Reverse(group.events));
     Ok((groups, is_exact))

@@ -81,6 +81,8 @@ pub struct Status {
     pub pending: Pending,
     /// Scheduled events.
     pub scheduled: Count,
+    /// For how long the first scheduled event has been due, or zero.
+    pub overdue: Duration,
     /// Failed events that are waiting for their next attempt.
     pub retries: Count,
     /// Blocked events, which are waiting for an operator.
@@ -139,10 +141,11 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     let in_force = in_force(conn, schema).await.map_err(|error| denied(error, schema, "config_in_force"))?;
     let pending = pending(conn, schema, 0).await.map_err(|error| denied(error, schema, "events"))?;
     let scheduled = scheduled(conn, schema).await.map_err(|error| denied(error, schema, "scheduled"))?;
+    let overdue = overdue(conn, schema).await?;
     let [retries, blocked, _] = retry_counts(conn, schema).await.map_err(|error| denied(error, schema, "retries"))?;
     let dead_letters = dead_letters(conn, schema).await.map_err(|error| denied(error, schema, "dead_letters"))?;
     tx.commit().await?;
-    Ok(Status { migrations, owners, in_force, pending, scheduled, retries, blocked, dead_letters })
+    Ok(Status { migrations, owners, in_force, pending, scheduled, overdue, retries, blocked, dead_letters })
 }
 
 /// Counts pending events with ids greater than `above`. Pass 0 to count all, or an id just below the first pending
@@ -177,6 +180,11 @@ pub async fn has_work(conn: &mut PgConnection, schema: &SchemaName) -> Result<bo
 pub async fn has_overdue(conn: &mut PgConnection, schema: &SchemaName, age: Duration) -> Result<bool, sqlx::Error> {
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_overdue.sql"))));
     session::fetch_one(conn, query.bind(age.as_secs_f64())).await.map(|(has_overdue,)| has_overdue)
+}
+
+pub(crate) async fn overdue(conn: &mut PgConnection, schema: &SchemaName) -> Result<Duration, sqlx::Error> {
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_due.sql"))));
+    session::fetch_one(conn, query).await.map(|(due,)| micros(due))
 }
 
 /// Returns two counts, each capped at [`COUNT_LIMIT`]: retrying and blocked events together, and blocked aggregates.

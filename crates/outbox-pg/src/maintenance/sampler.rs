@@ -26,13 +26,16 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 /// An idle connection that does not respond within this time is replaced.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for one sample: enough for six queries at their 2 s statement timeout, plus 2 s for network latency and
-/// the queries about capture.
+/// The timeout for one sample: enough for six queries to reach their 2 s statement timeout, plus 2 s for network latency
+/// and the others.
 const ROUND_DEADLINE: Duration = Duration::from_secs(14);
 
 /// Every fourth sample counts pending events from ID zero. The others start at the previous first pending ID, to skip
 /// dead rows that are not yet vacuumed. A late commit below that ID is therefore counted within a minute.
 const FULL_COUNT_EVERY: u32 = 4;
+
+/// While no event is older than this, the backlog is not counted by type.
+const NORMAL_AGE: Duration = Duration::from_secs(10);
 
 /// The maximum number of writing transactions that one sample inspects.
 const MAX_WRITERS: i64 = 1_000;
@@ -44,6 +47,10 @@ const MAX_WRITERS: i64 = 1_000;
 pub struct Figures {
     /// Events of all routes that are committed but not yet acknowledged by the broker.
     pub pending: Option<Pending>,
+    /// The pending events by type. Empty unless the first of them has waited for 10 s.
+    pub backlog: Vec<routes::Backlog>,
+    /// For how long the first scheduled event has been due, or zero.
+    pub overdue: Option<Duration>,
     /// Two counts: retrying and blocked events together, and blocked aggregates.
     pub retries: Option<(Count, Count)>,
     /// Events that failed permanently.
@@ -190,6 +197,11 @@ impl Sampler {
         if let Some(Pending { first: Some(first), .. }) = figures.pending {
             self.above = first.saturating_sub(1);
         }
+        if figures.pending.is_some_and(|pending| pending.oldest_age > Some(NORMAL_AGE)) {
+            let backlog = tolerate(routes::estimate_backlog(&mut tx, &self.schema).await, &mut first_error)?;
+            figures.backlog = backlog.map(|(groups, _)| groups).unwrap_or_default();
+        }
+        figures.overdue = tolerate(status::overdue(&mut tx, &self.schema).await, &mut first_error)?;
         figures.retries = tolerate(status::retries(&mut tx, &self.schema).await, &mut first_error)?;
         figures.dead_letters = tolerate(status::dead_letters(&mut tx, &self.schema).await, &mut first_error)?;
         let writers = tolerate(writers(&mut tx, &self.schema).await, &mut first_error)?;

@@ -24,6 +24,8 @@ pub struct Backlog {
     pub pending: u64,
     /// The age of the oldest of them.
     pub oldest_age: Duration,
+    /// For how long the first scheduled event has been due, or zero.
+    pub overdue: Duration,
     /// Failed events that wait for their next attempt.
     pub retrying: u64,
     /// Failed events that wait for an operator.
@@ -163,6 +165,7 @@ fn decode(row: &PgRow, doorbell: Option<i64>) -> sqlx::Result<Probe> {
         backlog: Backlog {
             pending: count("pending")?,
             oldest_age: duration("oldest_ms")?.unwrap_or_default(),
+            overdue: duration("overdue_ms")?.unwrap_or_default(),
             retrying: count("retrying")?,
             blocked: count("blocked")?,
             dead_letters: count("dead_letters")?,

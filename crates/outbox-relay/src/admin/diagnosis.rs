@@ -34,6 +34,7 @@ pub(crate) enum Cause {
     TopicPaused,
     Queued,
     BetweenTurns,
+    Stalled,
 }
 
 #[derive(Debug, Clone, Serialize, ToSchema)]
@@ -67,6 +68,7 @@ impl Diagnosis {
             Cause::RelayLate => of(Code::RelayLate),
             Cause::DatabaseError => of(Code::DatabaseError),
             Cause::BrokerUnavailable => of(Code::BrokerUnavailable),
+            Cause::Stalled => of(Code::Stalled),
             Cause::RowsLocked => (
                 "Sent rows are locked",
                 "A sent event stays pending while another session locks its row, and later events pass it. End that \
@@ -103,6 +105,7 @@ impl Diagnosis {
             Code::RelayLate => Cause::RelayLate,
             Code::TopicPaused => Cause::TopicPaused,
             Code::RowsLocked => Cause::RowsLocked,
+            Code::Stalled => Cause::Stalled,
             _ => return None,
         };
         Some(Self::new(cause, Some(&problem.cause)))

@@ -83,6 +83,7 @@ impl AdminService {
             .extend(capture.as_ref().err().map(|error| Problem::new(Code::Stale, format!("capture: {error}"))));
         let stored = Stored {
             oldest_age: status.pending.oldest_age.unwrap_or_default(),
+            overdue: status.overdue,
             retrying: status.retries.rows,
             blocked: status.blocked.rows,
             dead_letters: status.dead_letters.rows,
@@ -98,6 +99,11 @@ impl AdminService {
             routes.items.iter().filter(|route| route.pause.is_some()).map(|route| route.name.clone()).collect();
         let schema = self.database.open().await?.1;
         Ok((Status::new(schema, status, routes.unrouted, paused, problems, stored), routes))
+    }
+
+    /// Returns the counts alone, which costs less than [`status`](Self::status).
+    pub(crate) async fn counts(&mut self) -> Result<status::Status> {
+        Ok(read!(self.database, status::status))
     }
 
     pub(crate) fn takes_turns(&self) -> bool {

@@ -144,7 +144,7 @@ async fn readyz(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<R
     let state = if probes.capture_halted().is_some() { "capture is halted" } else { "capture is not running" };
     let reason = if stopping { Some("shutting down") } else { capture.as_ref().map(|_| state) };
     let reason = reason.map(str::to_owned).or_else(|| Some(probes.components.not_ready()?.to_string()));
-    let ready = reason.is_none() && routes.iter().all(|route| route.ready);
+    let ready = probes.is_ready();
     (code(ready), Json(Ready { ready, reason, routes, capture, unrouted }))
 }
 

@@ -155,5 +155,7 @@ families! {
     READ = "outbox_read_duration_seconds", Histogram, ["route"],
         "Duration of outbox reads, including empty reads.";
     PROBLEMS = "outbox_problems", Gauge, ["route", "code", "severity"],
-        "Current problems of each kind, as status lists them.";
+        "Current problems of each kind, as status lists them. With many outboxes, one cause counts once.";
+    AFFECTED = "outbox_affected_outboxes", Gauge, ["route", "code"],
+        "With many outboxes, how many of them have a problem of each kind.";
 }

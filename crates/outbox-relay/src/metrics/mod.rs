@@ -209,6 +209,19 @@ pub(crate) fn problems(problems: &[crate::problems::Problem]) -> String {
     text.into_string()
 }
 
+/// Like [`problems`] for many outboxes, where one cause counts once.
+#[cfg(feature = "postgres")]
+pub(crate) fn causes(groups: &[crate::problems::groups::Group]) -> String {
+    let mut text = Text::default();
+    text.family(&families::AFFECTED);
+    for code in crate::problems::Code::ALL {
+        let alike = groups.iter().filter(|group| group.problem.code == *code);
+        let outboxes: std::collections::HashSet<_> = alike.flat_map(|group| &group.outboxes).collect();
+        text.count(&families::AFFECTED, &[ALL_ROUTES, code.as_str()], outboxes.len() as u64);
+    }
+    problems(&groups.iter().map(|group| group.problem.clone()).collect::<Vec<_>>()) + &text.into_string()
+}
+
 fn retention(text: &mut Text, figures: Option<RetentionFigures>) {
     let Some(retention) = figures else { return };
     text.one(&families::RETENTION_AGE, ALL_ROUTES, Some(retention.age.as_secs_f64()));

@@ -31,7 +31,7 @@ fn unit(family: &Family) -> &'static str {
         "outbox_named_failing" | "outbox_discovery_up" | "outbox_capture_cleanup_failing" | "outbox_destination_up" => {
             "0, 1"
         }
-        "outbox_outboxes" => "outboxes",
+        "outbox_outboxes" | "outbox_affected_outboxes" => "outboxes",
         "outbox_connections" => "connections",
         "outbox_lease_losses" => "leases",
         "outbox_wakeups" => "reads",

@@ -13,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use crate::engine::SharedRoute;
-use crate::telemetry::UNREACHED;
 use crate::{DestinationState, Relay, RelayHealth, RouteConfig, RouteHealth};
 
 pub(crate) const SLEEP_AFTER: Duration = Duration::from_secs(120);
@@ -166,13 +165,10 @@ pub(super) fn is_owner(relay: &RelayHealth) -> bool {
 pub(super) fn problem(relay: &RelayHealth) -> Option<String> {
     let of_route = |route: &RouteHealth| {
         let status = route.status();
-        let is_starting = match &status.store_error {
-            Some(error) => error == UNREACHED,
-            None => status.destination == DestinationState::Unknown,
-        };
         let standby =
             status.standby.as_ref().map(|difference| format!("other relays have different routes: {difference}"));
-        let reason = standby.or_else(|| status.not_ready().filter(|_| !is_starting && !status.ended))?;
+        let failure = status.first_error().filter(|problem| !problem.is_start_up() && !status.ended);
+        let reason = standby.or_else(|| Some(status.reason(&failure?)))?;
         Some(format!("route `{}`: {reason}", route.name()))
     };
     relay.routes().iter().find_map(of_route)

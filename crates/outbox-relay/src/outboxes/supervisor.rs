@@ -9,14 +9,15 @@ use outbox_pg::outboxes::{Database, Notice, Watcher, WatcherOptions};
 use outbox_pg::{PgConfig, SchemaName};
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::awake::{End, Id, Relays};
 use super::discovery::{DatabaseKey, Found, merge};
-use super::health::PgOutboxesHealth;
+use super::health::{CauseLog, PgOutboxesHealth};
 use crate::RouteConfig;
+use crate::problems::groups;
 
 /// The delay before an outbox whose relay has failed is woken again.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
@@ -103,7 +104,9 @@ impl Supervisor {
     }
 
     pub(super) async fn run(mut self, stop: &CancellationToken) {
+        let mut log = CauseLog::default();
         loop {
+            log.observe(Instant::now(), || groups::by_cause(&self.health.problems()));
             self.health.board().beat();
             self.health.board().observe_budget(self.health.budget(), self.sites.len());
             self.health.budget().expire_idle();

@@ -73,6 +73,8 @@ impl PgRelayHealth {
         let stored = Stored {
             routing: figures.routing,
             partition_publications: figures.partition_publications,
+            backlog: figures.backlog,
+            overdue: figures.overdue.unwrap_or_default(),
             oldest_age: counts.oldest_pending_age.unwrap_or_default(),
             retrying: counts.retries_waiting.unwrap_or_default(),
             blocked: counts.blocked_aggregates.unwrap_or_default(),

@@ -8,9 +8,8 @@ use std::time::{Duration, SystemTime};
 use outbox_core::{ReportedProblem, RouteReport};
 use tokio::time::Instant;
 
-use super::code::{Code, Severity};
-use super::problem::Problem;
 use crate::engine::ProblemSource;
+use crate::problem::{Code, Problem};
 
 /// How long a component may keep the problem that it started with, such as not being connected, before it is listed.
 /// Otherwise every deploy would show one.
@@ -19,7 +18,7 @@ const STARTUP: Duration = Duration::from_secs(10);
 /// A task whose health is part of its relay's, such as a consumer's intake. Add one with
 /// [`PgRelayBuilder::with_component`](crate::PgRelayBuilder::with_component). Its methods must not block.
 pub trait Component: Debug + Send + Sync + RefUnwindSafe + 'static {
-    /// Returns the current problems, at most one per code. One of [`Severity::Error`] makes the relay unready.
+    /// Returns the current problems, at most one per code. One of [`Severity::Error`](super::Severity::Error) makes the relay unready.
     fn problems(&self) -> Vec<Problem>;
 
     /// Returns lines in the Prometheus text format, to append to the relay's metrics.
@@ -56,7 +55,7 @@ impl Components {
     }
 
     pub(crate) fn not_ready(&self) -> Option<Problem> {
-        self.current().find(|problem| problem.code.severity() == Severity::Error)
+        self.current().find(Problem::is_error)
     }
 
     pub(crate) fn metrics(&self) -> String {

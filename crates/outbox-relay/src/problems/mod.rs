@@ -8,14 +8,12 @@
 //! # }
 //! ```
 
-mod code;
 mod component;
-mod problem;
+pub(crate) mod groups;
 pub(crate) mod rules;
 
-pub use self::code::{Code, Severity};
 pub use self::component::Component;
 pub(crate) use self::component::Components;
 #[cfg(feature = "admin")]
-pub(crate) use self::problem::ProblemJson;
-pub use self::problem::{Problem, Scope};
+pub(crate) use crate::problem::ProblemJson;
+pub use crate::problem::{Code, Problem, Scope, Severity};

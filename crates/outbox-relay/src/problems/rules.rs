@@ -2,14 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Buckets, Condition};
+use outbox_core::Buckets;
 use outbox_pg::routes::{Backlog, Member, Routing};
 use outbox_pg::status::COUNT_LIMIT;
 
-use super::code::{Code, Severity};
-use super::problem::Problem;
-use crate::telemetry::{UNREACHED, WAITING_FOR_HANDLER};
-use crate::{DestinationState, RelayHealth, RouteStatus};
+use crate::problem::{Code, Problem};
+use crate::{RelayHealth, RouteStatus};
 
 /// An event that has waited this long is a problem, even if no cause is known.
 const LATE: Duration = Duration::from_secs(60);
@@ -25,6 +23,8 @@ pub(crate) struct Stored {
     /// The pending events by type. Empty if they were not counted.
     pub(crate) backlog: Vec<Backlog>,
     pub(crate) oldest_age: Duration,
+    /// For how long the first scheduled event has been due.
+    pub(crate) overdue: Duration,
     pub(crate) retrying: u64,
     pub(crate) blocked: u64,
     pub(crate) dead_letters: u64,
@@ -67,7 +67,8 @@ pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Pro
         }));
         problems
             .extend(of_ownership(stored, routing, local).into_iter().map(|problem| problem.starting(waiting_since)));
-        unrouted = if routing.routes.is_some() { pending_on(stored, routing, None) } else { 0 };
+        unrouted =
+            groups_on(stored, routing, None).filter(|_| routing.routes.is_some()).map(|group| group.events).sum();
     }
     for (code, count, state) in [
         (Code::NoRoute, unrouted, "without a matching route"),
@@ -84,12 +85,7 @@ pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Pro
     }
     #[cfg(feature = "wal")]
     problems.extend(of_capture(stored, local, &problems));
-    if stored.oldest_age > LATE && !problems.iter().any(|problem| holds_events(problem.code)) {
-        let is_stalled = stored.routing.as_ref().is_some_and(is_standing_still);
-        let cause = format!("the oldest event has waited {} s", stored.oldest_age.as_secs());
-        problems
-            .push(Problem::new(if is_stalled { Code::Stalled } else { Code::Lagging }, cause).starting(waiting_since));
-    }
+    problems.extend(of_waiting(stored, &problems, now));
     sort(&mut problems);
     without_repeats(problems)
 }
@@ -126,20 +122,65 @@ pub(crate) fn sort(problems: &mut [Problem]) {
     problems.sort_by(|one, other| (one.code.rank(), &one.scope).cmp(&(other.code.rank(), &other.scope)));
 }
 
-/// Whether nothing is being published. A relay that has just started or recovered has yet to measure its rate.
-fn is_standing_still(routing: &Routing) -> bool {
-    let is_steady = |member: &Member| member.is_standby || member.condition.destination_seconds >= WAKEUP.as_secs();
-    routing.published_per_minute() == 0 && routing.members.iter().all(is_steady)
+/// Returns a problem for each route whose events wait, and for an overdue scheduled event, unless a `known` problem
+/// holds them.
+fn of_waiting(stored: &Stored, known: &[Problem], now: SystemTime) -> Vec<Problem> {
+    let is_explained = |route: Option<&str>| {
+        let mut causes = known.iter().filter(|problem| holds_events(problem.code));
+        causes.any(|problem| route.is_none() || problem.scope.route.as_deref().is_none_or(|own| Some(own) == route))
+    };
+    let waited = |code, age: Duration| {
+        Problem::new(code, format!("the oldest event has waited {} s", age.as_secs())).starting(now.checked_sub(age))
+    };
+    let mut problems = Vec::new();
+    match &stored.routing {
+        Some(routing) if !stored.backlog.is_empty() => {
+            for (route, _) in routing.routes.iter().flat_map(|routes| routes.iter()) {
+                let age = waited_on(stored, routing, Some(route));
+                if age > LATE && !is_explained(Some(route)) {
+                    let code = if is_standing_still(routing, route) { Code::Stalled } else { Code::Lagging };
+                    problems.push(waited(code, age).on_route(route));
+                }
+            }
+        }
+        // It is not known which events wait, so any cause may hold them.
+        _ if stored.retrying + stored.blocked > 0 || known.iter().any(|problem| problem.code == Code::NoRoute) => {}
+        _ if stored.oldest_age > LATE && !is_explained(None) => problems.push(waited(Code::Lagging, stored.oldest_age)),
+        _ => {}
+    }
+    // Due events are moved whatever the state of their destinations.
+    let stops_moving = |problem: &Problem| matches!(problem.code, Code::NoRelay | Code::DatabaseError | Code::Stale);
+    if stored.overdue > LATE && !known.iter().any(stops_moving) {
+        let cause = format!("a scheduled event has been due for {} s", stored.overdue.as_secs());
+        problems.push(Problem::new(Code::Stalled, cause).starting(now.checked_sub(stored.overdue)));
+    }
+    problems
 }
 
-/// Whether the problem explains why pending events wait.
-fn holds_events(code: Code) -> bool {
-    match code {
-        Code::CaptureHalted | Code::CaptureStopped | Code::IntakeFailing => false,
-        Code::RelayLate | Code::RowsLocked | Code::RoutePaused | Code::NoRoute | Code::Retrying | Code::Stale => true,
-        Code::HandlerMissing => true,
-        _ => code.severity() == Severity::Error,
-    }
+/// Whether the route publishes nothing. A relay that has just started or recovered has yet to measure its rate.
+fn is_standing_still(routing: &Routing, route: &str) -> bool {
+    let mut members = routing.members.iter().filter(|member| member.route == route && !member.is_standby);
+    members.all(|member| {
+        member.condition.destination_seconds >= WAKEUP.as_secs()
+            && member.report.as_ref().is_none_or(|report| report.published_per_minute == 0)
+    })
+}
+
+/// Whether the problem can hold any event within its scope. Retrying, blocked and unrouted events hold only their own
+/// aggregates, which [`Backlog::waited`] leaves out.
+const fn holds_events(code: Code) -> bool {
+    matches!(
+        code,
+        Code::NoRelay
+            | Code::BrokerUnavailable
+            | Code::DatabaseError
+            | Code::TopicPaused
+            | Code::HandlerMissing
+            | Code::RelayLate
+            | Code::RowsLocked
+            | Code::RoutePaused
+            | Code::Stale
+    )
 }
 
 /// Returns the problems that a relay has stored with its lease.
@@ -151,7 +192,16 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
     let report = member.report.clone().unwrap_or_default();
     let ago = |seconds: u64| member.renewed.checked_sub(Duration::from_secs(seconds));
     let is_paused = member.supports_pause && routing.pause_of(route).is_some();
-    let mut problems = of_condition((name, route), condition, report.locked, is_paused);
+    // A paused route does not probe its topics, so their errors may be out of date.
+    let topic = condition.paused_topic.as_ref().filter(|_| !is_paused);
+    let problems = [
+        condition.destination_error.as_ref().map(|error| Problem::new(Code::BrokerUnavailable, error)),
+        condition.database_error.as_ref().map(|error| Problem::new(Code::DatabaseError, error)),
+        topic.map(|first| Problem::of_paused_topics(condition.paused_topics, first)),
+        of_locks(name, report.locked),
+    ];
+    let mut problems: Vec<_> =
+        problems.into_iter().flatten().map(|problem| problem.on_route(route).on_relay(name)).collect();
     for problem in &mut problems {
         let is_broker = problem.code == Code::BrokerUnavailable;
         problem.since =
@@ -171,36 +221,14 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
 
 /// Returns the problems of a route in this process. Having just started is not one.
 fn of_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
-    let database_error = status.store_error.clone().filter(|error| error != UNREACHED);
-    let mut condition = Condition { database_error, ..Condition::default() };
-    match status.destination.clone() {
-        DestinationState::Paused(error) if status.owner => condition.destination_error = Some(error),
-        DestinationState::TopicsPaused(count, first) if status.owner => {
-            (condition.paused_topics, condition.paused_topic) = (count as u64, Some(first));
-        }
-        _ => {}
-    }
-    let mut problems = of_condition((relay, route), &condition, status.locked as u64, status.paused);
-    problems.extend(status.standby.as_ref().map(|difference| standby(relay, difference)));
-    problems
+    let own = status.problems().filter(|problem| !problem.is_start_up()).chain(of_locks(relay, status.locked as u64));
+    let own = own.map(|problem| problem.on_route(route).on_relay(relay));
+    own.chain(status.standby.as_ref().map(|difference| standby(relay, difference))).collect()
 }
 
-fn of_condition((relay, route): (&str, &str), condition: &Condition, locked: u64, is_paused: bool) -> Vec<Problem> {
-    // A paused route does not probe its topics, so their errors may be out of date.
-    let topic = condition.paused_topic.clone().filter(|_| !is_paused).map(|first| match condition.paused_topics {
-        0 | 1 => first,
-        count => format!("{first} (one of {count} paused topics)"),
-    });
-    let lacks_handler = topic.as_ref().is_some_and(|topic| topic.contains(WAITING_FOR_HANDLER));
-    let locks = (locked > 0).then(|| format!("relay {relay} cannot delete {locked} of the events that it has sent"));
-    let causes = [
-        (Code::BrokerUnavailable, condition.destination_error.clone()),
-        (Code::DatabaseError, condition.database_error.clone()),
-        (if lacks_handler { Code::HandlerMissing } else { Code::TopicPaused }, topic),
-        (Code::RowsLocked, locks),
-    ];
-    let problems = causes.into_iter().filter_map(|(code, cause)| Some(Problem::new(code, cause?)));
-    problems.map(|problem| problem.on_route(route).on_relay(relay)).collect()
+fn of_locks(relay: &str, locked: u64) -> Option<Problem> {
+    let cause = || format!("relay {relay} cannot delete {locked} of the events that it has sent");
+    (locked > 0).then(|| Problem::new(Code::RowsLocked, cause()))
 }
 
 fn standby(relay: &str, difference: &str) -> Problem {
@@ -210,20 +238,21 @@ fn standby(relay: &str, difference: &str) -> Problem {
 /// Returns a problem for each route whose buckets lack an owner.
 fn of_ownership(stored: &Stored, routing: &Routing, local: &Local) -> Vec<Problem> {
     // An outbox also sleeps while its events wait for a retry or an operator.
-    let should_be_awake = stored.oldest_age > WAKEUP && stored.retrying + stored.blocked == 0;
+    let should_be_awake = |route: Option<&str>| stored.overdue.max(waited_on(stored, routing, route)) > WAKEUP;
     let Some(routes) = &routing.routes else {
-        let is_missing = local.routes.is_empty() && (!stored.may_sleep || should_be_awake);
+        let is_missing = local.routes.is_empty() && (!stored.may_sleep || should_be_awake(None));
         return Vec::from_iter(is_missing.then(|| Problem::new(Code::NoRelay, "no relay has run yet")));
     };
     let of_route = |route: &str| {
         let members = routing.members.iter().filter(|member| member.route == route && !member.is_standby);
         let owned = members.map(|member| member.buckets.len()).reduce(|one, other| one + other);
         let here = local.routes.iter().find(|(name, status)| name == route && status.standby.is_none());
-        let has_work = || routing.pause_of(route).is_none() && pending_on(stored, routing, Some(route)) > 0;
         let problem = match owned.max(here.map(|(_, status)| status.buckets)) {
             Some(Buckets::COUNT..) => return None,
             Some(owned) => Problem::new(Code::Rebalancing, format!("{} buckets have no owner", Buckets::COUNT - owned)),
-            None if stored.may_sleep && !(should_be_awake && has_work()) => return None,
+            None if stored.may_sleep && (routing.pause_of(route).is_some() || !should_be_awake(Some(route))) => {
+                return None;
+            }
             None => Problem::new(Code::NoRelay, "no relay has a lease on the route"),
         };
         Some(problem.on_route(route))
@@ -231,9 +260,16 @@ fn of_ownership(stored: &Stored, routing: &Routing, local: &Local) -> Vec<Proble
     routes.iter().filter_map(|(route, _)| of_route(route)).collect()
 }
 
-fn pending_on(stored: &Stored, routing: &Routing, route: Option<&str>) -> u64 {
-    let is_on_route = |group: &&Backlog| routing.route_of(&group.aggregate_type, &group.event_type) == route;
-    stored.backlog.iter().filter(is_on_route).map(|group| group.events).sum()
+/// Returns the groups of pending events that a route takes, or with `None`, that no route takes.
+fn groups_on<'a>(stored: &'a Stored, routing: &Routing, route: Option<&str>) -> impl Iterator<Item = &'a Backlog> {
+    stored.backlog.iter().filter(move |group| routing.route_of(&group.aggregate_type, &group.event_type) == route)
+}
+
+/// Returns the age of the oldest event that the route could publish.
+fn waited_on(stored: &Stored, routing: &Routing, route: Option<&str>) -> Duration {
+    // Beyond this count, the database has not ruled out every failing aggregate.
+    let is_known = stored.retrying + stored.blocked < COUNT_LIMIT;
+    groups_on(stored, routing, route).map(|group| group.waited).max().filter(|_| is_known).unwrap_or_default()
 }
 
 /// Returns what the database shows about capture, unless a relay has `reported` it. The database shows a gap or an idle
@@ -266,36 +302,68 @@ mod tests {
     use outbox_core::{Filter, Routes};
 
     use super::*;
+    use crate::DestinationState;
+    use crate::problem::UNREACHED;
 
+    fn group(aggregate_type: &str, seconds: u64) -> Backlog {
+        let mut group = Backlog::default();
+        (group.aggregate_type, group.events, group.waited) =
+            (aggregate_type.to_owned(), 1, Duration::from_secs(seconds));
+        group
+    }
+
+    /// An outbox with the routes `users` and `orders`, whose oldest order has waited this long.
     fn waiting(seconds: u64) -> Stored {
         let mut routing = Routing::default();
-        routing.routes = Routes::new([("orders", Filter::default())]).ok();
-        Stored { routing: Some(routing), oldest_age: Duration::from_secs(seconds), ..Stored::default() }
+        let users = Filter::default().aggregate_types(["user"]).unwrap();
+        routing.routes = Routes::new([("users", users), ("orders", Filter::default())]).ok();
+        let (oldest_age, backlog) = (Duration::from_secs(seconds), vec![group("order", seconds)]);
+        Stored { routing: Some(routing), oldest_age, backlog, ..Stored::default() }
+    }
+
+    fn relay_with(changed: &str, change: fn(&mut RouteStatus)) -> Local {
+        let route = |name: &str| {
+            let destination = DestinationState::Up;
+            let mut status =
+                RouteStatus { owner: true, buckets: Buckets::COUNT, destination, ..RouteStatus::default() };
+            if name == changed {
+                change(&mut status);
+            }
+            (name.to_owned(), status)
+        };
+        Local { routes: vec![route("users"), route("orders")], ..Local::default() }
     }
 
     fn relay(change: fn(&mut RouteStatus)) -> Local {
-        let mut status = RouteStatus { owner: true, buckets: Buckets::COUNT, ..RouteStatus::default() };
-        change(&mut status);
-        Local { routes: vec![("orders".to_owned(), status)], ..Local::default() }
+        relay_with("orders", change)
     }
 
     #[test]
-    fn waiting_events_always_have_a_problem_and_known_causes_take_precedence() {
+    fn waiting_events_always_have_a_problem_and_a_cause_explains_only_those_that_it_holds() {
         use Code::*;
-        let new_tenant = |seconds| Stored { routing: Some(Routing::default()), may_sleep: true, ..waiting(seconds) };
-        let down = relay(|status| status.destination = DestinationState::Paused("refused".to_owned()));
-        let cases: [(Stored, Local, &[Code]); 13] = [
+        let tenant = |seconds| Stored { may_sleep: true, ..waiting(seconds) };
+        let new_tenant = |seconds| Stored { routing: Some(Routing::default()), ..tenant(seconds) };
+        let held = || Stored { retrying: 1, backlog: vec![group("order", 0)], ..waiting(61) };
+        let overdue = || Stored { overdue: Duration::from_secs(80), ..waiting(0) };
+        let down = |status: &mut RouteStatus| status.destination = DestinationState::Paused("refused".to_owned());
+        let cases: [(Stored, Local, &[Code]); 19] = [
             (waiting(59), relay(|_| ()), &[]),
             (waiting(61), relay(|_| ()), &[Stalled]),
             (Stored { dead_letters: 1, ..waiting(61) }, relay(|_| ()), &[Stalled, DeadLetters]),
-            (Stored { retrying: 1, ..waiting(61) }, relay(|_| ()), &[Retrying]),
+            (held(), relay(|_| ()), &[Retrying]),
+            (Stored { retrying: 1, ..waiting(61) }, relay(|_| ()), &[Stalled, Retrying]),
             (Stored { routing: None, ..waiting(61) }, Local::default(), &[Lagging]),
-            (waiting(61), down, &[BrokerUnavailable]),
+            (waiting(61), relay(down), &[BrokerUnavailable]),
+            (waiting(61), relay_with("users", down), &[BrokerUnavailable, Stalled]),
             (waiting(61), relay(|status| status.locked = 1), &[RowsLocked]),
             (waiting(0), relay(|status| status.store_error = Some(UNREACHED.to_owned())), &[]),
             (waiting(0), relay(|status| status.buckets = 32), &[Rebalancing]),
             (waiting(0), relay(|status| status.standby = Some(String::new())), &[NoRelay, Standby]),
-            (Stored { may_sleep: true, ..waiting(0) }, Local::default(), &[]),
+            (overdue(), relay(|_| ()), &[Stalled]),
+            (Stored { may_sleep: true, ..overdue() }, Local::default(), &[NoRelay, NoRelay]),
+            (tenant(0), Local::default(), &[]),
+            (Stored { may_sleep: true, ..held() }, Local::default(), &[Retrying]),
+            (Stored { blocked: 1, ..tenant(11) }, Local::default(), &[NoRelay, Blocked]),
             (new_tenant(9), Local::default(), &[]),
             (new_tenant(11), Local::default(), &[NoRelay]),
         ];

@@ -33,6 +33,7 @@ impl Member {
         let mut backlog = Backlog::default();
         backlog.pending = counts.pending.unwrap_or_default();
         backlog.oldest_age = counts.oldest_pending_age.unwrap_or_default();
+        backlog.overdue = self.health.figures.get().overdue.unwrap_or_default();
         backlog.retrying = counts.retries_waiting.unwrap_or_default();
         backlog.blocked = counts.blocked_aggregates.unwrap_or_default();
         backlog.dead_letters = counts.dead_letters.unwrap_or_default();

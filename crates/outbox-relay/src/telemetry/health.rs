@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::recorded::Recorded;
+use crate::problem::{Code, NOT_CHECKED, Problem};
 
 /// The state of the route's destination.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -52,11 +53,6 @@ pub struct RouteStatus {
     pub ended: bool,
 }
 
-/// The reason with which a consumer pauses a type that only another version handles. It is recognized by its text,
-/// which is all that replicas store, including those of earlier releases.
-#[doc(hidden)]
-pub const WAITING_FOR_HANDLER: &str = "waiting for a version of the consumer that has the handler";
-
 impl RouteStatus {
     /// Returns why the route is not ready, or `None` if it is ready.
     #[must_use]
@@ -64,22 +60,36 @@ impl RouteStatus {
         if self.ended {
             return Some("the route has stopped".to_owned());
         }
-        if let Some(error) = &self.store_error {
-            return Some(format!("database: {error}"));
-        }
-        if !self.owner {
-            return None; // another relay owns the route, and this one is ready to take over
-        }
-        match &self.destination {
-            // Ignore the destination while an operator has paused the route, because its error may not clear until
-            // publishing resumes.
-            _ if self.paused => None,
+        self.first_error().map(|problem| self.reason(&problem))
+    }
+
+    /// Returns the problems of the database and the destination, without a scope.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
+        let database = self.store_error.as_ref().map(|error| Problem::new(Code::DatabaseError, error));
+        let destination = match &self.destination {
+            _ if !self.owner => None, // another relay owns the route, and this one is ready to take over
             DestinationState::Up => None,
-            DestinationState::Unknown => Some("destination: not checked yet".to_owned()),
-            DestinationState::Paused(reason) => Some(format!("destination: {reason}")),
-            // Every replica of the version is affected, and all of them still handle the other events.
-            DestinationState::TopicsPaused(_, reason) if reason.contains(WAITING_FOR_HANDLER) => None,
-            DestinationState::TopicsPaused(count, reason) => Some(format!("{count} topics paused: {reason}")),
+            DestinationState::Unknown => Some(Problem::new(Code::BrokerUnavailable, NOT_CHECKED)),
+            DestinationState::Paused(reason) => Some(Problem::new(Code::BrokerUnavailable, reason)),
+            // A paused route does not probe its topics, so their errors may be out of date.
+            DestinationState::TopicsPaused(..) if self.paused => None,
+            DestinationState::TopicsPaused(count, first) => Some(Problem::of_paused_topics(*count as u64, first)),
+        };
+        database.into_iter().chain(destination)
+    }
+
+    /// Returns the problem that makes the route unready. An operator's pause excuses the destination, whose error may
+    /// not clear until publishing resumes.
+    pub(crate) fn first_error(&self) -> Option<Problem> {
+        self.problems().filter(Problem::is_error).find(|problem| !self.paused || problem.code == Code::DatabaseError)
+    }
+
+    /// Words one of the route's problems for `/readyz`.
+    pub(crate) fn reason(&self, problem: &Problem) -> String {
+        match (problem.code, &self.destination) {
+            (Code::DatabaseError, _) => format!("database: {}", problem.cause),
+            (_, DestinationState::TopicsPaused(count, first)) => format!("{count} topics paused: {first}"),
+            _ => format!("destination: {}", problem.cause),
         }
     }
 }
@@ -225,6 +235,7 @@ impl Gauges {
         self.in_flight.fetch_add(other.in_flight.load(Relaxed), Relaxed);
         self.spilled_aggregates.fetch_add(other.spilled_aggregates.load(Relaxed), Relaxed);
         self.paused_topics.fetch_add(other.paused_topics.load(Relaxed), Relaxed);
+        self.breaker.fetch_max(other.breaker.load(Relaxed), Relaxed);
     }
 
     /// Resets the gauges of a route that is no longer owned.

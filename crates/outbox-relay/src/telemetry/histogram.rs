@@ -5,8 +5,10 @@ use std::time::Duration;
 
 /// Bucket upper bounds in milliseconds, from a local acknowledgement to an outage of hours. All histograms share them
 /// so they can be compared. The `OutboxBatchSlow` alert depends on the 5 s bound.
-pub(crate) const BOUNDS_MS: [u64; 17] =
-    [1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000, 60_000, 600_000, 7_200_000];
+pub(crate) const BOUNDS_MS: [u64; 22] = [
+    1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000, 60_000, 120_000, 180_000, 300_000,
+    600_000, 1_200_000, 3_600_000, 7_200_000,
+];
 
 /// Counts durations per bucket. The last bucket holds values above the highest bound.
 #[derive(Debug, Default)]

@@ -9,10 +9,9 @@ pub(crate) mod recorded;
 mod reporter;
 
 pub(crate) use self::batch_timer::BatchTimer;
-pub use self::health::WAITING_FOR_HANDLER;
 pub use self::health::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
+#[cfg(feature = "postgres")]
+pub(crate) use self::log_limit::LINES;
 pub(crate) use self::log_limit::LogLimit;
 pub(crate) use self::outage_log::OutageLog;
 pub(crate) use self::reporter::{Lines, Reporter, StoreCall};
-#[cfg(feature = "postgres")]
-pub(crate) use self::{log_limit::LINES, reporter::UNREACHED};

@@ -12,6 +12,7 @@ use super::health::{Counters, DestinationState, Gauges, Heartbeat, RouteHealth, 
 use super::log_limit::{LINES, LogLimit};
 use super::outage_log::OutageLog;
 use crate::observer::Observers;
+use crate::problem::UNREACHED;
 
 /// Kinds of store calls, tracked separately because a missing privilege, a lock or a corrupt index can affect only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,9 +34,6 @@ pub(crate) enum StoreCall {
     /// A read that has neither finished nor timed out yet.
     Overdue,
 }
-
-/// A route's database error until the first response.
-pub(crate) const UNREACHED: &str = "not connected yet";
 
 /// The route is not ready while a read has been running for this long.
 const READ_OVERDUE: Duration = Duration::from_secs(5);
@@ -153,9 +151,18 @@ impl Reporter {
 
     pub(crate) fn store_failed(&mut self, call: StoreCall, error: &StoreError) {
         let text = error.to_string();
-        self.store_log.failed(Instant::now(), error.kind().as_str(), &text);
+        self.log_store_error(Instant::now(), error.kind(), &text);
         self.failing.insert(call, text);
         self.update_store_status();
+    }
+
+    /// With many outboxes, their supervisor logs each cause once for all of them.
+    fn log_store_error(&mut self, began: Instant, kind: StoreErrorKind, error: &str) {
+        if self.is_one_of_many {
+            tracing::debug!(route = self.route, kind = kind.as_str(), error, "a database call failed");
+        } else {
+            self.store_log.failed(began, kind.as_str(), error);
+        }
     }
 
     pub(crate) fn awaits_store(&self, is_waiting: bool) {
@@ -170,7 +177,7 @@ impl Reporter {
             Some(_) if self.failing.contains_key(&StoreCall::Overdue) => {}
             Some(started) => {
                 let text = format!("reading events: no response for more than {READ_OVERDUE:?}");
-                self.store_log.failed(started, StoreErrorKind::Unavailable.as_str(), &text);
+                self.log_store_error(started, StoreErrorKind::Unavailable, &text);
                 self.failing.insert(StoreCall::Overdue, text);
                 self.update_store_status();
             }

@@ -1,11 +1,17 @@
 -- Called by: routes::backlog. Counts up to $1 pending events by aggregate type and event type. Half come from each end
 -- of the table, so that one route's backlog does not hide newer unrouted events. The types are returned as bytes,
 -- because invalid UTF-8 in an SQL_ASCII database would fail the statement.
+-- The last column is the age in seconds of the oldest event whose aggregate waits for neither a retry nor an operator.
 -- Index: events_pkey. Locks: AccessShareLock.
-SELECT convert_to(aggregate_type, target), convert_to(event_type, target), count(*)
-  FROM ((SELECT id, aggregate_type, event_type FROM {schema}.events ORDER BY id LIMIT $1 / 2)
+SELECT convert_to(aggregate_type, target), convert_to(event_type, target), count(*),
+       greatest(extract(epoch FROM now()) - extract(epoch FROM min(created_at) FILTER (
+         WHERE isfinite(created_at) AND (aggregate_type, aggregate_id) NOT IN (
+                SELECT aggregate_type, aggregate_id FROM {schema}.retries
+                 WHERE blocked OR next_attempt_at > now() - interval '1 minute' LIMIT $1))), 0)::bigint
+  FROM ((SELECT id, aggregate_type, aggregate_id, event_type, created_at FROM {schema}.events ORDER BY id LIMIT $1 / 2)
         UNION
-        (SELECT id, aggregate_type, event_type FROM {schema}.events ORDER BY id DESC LIMIT $1 / 2)) AS sample,
+        (SELECT id, aggregate_type, aggregate_id, event_type, created_at FROM {schema}.events
+          ORDER BY id DESC LIMIT $1 / 2)) AS sample,
        (SELECT CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END::name AS target) AS encoding
  GROUP BY aggregate_type, event_type, target
  ORDER BY count(*) DESC, aggregate_type, event_type

@@ -1,6 +1,7 @@
 -- Called by: routes::estimate_backlog. Estimates the number of pending events of each type in the middle of the table,
 -- which routes_backlog.sql does not count. Reads evenly spaced pages rather than random ones, because the events of a
--- type often arrive in a burst. The last column is whether the sample was the whole table.
+-- type often arrive in a burst. The age is as in routes_backlog.sql, and the last column is whether the sample was the
+-- whole table.
 -- OFFSET 0 keeps the subquery separate, so that each page is read by a TID range scan whatever the statistics say.
 -- $1 the number of events that routes_backlog.sql counts, half at each end, $2 pages to sample, $3 schema.
 -- Index: events_pkey for the bounds. Locks: AccessShareLock.
@@ -12,9 +13,14 @@ WITH size AS MATERIALIZED (
   SELECT n * pages / sampled AS page FROM size, generate_series(0, sampled - 1) AS n
 )
 SELECT convert_to(aggregate_type, target), convert_to(event_type, target),
-       count(*) * (SELECT pages FROM size) / (SELECT sampled FROM size), (SELECT sampled = pages FROM size)
+       count(*) * (SELECT pages FROM size) / (SELECT sampled FROM size),
+       greatest(extract(epoch FROM now()) - extract(epoch FROM min(created_at) FILTER (
+         WHERE isfinite(created_at) AND (aggregate_type, aggregate_id) NOT IN (
+                SELECT aggregate_type, aggregate_id FROM {schema}.retries
+                 WHERE blocked OR next_attempt_at > now() - interval '1 minute' LIMIT $1))), 0)::bigint,
+       (SELECT sampled = pages FROM size)
   FROM sample,
-       LATERAL (SELECT id, aggregate_type, event_type FROM {schema}.events
+       LATERAL (SELECT id, aggregate_type, aggregate_id, event_type, created_at FROM {schema}.events
                  WHERE ctid > format('(%s,0)', page)::tid AND ctid < format('(%s,0)', page + 1)::tid OFFSET 0) AS event,
        (SELECT CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END::name AS target) AS encoding
  WHERE id > (SELECT id FROM {schema}.events ORDER BY id OFFSET $1 / 2 - 1 LIMIT 1)

@@ -4,7 +4,7 @@
 -- change. Each count stops at 10,000 rows.
 -- Index: events_pkey, retries_next_attempt_at, scheduled_due_at, dead_letters_pkey. Locks: AccessShareLock.
 SELECT e.pending, ((extract(epoch FROM now()) - extract(epoch FROM e.oldest)) * 1000)::bigint AS oldest_ms,
-       r.retrying, r.blocked,
+       ((extract(epoch FROM now()) - extract(epoch FROM s.since)) * 1000)::bigint AS overdue_ms, r.retrying, r.blocked,
        (SELECT count(*) FROM (SELECT FROM {schema}.dead_letters LIMIT 10000) AS capped) AS dead_letters,
        EXISTS (SELECT FROM {schema}.relays AS relay JOIN {schema}.buckets AS b ON b.owner = relay.id
                 WHERE relay.lease_end >= now()) AS is_leased,
@@ -20,4 +20,5 @@ SELECT e.pending, ((extract(epoch FROM now()) - extract(epoch FROM e.oldest)) * 
                count(*) FILTER (WHERE NOT blocked AND next_attempt_at <= now()) AS due,
                min(next_attempt_at) FILTER (WHERE NOT blocked AND next_attempt_at > now() AND isfinite(next_attempt_at)) AS next
           FROM (SELECT blocked, next_attempt_at FROM {schema}.retries ORDER BY next_attempt_at LIMIT 10000) AS capped) AS r,
-       (SELECT count(*) AS due FROM (SELECT FROM {schema}.scheduled WHERE due_at <= now() LIMIT 10000) AS capped) AS s
+       (SELECT count(*) AS due, min(greatest(due_at, created_at)) FILTER (WHERE isfinite(created_at)) AS since
+          FROM (SELECT due_at, created_at FROM {schema}.scheduled WHERE due_at <= now() LIMIT 10000) AS capped) AS s

@@ -17,8 +17,8 @@ use crate::admin::routes::RouteList;
 use crate::admin::{AdminError, AdminService, Limits};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::{Settings, for_admin, format_duration};
+use crate::problem::UNREACHED;
 use crate::problems::{Code, Problem, Severity};
-use crate::telemetry::UNREACHED;
 use crate::{PgRelayHealth, Rest};
 
 /// The delay before asking capture for its position again after an outage.

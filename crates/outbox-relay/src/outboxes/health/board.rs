@@ -16,12 +16,11 @@ use super::status::{OutboxState, OutboxStatus};
 use crate::metrics::RetentionFigures;
 use crate::outboxes::awake::{self, End, Id};
 use crate::outboxes::discovery::Finder;
+use crate::problem::NOT_CHECKED;
 use crate::problems::rules::{self, Local};
 use crate::problems::{Code, Problem};
 use crate::telemetry::{LINES, LogLimit, Reporter};
 use crate::{RelayHealth, RouteHealth};
-
-const NOT_CHECKED: &str = "not checked yet";
 
 /// An outbox's counts are stale after this long, plus twice the longest interval between its probes.
 const STALE_AFTER: Duration = Duration::from_secs(60);
@@ -157,11 +156,7 @@ impl Board {
                 None
             }
         };
-        match change(&mut entry.unreadable, problem).filter(|_| self.log.permit(Instant::now())) {
-            Some(Some(error)) => tracing::warn!(outbox = &*entry.name, error, "the outbox cannot be read; retrying"),
-            Some(None) => tracing::info!(outbox = &*entry.name, "the outbox has recovered"),
-            None => {}
-        }
+        entry.unreadable = problem;
     }
 
     pub(in crate::outboxes) fn on_inspected(&mut self, id: Id, inspection: Inspection) {
@@ -215,13 +210,9 @@ impl Board {
 
     /// Returns why the relay is not ready.
     pub(super) fn problem(&self) -> Option<String> {
-        if let Some(problem) = self.discovery.iter().find_map(|source| source.error.as_ref()) {
-            return Some(format!("discovery: {problem}"));
-        }
-        if let Some((route, problem)) =
-            self.destinations().into_iter().find_map(|(route, problem)| Some((route, problem?)))
-        {
-            return Some(format!("route `{route}`: destination: {problem}"));
+        if let Some(Problem { scope, cause, .. }) = self.own_problems().find(Problem::is_error) {
+            let subject = scope.route.map_or("discovery".to_owned(), |route| format!("route `{route}`: destination"));
+            return Some(format!("{subject}: {cause}"));
         }
         let served = self.entries.iter().map(|(id, entry)| self.problem_of(*id, entry));
         let mut problems = served.chain(self.invalid.values().cloned().map(Some));
@@ -234,17 +225,23 @@ impl Board {
         self.routes.iter().map(|route| (route.ended.name().to_owned(), problem(route))).collect()
     }
 
-    /// Returns the problems that belong to no single outbox.
-    pub(super) fn shared_problems(&self) -> Vec<Problem> {
-        let failure = |code, error: &str| Problem::new(if error == NOT_CHECKED { Code::Stale } else { code }, error);
+    /// Returns the problems of discovery, the destinations and the budget.
+    fn own_problems(&self) -> impl Iterator<Item = Problem> {
         let sources = self.discovery.iter().filter_map(|source| match &source.error {
-            Some(error) => Some(failure(Code::DiscoveryFailing, error)),
+            Some(error) => Some(Problem::new(Code::DiscoveryFailing, error)),
             None => source.is_empty.then(|| Problem::new(Code::DiscoveryEmpty, &source.found_nothing)),
         });
         let destinations = self.destinations().into_iter().filter_map(|(route, error)| {
-            Some(failure(Code::BrokerUnavailable, &error?).on_route(&route).on_relay(&self.relay))
+            Some(Problem::new(Code::BrokerUnavailable, error?).on_route(&route).on_relay(&self.relay))
         });
-        let mut problems: Vec<_> = sources.chain(destinations).chain(self.shortage.problem()).collect();
+        sources.chain(destinations).chain(self.shortage.problem())
+    }
+
+    /// Returns the problems that belong to no single outbox, as they are listed.
+    pub(super) fn shared_problems(&self) -> Vec<Problem> {
+        let listed =
+            |problem: Problem| if problem.is_start_up() { Problem { code: Code::Stale, ..problem } } else { problem };
+        let mut problems: Vec<_> = self.own_problems().map(listed).collect();
         rules::sort(&mut problems);
         problems
     }
@@ -274,7 +271,7 @@ impl Board {
     fn local_of(&self, id: Id, entry: &Entry) -> Local {
         let relay = self.relays.get(&id);
         let mut local = relay.map(|relay| Local::of(&self.relay, relay)).unwrap_or_default();
-        let failure = entry.undeliverable.as_ref().filter(|_| relay.is_none());
+        let failure = entry.undeliverable.as_ref().filter(|_| relay.is_none() && entry.unreadable.is_none());
         local.problems.extend(failure.map(|cause| Problem::new(Code::NoRelay, cause)));
         local.problems.extend(entry.unreadable.as_ref().map(|cause| Problem::new(Code::DatabaseError, cause)));
         local

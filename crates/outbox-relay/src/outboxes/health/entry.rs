@@ -66,12 +66,13 @@ impl Entry {
     }
 
     pub(super) fn has_waiting_events(&self) -> bool {
-        self.backlog.oldest_age >= NORMAL_DELAY
+        self.backlog.oldest_age.max(self.backlog.overdue) >= NORMAL_DELAY
     }
 
     pub(super) fn problems(&self, mut local: Local, stale_after: Duration) -> Vec<Problem> {
-        let Backlog { oldest_age, retrying, blocked, dead_letters, .. } = self.backlog;
-        let mut stored = Stored { oldest_age, retrying, blocked, dead_letters, may_sleep: true, ..Stored::default() };
+        let Backlog { oldest_age, overdue, retrying, blocked, dead_letters, .. } = self.backlog;
+        let mut stored =
+            Stored { oldest_age, overdue, retrying, blocked, dead_letters, may_sleep: true, ..Stored::default() };
         if self.unreadable.is_none() {
             match self.current_inspection(stale_after) {
                 Ok(Some((routing, backlog))) => {

@@ -1,6 +1,7 @@
 //! Health checks, metrics and the state of each outbox.
 
 mod board;
+mod cause_log;
 mod entry;
 mod shortage;
 mod status;
@@ -12,11 +13,12 @@ use outbox_pg::outboxes::Budget;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::board::Board;
+pub(super) use self::cause_log::CauseLog;
 pub use self::status::{OutboxState, OutboxStatus};
 use crate::metrics::outboxes::{MAX_NAMED, OutboxFigures, render};
 use crate::metrics::{DatabaseFigures, Outside};
 use crate::pg_relay::health::STUCK_AFTER;
-use crate::problems::{Problem, rules};
+use crate::problems::{Problem, groups, rules};
 
 /// The health and metrics of a [`PgOutboxes`](super::PgOutboxes). Cheap to clone; never accesses a database or a broker.
 #[derive(Debug, Clone)]
@@ -115,7 +117,7 @@ impl PgOutboxesHealth {
             is_discovering,
         };
         render(&routes, &Outside { database, retention, ..Outside::default() }, &figures)
-            + &crate::metrics::problems(&self.problems_with(&outboxes))
+            + &crate::metrics::causes(&groups::by_cause(&self.problems_with(&outboxes)))
     }
 
     /// Returns each route's name and the reason why its destination is not reachable.

@@ -1,12 +1,25 @@
 //! One problem, and its text and JSON forms.
 
+mod code;
+
 use std::fmt;
 use std::time::SystemTime;
 
 use outbox_core::rfc3339_micros;
 use serde::{Serialize, Serializer};
 
-use super::code::Code;
+pub use self::code::{Code, Severity};
+
+/// A route's database error until the first response.
+pub(crate) const UNREACHED: &str = "not connected yet";
+
+/// The error of a destination, or a source of outboxes, until its first check.
+pub(crate) const NOT_CHECKED: &str = "not checked yet";
+
+/// The reason with which a consumer pauses a type that only another version handles. It is recognized by its text,
+/// which is all that replicas store, including those of earlier releases.
+#[doc(hidden)]
+pub const WAITING_FOR_HANDLER: &str = "waiting for a version of the consumer that has the handler";
 
 /// Something that delays events or needs an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +55,22 @@ impl Problem {
     /// Creates a problem of the whole outbox. The cause is stored and shown to operators, so it must contain no secret.
     pub fn new(code: Code, cause: impl Into<String>) -> Self {
         Self { code, scope: Scope::default(), since: None, cause: cause.into() }
+    }
+
+    /// `first` is the name of one of the topics, with the reason.
+    pub(crate) fn of_paused_topics(count: u64, first: &str) -> Self {
+        let code = if first.contains(WAITING_FOR_HANDLER) { Code::HandlerMissing } else { Code::TopicPaused };
+        Self::new(code, if count > 1 { format!("{first} (one of {count} paused topics)") } else { first.to_owned() })
+    }
+
+    /// The rule for readiness: a process is ready unless it has such a problem of its own.
+    pub(crate) fn is_error(&self) -> bool {
+        self.code.severity() == Severity::Error
+    }
+
+    /// Whether it says only that the process has just started. That makes it unready, but is not listed as a failure.
+    pub(crate) fn is_start_up(&self) -> bool {
+        self.cause == UNREACHED || self.cause == NOT_CHECKED
     }
 
     pub(crate) fn on_route(mut self, route: &str) -> Self {
