@@ -158,7 +158,11 @@ pub(crate) enum Command {
 
     /// Show backlog, relay ownership and delivery problems
     #[command(after_help = "Example:\n  outbox-relay status --output json")]
-    Status,
+    Status {
+        /// Exit 1 if the worst problem is a warning, 2 if it is an error, and 3 if the status cannot be read
+        #[arg(long)]
+        exit_code: bool,
+    },
 
     /// Find events in any state, show why they are waiting, or discard undelivered ones
     #[command(subcommand, after_help = super::events::EXAMPLES)]

@@ -102,8 +102,10 @@ pub(super) fn dispatch(
             Command::Migrate(Migrate::Status) => migrate::status(admin, &settings, output).await,
             Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
             Command::Provision { apply } => provision::run(&settings, apply, output).await,
-            Command::Status if is_many => outboxes::status(&settings, output).await,
-            Command::Status => status::run(admin, &settings, output).await,
+            Command::Status { exit_code } if is_many => {
+                status::verdict(outboxes::status(&settings, output).await, exit_code)
+            }
+            Command::Status { exit_code } => status::verdict(status::run(admin, &settings, output).await, exit_code),
             Command::Inbox(command) => inbox::run(&settings, command, output).await,
             _ if is_many => Err(CommandError::Usage(NEEDS_OUTBOX.to_owned())),
             Command::Migrate(Migrate::Sql(script)) => migrate::sql(&settings, &script, output),

@@ -169,8 +169,8 @@ pub(super) async fn migrate(
     results.verdict()
 }
 
-/// Prints one line per outbox, worst first.
-pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), CommandError> {
+/// Prints one line per outbox, worst first, and returns the code of the most urgent problem.
+pub(super) async fn status(settings: &Settings, output: Output) -> Result<Option<Code>, CommandError> {
     let call = async |mut admin: AdminService, _| {
         if !admin.migrations().await.map_err(|error| error.message)?.is_current() {
             return Err("the schema is missing or not migrated; run `outbox-relay migrate up`".to_owned());
@@ -224,7 +224,8 @@ pub(super) async fn status(settings: &Settings, output: Output) -> Result<(), Co
         text += &format!("\n{}: {}", code.as_str(), code.remedy());
     }
     print_report(output, &text, &json!(results))?;
-    results.verdict()
+    results.verdict()?;
+    Ok(codes.into_iter().min_by_key(|code| code.rank()))
 }
 
 /// The database checks of `check --connect` for every outbox.

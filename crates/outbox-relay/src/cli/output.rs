@@ -50,6 +50,7 @@ pub(crate) fn render_failure(failure: &CommandError, output: Output) -> String {
             CommandError::Usage(text) => serde_json::json!({ "error": "usage", "message": text }),
             CommandError::Failed(text) => serde_json::json!({ "error": "failed", "message": text }),
             CommandError::NotIdle(text) => serde_json::json!({ "error": "not_idle", "message": text }),
+            CommandError::Unhealthy(_, text) => serde_json::json!({ "error": "unhealthy", "message": text }),
         };
         return escape::json(&value.to_string()) + "\n";
     }
@@ -60,7 +61,10 @@ pub(crate) fn render_failure(failure: &CommandError, output: Output) -> String {
             let lines: String = problems.iter().map(|problem| format!("  {problem}\n")).collect();
             format!("error: {count} {noun} in the configuration\n{lines}")
         }
-        CommandError::Usage(text) | CommandError::Failed(text) | CommandError::NotIdle(text) => {
+        CommandError::Usage(text)
+        | CommandError::Failed(text)
+        | CommandError::NotIdle(text)
+        | CommandError::Unhealthy(_, text) => {
             format!("error: {text}\n")
         }
     }

@@ -9,7 +9,7 @@ use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::{Count, Owner, Status};
 use crate::cli::settings::{Settings, for_admin};
-use crate::problems::Code;
+use crate::problems::{Code, Severity};
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
 
 #[derive(Serialize)]
@@ -24,7 +24,12 @@ struct Report {
     fan_outs: Vec<String>,
 }
 
-pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), CommandError> {
+/// Prints the status, and returns the code of its most urgent problem.
+pub(super) async fn run(
+    mut admin: AdminService,
+    settings: &Settings,
+    output: Output,
+) -> Result<Option<Code>, CommandError> {
     // Fail after one connection timeout, not two, if the database is unreachable.
     admin.connect().await?;
     let capture = for_admin::capture_service(settings)?.status_if_used().await;
@@ -36,7 +41,22 @@ pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Ou
         fan_outs.extend(lists.map(|destinations| format!("{}: {destinations}", route.name)));
     }
     let report = Report { status, capture_error, fan_outs };
-    print_report(output, &text(&report, admin.takes_turns()), &report)
+    print_report(output, &text(&report, admin.takes_turns()), &report)?;
+    Ok(report.status.problems.first().map(|problem| problem.code))
+}
+
+/// With `--exit-code`, turns the most urgent problem into the exit code of a Nagios plugin.
+pub(super) fn verdict(worst: Result<Option<Code>, CommandError>, sets_exit_code: bool) -> Result<(), CommandError> {
+    let unhealthy = |exit_code, code: Code| {
+        Err(CommandError::Unhealthy(exit_code, format!("the most urgent problem is {}", code.as_str())))
+    };
+    match worst {
+        worst if !sets_exit_code => worst.map(drop),
+        Ok(Some(code)) if code.severity() == Severity::Warning => unhealthy(1, code),
+        Ok(Some(code)) if code.severity() == Severity::Error => unhealthy(2, code),
+        Err(CommandError::Failed(text)) => Err(CommandError::Unhealthy(3, text)),
+        worst => worst.map(drop),
+    }
 }
 
 fn text(report: &Report, takes_turns: bool) -> String {
@@ -151,7 +171,7 @@ fn destination(condition: &Condition) -> String {
     let span = span(condition.destination_seconds);
     match (condition.breaker, &condition.destination_error) {
         (Some(breaker), Some(error)) => format!("failing for {span}, breaker {}: {error}", breaker.as_str()),
-        (Some(BreakerState::Closed), None) => format!("healthy for {span}"),
+        (Some(BreakerState::Closed), None) => format!("no error for {span}"),
         (Some(breaker), None) => format!("is being checked, breaker {}", breaker.as_str()),
         (None, _) => "not reported yet".to_owned(),
     }

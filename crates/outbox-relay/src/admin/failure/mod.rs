@@ -20,6 +20,8 @@ pub(crate) enum CommandError {
     Failed(String),
     /// Why `run --until-idle` left events that are due.
     NotIdle(String),
+    /// The exit code that `status --exit-code` has chosen, and why.
+    Unhealthy(u8, String),
 }
 
 impl CommandError {
@@ -32,6 +34,7 @@ impl CommandError {
             Self::Config(_) | Self::Usage(_) => EXIT_USAGE,
             Self::Failed(_) => EXIT_FAILED,
             Self::NotIdle(_) => EXIT_NOT_IDLE,
+            Self::Unhealthy(code, _) => *code,
         }
     }
 
