@@ -110,6 +110,22 @@ pub struct RouteReport {
     /// The subscription from which the relay fills the outbox. Only its first route reports it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// Each destination of a route that fans out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub destinations: Vec<DestinationReport>,
+}
+
+/// One of the destinations in a [`RouteReport`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct DestinationReport {
+    /// The destination's name.
+    pub name: String,
+    /// Whether it [is up](crate::DestinationStats::is_up).
+    pub is_up: Option<bool>,
+    /// The number of events per minute that it has acknowledged since the previous report.
+    pub acknowledged_per_minute: u64,
 }
 
 /// A problem that a relay stores for other processes to see.

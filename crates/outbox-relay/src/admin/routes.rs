@@ -43,6 +43,8 @@ pub(crate) struct Route {
     pub(crate) events_per_second: Option<f64>,
     /// Where the relays publish to. More than one means that their configurations differ.
     pub(crate) destinations: Vec<String>,
+    /// Each destination of a route that fans out. With many outboxes, its state and rate cover all of them.
+    pub(crate) fan_out: Vec<Destination>,
     /// Whether the events of an aggregate wait for each other; null until a relay has reported.
     pub(crate) ordered: Option<bool>,
     /// Whether published events are kept; null until a relay has reported.
@@ -54,6 +56,15 @@ pub(crate) struct Route {
     pub(crate) problem: Option<Diagnosis>,
     /// A warning for each live relay that ignores the route's pause.
     pub(crate) warnings: Vec<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Destination {
+    pub(crate) name: String,
+    /// `false` if it fails for any relay; null until one has used or checked it.
+    pub(crate) up: Option<bool>,
+    /// The acknowledgements of all relays together, as of their last lease renewals.
+    pub(crate) events_per_second: f64,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -134,6 +145,7 @@ impl Route {
             relays: members().count(),
             events_per_second: reports().map(|report| report.published_per_minute as f64 / 60.0).reduce(|a, b| a + b),
             destinations: distinct(reports().map(|report| &report.destination).collect()),
+            fan_out: Destination::of(routing, name),
             ordered: reports().map(|report| report.is_ordered).max(),
             keeps_history: reports().map(|report| report.keeps_history).min(),
             paused_topics: distinct(reports().flat_map(|report| &report.paused_topics).collect()),
@@ -141,6 +153,23 @@ impl Route {
             problem: None,
             warnings,
         }
+    }
+}
+
+impl Destination {
+    fn of(routing: &Routing, route: &str) -> Vec<Self> {
+        let mut all: Vec<Self> = Vec::new();
+        for report in reports(routing, route).flat_map(|report| &report.destinations) {
+            let (up, events_per_second) = (report.is_up, report.acknowledged_per_minute as f64 / 60.0);
+            match all.iter_mut().find(|known| known.name == report.name) {
+                Some(known) => {
+                    known.up = known.up.into_iter().chain(up).min();
+                    known.events_per_second += events_per_second;
+                }
+                None => all.push(Self { name: report.name.clone(), up, events_per_second }),
+            }
+        }
+        all
     }
 }
 

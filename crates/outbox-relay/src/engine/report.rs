@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;
 
-use outbox_core::{Condition, Publisher, RouteReport};
+use outbox_core::{Condition, DestinationReport, Publisher, RouteReport};
 use tokio::time::Instant;
 
 use crate::telemetry::Counters;
@@ -22,6 +22,8 @@ pub(super) struct Reports<'a> {
     counters: &'a Counters,
     /// The time and the count of published events at the previous report.
     previous: (Instant, u64),
+    /// The count of each destination's acknowledgements at the previous report.
+    acknowledged: Vec<u64>,
     failing_since: Option<Instant>,
 }
 
@@ -32,6 +34,7 @@ impl<'a> Reports<'a> {
             is_ordered: config.ordering == Ordering::Aggregate,
             counters,
             previous: (now, counters.published.load(Relaxed)),
+            acknowledged: counters.recorded.destinations().iter().map(|stats| stats.acknowledged()).collect(),
             failing_since: None,
         }
     }
@@ -39,8 +42,17 @@ impl<'a> Reports<'a> {
     pub(super) fn complete(&mut self, mut report: RouteReport, condition: &Condition, now: Instant) -> RouteReport {
         let published = self.counters.published.load(Relaxed);
         let (then, before) = std::mem::replace(&mut self.previous, (now, published));
-        let per_minute = u128::from(published.saturating_sub(before)) * 60_000 / (now - then).as_millis().max(1);
-        report.published_per_minute = u64::try_from(per_minute).unwrap_or(u64::MAX);
+        let per_minute = |count: u64, before: u64| {
+            let rate = u128::from(count.saturating_sub(before)) * 60_000 / (now - then).as_millis().max(1);
+            u64::try_from(rate).unwrap_or(u64::MAX)
+        };
+        report.published_per_minute = per_minute(published, before);
+        for (stats, before) in self.counters.recorded.destinations().iter().zip(&mut self.acknowledged) {
+            let (mut destination, count) = (DestinationReport::default(), stats.acknowledged());
+            (destination.name, destination.is_up) = (stats.name().to_owned(), stats.is_up());
+            destination.acknowledged_per_minute = per_minute(count, std::mem::replace(before, count));
+            report.destinations.push(destination);
+        }
         report.destination.clone_from(&self.destination);
         report.is_ordered = self.is_ordered;
         let is_failing = condition.database_error.is_some() || condition.paused_topics > 0 || report.locked > 0;

@@ -12,8 +12,9 @@ use crate::admin::response::AuditEntry;
 use crate::http::api::Call;
 
 pub(super) async fn page(call: Call, params: Params) -> Reply {
-    let after = params.parse("after")?;
-    let Json(found) = call.run(call.admin().audit(after, PAGE_SIZE)).await?;
+    let (after, mut admin) = (params.parse("after")?, call.admin());
+    let load = async { Ok((admin.audit(after, PAGE_SIZE).await?, admin.counts().await.ok())) };
+    let Json((found, counts)) = call.run(load).await?;
     let next = found.items.get(PAGE_SIZE as usize - 1).map(|last| Params::of("after", last.id).url("audit"));
     let body = html! {
         (heading("Audit log", "One entry per transaction, newest first. Actors supply their own names.", ""))
@@ -26,7 +27,7 @@ pub(super) async fn page(call: Call, params: Params) -> Reply {
             (pager(after.map(|_| "audit".to_owned()), next))
         }
     };
-    Ok(Page::new("Audit log", body).live())
+    Ok(Page::new("Audit log", body).with_counts_of(counts.as_ref()).live())
 }
 
 fn row(entry: &AuditEntry) -> [Markup; 5] {

@@ -7,7 +7,7 @@ use outbox_pg::events::State;
 use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
-use super::widgets::{Icon, Tone, card, empty, heading, table, text, time};
+use super::widgets::{Icon, Tone, card, empty, heading, message, table, text, time};
 use super::{change, events, format};
 use crate::admin::response::Count;
 use crate::http::api::Call;
@@ -16,13 +16,14 @@ const MAX_REASONS: usize = 10;
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
     let (filter, query, mut admin) = (params.filter()?, params.with("state", "dead").query()?, call.admin());
-    let load = async { Ok((admin.reasons(filter, true).await?, admin.events(query).await?)) };
-    let Json((reasons, found)) = call.run(load).await.map_err(Page::live_if_transient)?;
+    let load =
+        async { Ok((admin.reasons(filter, true).await?, admin.events(query).await?, admin.counts().await.ok())) };
+    let Json((reasons, found, counts)) = call.run(load).await.map_err(Page::live_if_transient)?;
     let filters = params.filters();
     let rows = reasons.items.iter().take(MAX_REASONS).map(|reason| {
         let link = filters.with("kind", &reason.kind).with("error_pattern", &reason.error).url("dead-letters");
         [
-            html! { a.clamp href=(link) { @if reason.error.is_empty() { "No message" } (text(&reason.error)) } },
+            html! { a href=(link) { @if reason.error.is_empty() { "No message" } (message(&reason.error)) } },
             text(&reason.kind),
             html! { strong { (format::count(&Count { rows: reason.events, ..reasons.total })) } },
             time(&reason.last_at),
@@ -42,5 +43,5 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
             (events::results(&found, &params, "dead-letters", change::selection_form(State::Dead, &filters, &user)))
         }
     };
-    Ok(Page::new("Dead letters", body).live())
+    Ok(Page::new("Dead letters", body).with_counts_of(counts.as_ref()).live())
 }

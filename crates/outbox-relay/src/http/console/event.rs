@@ -10,7 +10,7 @@ use super::events::{link, route_link, state_badge, tone};
 use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
-use super::widgets::{Icon, Tone, card, heading, notice, outcome, text, time};
+use super::widgets::{Icon, Tone, card, heading, message, notice, outcome, text, time};
 use super::{change, format};
 use crate::admin::escape::multiline;
 use crate::admin::events::{Event, EventDetail};
@@ -74,9 +74,9 @@ fn diagnosis(event: &Event) -> Markup {
     };
     let body = html! {
         strong { (waiting.summary) }
-        @if let Some(detail) = &waiting.detail { code { (text(detail)) } }
+        @if let Some(detail) = &waiting.detail { p { (message(detail)) } }
         p {
-            (waiting.remedy) " "
+            (message(waiting.remedy)) " "
             @if let Some(id) = waiting.behind { a href=(Params::of("event_id", id).url("event")) { "Open the failing event" } }
             @if matches!(waiting.cause, Cause::RoutePaused | Cause::NoRoute) { a href="routes" { "Open routes" } }
         }

@@ -5,12 +5,13 @@ use axum::{Extension, Json};
 use maud::{Markup, html};
 use outbox_core::EventId;
 use outbox_pg::events::State;
+use outbox_pg::status::{Count, Status};
 
 use super::change;
 use super::layout::{Page, Reply};
 use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
-use super::widgets::{Icon, Tone, badge, empty, heading, notice, pager, table, text, time};
+use super::widgets::{Icon, Tone, badge, empty, heading, message, notice, pager, table, tally, text, time};
 use crate::admin::events::{Event, EventList};
 use crate::http::api::Call;
 
@@ -42,17 +43,20 @@ pub(super) async fn search(params: Params) -> Redirect {
 }
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
-    let query = params.query()?;
-    let Json(found) = call.run(call.admin().events(query)).await.map_err(Page::live_if_transient)?;
+    let (query, mut admin) = (params.query()?, call.admin());
+    let load = async { Ok((admin.events(query).await?, admin.counts().await.ok())) };
+    let Json((found, counts)) = call.run(load).await.map_err(Page::live_if_transient)?;
     let (state, filters) = (params.get("state").and_then(State::named), params.filters());
     let actions = state.filter(|_| !found.items.is_empty()).map(|state| change::buttons(state, &filters, &user));
+    // The counts cover all events, so a filtered list has none.
+    let count = |tab| count_of(tab, counts.as_ref().filter(|_| !params.is_filtered())?);
     let body = html! {
         (heading("Events", "Grouped by state, newest first.", actions.unwrap_or_default()))
         nav.tabs aria-label="State" {
             a href=(filters.url("events")) aria-current=[state.is_none().then_some("page")] { "All" }
             @for (tab, label) in TABS {
                 a href=(filters.with("state", tab.as_str()).url("events"))
-                    aria-current=[(state == Some(tab)).then_some("page")] { (label) }
+                    aria-current=[(state == Some(tab)).then_some("page")] { (label) (tally(count(tab))) }
             }
         }
         (filter_form(&params, "events"))
@@ -64,7 +68,19 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
             }))
         }
     };
-    Ok(Page::new("Events", body).live())
+    Ok(Page::new("Events", body).with_counts_of(counts.as_ref()).live())
+}
+
+fn count_of(state: State, status: &Status) -> Option<Count> {
+    let (all, failing) = (status.pending.count, status.retries.rows + status.blocked.rows);
+    match state {
+        State::Pending => Some(Count { rows: all.rows.saturating_sub(failing), ..all }),
+        State::Retrying => Some(status.retries),
+        State::Blocked => Some(status.blocked),
+        State::Scheduled => Some(status.scheduled),
+        State::Dead => Some(status.dead_letters),
+        _ => None,
+    }
 }
 
 pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
@@ -98,7 +114,7 @@ pub(super) fn results(found: &EventList, params: &Params, page: &str, selection:
         _ => ("No events", "This list updates automatically."),
     };
     html! {
-        @if let Some(warning) = &found.warning { (notice(Tone::Warn, html! { "Incomplete results: " (warning) })) }
+        @if let Some(warning) = &found.warning { (notice(Tone::Warn, html! { "Incomplete results: " (message(warning)) })) }
         @if found.cut_short {
             (notice(Tone::Info, html! {
                 p { "The search was cut short to limit database load. " a href=[&next] { "Continue searching" } }
@@ -149,7 +165,7 @@ fn row(event: &Event, is_selectable: bool) -> [Markup; 6] {
                 @if let Some(due_at) = event.due_at.as_ref().filter(|_| matches!(event.state, State::Scheduled | State::Retrying)) {
                     small { "Due " (time(due_at)) }
                 }
-                @if let Some(detail) = &waiting.detail { small.clamp { (text(detail)) } }
+                @if let Some(detail) = &waiting.detail { small { (message(detail)) } }
             } @else { "Delivered" }
         },
         route_link(event, "–"),

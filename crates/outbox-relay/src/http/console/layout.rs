@@ -6,9 +6,10 @@ use axum::Extension;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
+use outbox_pg::status::{Count, Status};
 
 use super::session::User;
-use super::widgets::{Icon, Tone, badge, outcome, text};
+use super::widgets::{Icon, Tone, badge, message, outcome, tally, text};
 use crate::admin::ErrorCode;
 use crate::admin::failure::problem::InvalidInput;
 use crate::http::api::ApiError;
@@ -56,11 +57,17 @@ pub(super) struct Page {
     body: Markup,
     status: StatusCode,
     is_live: bool,
+    /// The numbers of pending events and dead letters, for the navigation.
+    counts: Option<(Count, Count)>,
 }
 
 impl Page {
     pub(super) const fn new(title: &'static str, body: Markup) -> Self {
-        Self { title, body, status: StatusCode::OK, is_live: false }
+        Self { title, body, status: StatusCode::OK, is_live: false, counts: None }
+    }
+
+    pub(super) fn with_counts(self, pending: Count, dead_letters: Count) -> Self {
+        Self { counts: Some((pending, dead_letters)), ..self }
     }
 
     /// Makes the browser refresh the content. Only for responses to GET.
@@ -71,6 +78,11 @@ impl Page {
     /// Builds an error page that refreshes itself if the error is a server error (5xx), which may be temporary.
     pub(super) fn live_if_transient(error: ApiError) -> Self {
         Self { is_live: error.status.is_server_error(), ..error.into() }
+    }
+
+    /// Like [`with_counts`](Self::with_counts). A page is still shown if its login cannot count.
+    pub(super) fn with_counts_of(self, status: Option<&Status>) -> Self {
+        Self { counts: status.map(|status| (status.pending.count, status.dead_letters)), ..self }
     }
 
     pub(super) fn with_status(self, status: StatusCode) -> Self {
@@ -88,6 +100,11 @@ impl Page {
             Scope::List => ("./", "Find an outbox by name"),
             _ => ("search", "Find by event or aggregate id"),
         };
+        let count = |section: &str| match section {
+            "events" => self.counts.map(|(pending, _)| pending),
+            "dead-letters" => self.counts.map(|(_, dead_letters)| dead_letters),
+            _ => None,
+        };
         self.document(&html! {
             a.skip href="#content" { "Skip to content" }
             .frame {
@@ -98,7 +115,7 @@ impl Page {
                             a href={ "./" (scope.root()) } aria-current=[(scope == Scope::List).then_some("page")] { (Icon::Grid) "All outboxes" }
                         }
                         @for (label, icon, paths) in SECTIONS.into_iter().filter(|_| scope != Scope::List) {
-                            a href=(paths[0]) aria-current=[paths.contains(&path).then_some("page")] { (icon) (label) }
+                            a href=(paths[0]) aria-current=[paths.contains(&path).then_some("page")] { (icon) (label) (tally(count(paths[0]))) }
                         }
                     }
                 }
@@ -161,7 +178,7 @@ impl From<ApiError> for Page {
             ErrorCode::Unavailable => (Tone::Bad, Icon::Alert, "Database unavailable"),
         };
         let explanation = html! {
-            p { (error.error) }
+            p { (message(&error.error)) }
             @if lacks_privilege {
                 p { "To keep the relay's own login restricted, give the console another in " code { "admin.database_url" }
                     ", or with " code { "AdminRouter::with_database" } " in an application." }

@@ -68,7 +68,8 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
             #relays { (card("Relays", "", table(columns, status.owners.iter().filter_map(relay)))) }
         }
     };
-    Ok(Page::new("Overview", body).live())
+    let count = |count: &Count| outbox_pg::status::Count { rows: count.rows, exact: count.exact };
+    Ok(Page::new("Overview", body).with_counts(count(&status.pending), count(&status.dead_letters)).live())
 }
 
 /// The counts that are zero in a healthy outbox: label, count, tone and link.
@@ -86,6 +87,7 @@ fn details(problem: &Problem) -> Option<String> {
     let page = match problem.code {
         Code::Retrying => "events?state=retrying",
         Code::Blocked => "events?state=blocked",
+        Code::Stalled if problem.scope.route.is_none() => "events?state=scheduled",
         Code::Stalled | Code::Lagging => "events?state=pending",
         Code::DeadLetters => "dead-letters",
         Code::CaptureHalted | Code::CaptureStopped => "#capture",

@@ -8,7 +8,7 @@ use outbox_pg::events::State;
 use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
-use super::widgets::{Icon, Tone, card, empty, heading, notice, table, text};
+use super::widgets::{Icon, Tone, card, empty, heading, message, notice, table, text};
 use super::{events, format, routes};
 use crate::admin::escape::excerpt;
 use crate::admin::events::Event;
@@ -46,8 +46,13 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
             (notice(Tone::Bad, "The relays of this route have different destinations, so its events are split between them."))
         }
         (card("Delivery", "as the running relays report it", facts(&route, &selection)))
+        @if !route.fan_out.is_empty() {
+            (card("Destinations", "", table(["Destination", "State", "Rate"], route.fan_out.iter().map(|destination| {
+                [text(&destination.name), routes::destination_state(destination), text(&format::rate(destination.events_per_second))]
+            }))))
+        }
         @if !route.paused_topics.is_empty() {
-            (card("Paused topics", "up to 10 per relay", table(["Topic"], route.paused_topics.iter().map(|topic| [text(topic)]))))
+            (card("Paused topics", "up to 10 per relay", table(["Topic"], route.paused_topics.iter().map(|topic| [message(topic)]))))
         }
         (card("Recent failures", failures.gap.unwrap_or("newest first"), html! {
             @if failures.events.is_empty() {

@@ -8,16 +8,17 @@ use outbox_pg::events::State;
 use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
-use super::widgets::{Icon, Tone, badge, card, empty, heading, notice, reason_field, table, text, time};
+use super::widgets::{Icon, Tone, badge, card, empty, heading, message, notice, reason_field, table, text, time};
 use super::{change, format};
 use crate::admin::failure::problem::InvalidInput;
 use crate::admin::response::Count;
-use crate::admin::routes::{Route, RouteList};
+use crate::admin::routes::{Destination, Route, RouteList};
 use crate::admin::{Cause, RouteChange};
 use crate::http::api::Call;
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>) -> Reply {
-    let Json(routes) = call.run(call.admin().routes()).await?;
+    let mut admin = call.admin();
+    let Json((routes, counts)) = call.run(async { Ok((admin.routes().await?, admin.counts().await.ok())) }).await?;
     let all_unrouted = Params::of("unrouted", true);
     let unrouted = routes.unrouted_types.iter().map(|group| {
         let link = all_unrouted.with("aggregate_type", &group.aggregate_type).with("event_type", &group.event_type);
@@ -38,7 +39,7 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>) -> Reply 
             (card("Unrouted events", "They wait until you add a matching route or discard them.", table(["Event type", "Aggregate type", "Events", ""], unrouted)))
         }
     };
-    Ok(Page::new("Routes", body).live())
+    Ok(Page::new("Routes", body).with_counts_of(counts.as_ref()).live())
 }
 
 pub(super) fn list(routes: &RouteList, user: &User) -> Markup {
@@ -59,7 +60,12 @@ fn row(route: &Route, user: &User) -> [Markup; 6] {
             a href=(Params::of("route", &route.name).url("route")) { (text(&route.name)) }
             small.clamp { (text(route.filter.as_deref().unwrap_or("not in the active configuration"))) }
         },
-        state(route),
+        html! {
+            (state(route))
+            @for destination in &route.fan_out {
+                small.destination { (text(&destination.name)) " " (destination_state(destination)) " " (format::rate(destination.events_per_second)) }
+            }
+        },
         html! { (route.events_per_second.map_or_else(|| "–".to_owned(), format::rate)) },
         html! { (format::estimate(&route.pending)) },
         html! { (route.relays) },
@@ -75,10 +81,18 @@ pub(super) fn state(route: &Route) -> Markup {
         }
         @if let Some(problem) = &route.problem {
             (badge(tone(problem.cause), problem.summary))
-            small { (text(problem.detail.as_deref().unwrap_or(problem.remedy))) }
+            small { (message(problem.detail.as_deref().unwrap_or(problem.remedy))) }
         } @else if route.pause.is_none() {
             (badge(Tone::Good, "Delivering"))
         }
+    }
+}
+
+pub(super) fn destination_state(destination: &Destination) -> Markup {
+    match destination.up {
+        Some(true) => badge(Tone::Good, "Up"),
+        Some(false) => badge(Tone::Bad, "Failing"),
+        None => badge(Tone::Neutral, "Not used yet"),
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use maud::{Markup, Render, html};
 use outbox_core::parse_rfc3339;
+use outbox_pg::status::Count;
 
 use super::format;
 use crate::admin::RECOMMENDED_REASON_CHARS;
@@ -70,6 +71,26 @@ impl Render for Icon {
 /// Untrusted text, with control and bidirectional formatting characters made visible.
 pub(super) fn text(value: &str) -> Markup {
     html! { (one_line(value)) }
+}
+
+/// Like [`text`] for a message, whose parts between backticks become code.
+pub(super) fn message(value: &str) -> Markup {
+    let line = one_line(value);
+    let is_balanced = line.matches('`').count().is_multiple_of(2);
+    html! {
+        @if is_balanced {
+            @for (at, part) in line.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } }
+        } @else { (line) }
+    }
+}
+
+/// The number beside a tab or section, unless it is zero.
+pub(super) fn tally(count: Option<Count>) -> Markup {
+    html! {
+        @if let Some(count) = count.filter(|count| count.rows > 0) {
+            " " span.tally { (format::number(count.rows)) @if !count.exact { "+" } }
+        }
+    }
 }
 
 pub(super) fn heading(title: impl Render, subtitle: impl Render, actions: impl Render) -> Markup {

@@ -68,12 +68,15 @@ function refreshLive(main, button) {
   const refresh = async () => {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
     if (response.status === 401) location.reload();
-    const fresh = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    const fresh = page.querySelector("main");
     failed = !fresh || (!response.ok && response.status !== 404);
     if (!fresh || response.status === 429 || !enabled) return;
     if (!failed) updatedAt = Date.now();
     main.dataset.refresh = fresh.dataset.refresh ?? main.dataset.refresh;
     patchChildren(main, fresh);
+    const [sections, freshSections] = [document, page].map((root) => root.querySelector(".sections"));
+    if (sections && freshSections) patchChildren(sections, freshSections);
   };
   const tick = async () => {
     if (enabled && !document.hidden && !isInUse()) await refresh().catch(() => (failed = true));
