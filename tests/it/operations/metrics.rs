@@ -199,7 +199,7 @@ async fn gauges_report_age_of_unrouted_event_and_of_open_transaction() {
     .await;
 }
 
-fn promtool() -> Command {
+pub(super) fn promtool() -> Command {
     let found = block_in_place(|| install::promtool(&|line| println!("{line}")));
     Command::new(require("promtool", found))
 }
@@ -229,10 +229,14 @@ async fn dashboard_queries_are_valid_promql() {
     let mut tool = promtool();
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/grafana/outbox.json");
     let dashboard: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    let panels = dashboard["panels"].as_array().unwrap();
+    let panels = dashboard["panels"].as_array().unwrap().iter();
+    let panels: Vec<_> =
+        panels.flat_map(|panel| panel["panels"].as_array().map_or(std::slice::from_ref(panel), |row| row)).collect();
     let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().unwrap());
     let rules = targets.enumerate().map(|(number, target)| {
         let query = target["expr"].as_str().unwrap().replace("$__rate_interval", "5m");
+        assert_eq!(query.matches('{').count(), query.matches("{job=\"$job\"").count(), "{query}");
+        let query = query.replace("$job", "relay");
         json!({ "record": format!("query:{number}"), "expr": query.replace("$route", ".*").replace("$instance", "a|b") })
     });
     let rules: Vec<Value> = rules.collect();
