@@ -1,8 +1,164 @@
 # Alerts for outbox-relay. docs/reference/metrics.md describes the metrics, and docs/operations has a runbook per alert.
 # Every relay reports the same outbox-wide gauges (route="*"), so they are aggregated with max.
+#
+# One cause pages once: a rule with `unless ... ALERTS` stays silent while the alert for its cause is active. Causes
+# come first, because the rules of a group are evaluated in order.
 groups:
   - name: outbox
     rules:
+      # How many outboxes have each kind of problem. A relay with a single outbox counts as 1.
+      - record: job_code:outbox_affected_outboxes:max
+        expr: max by (job, code) (outbox_affected_outboxes) > 0 or clamp_max(max by (job, code) (outbox_problems) > 0, 1)
+
+      # If only one of many outboxes fails, OutboxFailing names it instead of the alert for its cause.
+      - record: job:outbox_named_failing:count
+        expr: count by (job) (max by (job, outbox) (outbox_named_failing))
+
+      - alert: OutboxDatabaseError
+        expr: |
+          max by (job) (job_code:outbox_affected_outboxes:max{code="database_error"})
+          unless on (job) job:outbox_named_failing:count == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxDatabaseError.md
+          summary: "The relay cannot use its database (outboxes: {{ $value }})"
+          description: Events wait in the outbox. See /readyz for the error, and run `outbox-relay check --connect`.
+
+      - alert: OutboxNoRelay
+        # The first part covers a job whose relays have all disappeared within the last day.
+        expr: |
+          (count by (job) (last_over_time(outbox_events_published_total[1d])) unless count by (job) (outbox_events_published_total))
+          or (max by (job) (job_code:outbox_affected_outboxes:max{code="no_relay"}) unless on (job) job:outbox_named_failing:count == 1)
+        for: 90s
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxNoRelay.md
+          summary: No relay is running, or none serves a route
+          description: Events wait in the outbox. Check that the relays are running and scraped, then run `outbox-relay status`.
+
+      - alert: OutboxNoOwner
+        expr: |
+          sum by (job, route) (outbox_buckets_owned) < 64
+          unless on (job) ALERTS{alertname=~"Outbox(DatabaseError|NoRelay)"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxNoOwner.md
+          summary: "Route {{ $labels.route }}: only {{ $value }} of 64 buckets have an owner"
+          description: Events in unowned buckets are waiting. Check that every relay is running, scraped and not on standby (outbox_config_standby).
+
+      - alert: OutboxBreakerOpen
+        expr: max by (job, route) (outbox_breaker_state) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxBreakerOpen.md
+          summary: "Route {{ $labels.route }}: destination unavailable"
+          description: >-
+            Events remain in the outbox without consuming attempts. See /readyz for the error.
+            {{- with printf `job_code:outbox_affected_outboxes:max{job=%q,code="broker_unavailable"}` $labels.job | query }}
+            Outboxes affected: {{ . | first | value }}.{{ end }}
+
+      - alert: OutboxTopicsPaused
+        expr: max by (job, route) (outbox_paused_topics) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxTopicsPaused.md
+          summary: "Route {{ $labels.route }}: {{ $value }} topics are paused"
+          description: >-
+            A topic is missing, denies writes or does not acknowledge. See /readyz. Delivery resumes automatically once it is fixed.
+            {{- with printf `job_code:outbox_affected_outboxes:max{job=%q,code="topic_paused"}` $labels.job | query }}
+            Outboxes affected: {{ . | first | value }}.{{ end }}
+
+      - alert: OutboxStalled
+        expr: |
+          max by (job) (job_code:outbox_affected_outboxes:max{code="stalled"})
+          unless on (job) job:outbox_named_failing:count == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxStalled.md
+          summary: "Delivery has stalled (outboxes: {{ $value }})"
+          description: Events wait without a known cause. `outbox-relay status` names the route.
+
+      - alert: OutboxBlocked
+        expr: |
+          max by (job) (job_code:outbox_affected_outboxes:max{code="blocked"})
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxBlocked.md
+          summary: "Events wait for an operator (outboxes: {{ $value }})"
+          description: Run `outbox-relay blocked list`, then retry or skip each event.
+
+      - alert: OutboxNotDiscovered
+        expr: |
+          max by (job) (job_code:outbox_affected_outboxes:max{code="discovery_failing"})
+          unless on (job) ALERTS{alertname=~"Outbox(DatabaseError)"}
+        for: 90s
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxNotDiscovered.md
+          summary: Some outboxes are not being served
+          description: A source of outboxes fails or lists an invalid one. See /readyz for the error.
+
+      - alert: OutboxFailing
+        expr: |
+          max by (job, outbox) (outbox_named_failing) == 1
+          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|NoRelay|BreakerOpen|TopicsPaused|Stalled|NotDiscovered)"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxFailing.md
+          summary: "Outbox {{ $labels.outbox }} is failing"
+          description: The outbox cannot be read, or some of its events cannot be delivered. See /readyz for the error.
+
+      - alert: OutboxCaptureHalted
+        expr: |
+          (max by (job) (outbox_capture_halted) == 1 or max by (job) (job_code:outbox_affected_outboxes:max{code="capture_halted"}))
+          unless on (job) ALERTS{alertname=~"Outbox(DatabaseError)"}
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxCaptureHalted.md
+          summary: Change data capture is halted
+          description: Capture cannot run, or events may be missing. /readyz and `outbox-relay wal status` give the reason.
+
+      - alert: OutboxCaptureStopped
+        expr: |
+          (max by (job) (outbox_wal_slot_active) == 0 or max by (job) (job_code:outbox_affected_outboxes:max{code="capture_stopped"}))
+          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|CaptureHalted)"}
+        for: 4m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxCaptureStopped.md
+          summary: No relay is reading the capture slot
+          description: Events are waiting and WAL is accumulating. Run `outbox-relay check --connect`.
+
+      - alert: OutboxNotReceiving
+        expr: |
+          max by (job) (outbox_problems{code="intake_failing"}) > 0
+          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|BreakerOpen)"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxNotReceiving.md
+          summary: A consumer is not receiving events
+          description: Messages wait at the broker. `outbox-relay status` on the consumer's schema gives the cause.
+
+      - alert: OutboxOldestPendingOld
+        expr: |
+          max by (job) (outbox_oldest_pending_age_seconds) > 60
+          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|NoRelay|NoOwner|BreakerOpen|TopicsPaused|Stalled|Blocked|Failing)"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxOldestPendingOld.md
+          summary: "The oldest pending event is {{ $value | humanizeDuration }} old"
+          description: Delivery has stopped or an aggregate is stuck. Check outbox-relay status and outbox-relay retries list.
+
       - alert: OutboxPendingHigh
         expr: max by (job) (outbox_events_pending) > 1000
         for: 2m
@@ -22,15 +178,6 @@ groups:
           summary: The outbox backlog is growing
           description: The backlog has grown for ten minutes. Check outbox_publish_duration_seconds and the broker. Add relays only if they are the bottleneck.
 
-      - alert: OutboxOldestPendingOld
-        expr: max by (job) (outbox_oldest_pending_age_seconds) > 60
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/operations/OutboxOldestPendingOld.md
-          summary: "The oldest pending event is {{ $value | humanizeDuration }} old"
-          description: Delivery has stopped or an aggregate is stuck. Check outbox-relay status and outbox-relay retries list.
-
       - alert: OutboxDeadLetters
         expr: max by (job) (outbox_dead_letters) > 0
         labels: { severity: warning }
@@ -47,24 +194,6 @@ groups:
           runbook: docs/operations/OutboxBatchSlow.md
           summary: "Route {{ $labels.route }}: p95 batch duration is {{ $value | humanizeDuration }}"
           description: Compare outbox_publish_duration_seconds (broker) with outbox_read_duration_seconds (database).
-
-      - alert: OutboxBreakerOpen
-        expr: max by (job, route) (outbox_breaker_state) > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/operations/OutboxBreakerOpen.md
-          summary: "Route {{ $labels.route }}: destination unavailable"
-          description: Events remain in the outbox without consuming attempts. See /readyz for the error.
-
-      - alert: OutboxTopicsPaused
-        expr: max by (job, route) (outbox_paused_topics) > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/operations/OutboxTopicsPaused.md
-          summary: "Route {{ $labels.route }}: {{ $value }} topics are paused"
-          description: A topic is missing, denies writes or does not acknowledge. See /readyz. Delivery resumes automatically once it is fixed.
 
       - alert: OutboxBlockedAggregates
         expr: max by (job) (outbox_blocked_aggregates) > 0
@@ -109,15 +238,6 @@ groups:
           summary: "Route {{ $labels.route }}: history writes failed"
           description: The events were delivered but cannot be replayed. See the relay log for the database error.
 
-      - alert: OutboxNoOwner
-        expr: sum by (job, route) (outbox_buckets_owned) < 64
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/operations/OutboxNoOwner.md
-          summary: "Route {{ $labels.route }}: only {{ $value }} of 64 buckets have an owner"
-          description: Events in unowned buckets are waiting. Check that every relay is running, scraped and not on standby (outbox_config_standby).
-
       - alert: OutboxOldWriter
         expr: max by (job) (outbox_oldest_writer_age_seconds) > 600
         labels: { severity: warning }
@@ -134,24 +254,6 @@ groups:
           runbook: docs/operations/OutboxGaugesMissing.md
           summary: Outbox database gauges are missing
           description: Backlog alerts cannot fire. Check the relay log and /readyz for database errors.
-
-      - alert: OutboxCaptureHalted
-        expr: max by (job) (outbox_capture_halted) == 1
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/operations/OutboxCaptureHalted.md
-          summary: Change data capture is halted
-          description: Capture cannot run, or events may be missing. /readyz and `outbox-relay wal status` give the reason.
-
-      - alert: OutboxCaptureStopped
-        expr: max by (job) (outbox_wal_slot_active) == 0
-        for: 5m
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/operations/OutboxCaptureStopped.md
-          summary: No relay is reading the capture slot
-          description: Events are waiting and WAL is accumulating. Run `outbox-relay check --connect`.
 
       - alert: OutboxCaptureLagging
         expr: |
@@ -190,24 +292,6 @@ groups:
           runbook: docs/operations/OutboxReplicationAtRisk.md
           summary: A new history partition would stop logical replication
           description: Run `outbox-relay status`, which names the publication and the steps.
-
-      - alert: OutboxNotReceiving
-        expr: max by (job) (outbox_problems{code="intake_failing"}) > 0
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/operations/OutboxNotReceiving.md
-          summary: A consumer is not receiving events
-          description: Messages wait at the broker. `outbox-relay status` on the consumer's schema gives the cause.
-
-      - alert: OutboxFailing
-        expr: max by (job, outbox) (outbox_named_failing) == 1
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/operations/OutboxFailing.md
-          summary: "Outbox {{ $labels.outbox }} is failing"
-          description: The outbox cannot be read, or some of its events cannot be delivered. See /readyz for the error.
 
       - alert: OutboxDiscoveryFailing
         expr: min by (job) (outbox_discovery_up) == 0

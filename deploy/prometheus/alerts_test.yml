@@ -175,3 +175,34 @@ tests:
         eval_time: 9m45s
         exp_samples:
           - { labels: '{alertname="OutboxNotReceiving",job="refused"}', value: 1 }
+
+  - name: one cause pages once, however many outboxes it affects
+    interval: 15s
+    input_series:
+      - { series: 'outbox_named_failing{job="database",instance="a",route="*",outbox="acme"}', values: '1x80' }
+      - { series: 'outbox_named_failing{job="database",instance="a",route="*",outbox="bolt"}', values: '1x80' }
+      - { series: 'outbox_affected_outboxes{job="database",instance="a",route="*",code="database_error"}', values: '30x80' }
+      - { series: 'outbox_problems{job="database",instance="a",route="*",code="discovery_failing",severity="error"}', values: '1x80' }
+      - { series: 'outbox_named_failing{job="broker",instance="a",route="*",outbox="acme"}', values: '1x80' }
+      - { series: 'outbox_affected_outboxes{job="broker",instance="a",route="*",code="broker_unavailable"}', values: '30x80' }
+      - { series: 'outbox_breaker_state{job="broker",instance="a",route="orders"}', values: '2x80' }
+      - { series: 'outbox_oldest_pending_age_seconds{job="broker",instance="a",route="*"}', values: '0+15x80' }
+      - { series: 'outbox_problems{job="source",instance="a",route="*",code="discovery_failing",severity="error"}', values: '1x80' }
+      - { series: 'outbox_problems{job="capture",instance="a",route="*",code="capture_stopped",severity="error"}', values: '1x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (max_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="OutboxDatabaseError",job="database"}', value: 1 }
+          - { labels: '{alertname="OutboxBreakerOpen",job="broker"}', value: 1 }
+          - { labels: '{alertname="OutboxNotDiscovered",job="source"}', value: 1 }
+          - { labels: '{alertname="OutboxCaptureStopped",job="capture"}', value: 1 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OutboxBreakerOpen
+        exp_alerts:
+          - exp_labels: { job: broker, route: orders, severity: critical }
+            exp_annotations:
+              runbook: docs/operations/OutboxBreakerOpen.md
+              summary: "Route orders: destination unavailable"
+              description: "Events remain in the outbox without consuming attempts. See /readyz for the error. Outboxes affected: 30."

@@ -123,7 +123,8 @@ pub(super) static NEEDS: &[Need] = &[
             (LAUNCHERS, "nats::*"),
             (
                 END_TO_END,
-                "*nats* brokers::production::* chaos::* consumers::conformance::missing_* delivery::routes::* \
+                "*nats* manual::walkthrough::tutorial_* \
+                 brokers::production::* chaos::* consumers::conformance::missing_* delivery::routes::* \
                  outboxes::chaos::*",
             ),
         ]),
@@ -209,7 +210,7 @@ pub(super) static NEEDS: &[Need] = &[
         key: "promtool",
         source: Source::Tool(&[], || install::promtool(&progress).map(drop)),
         prerequisite: "Prometheus or apt-get",
-        tests: Scope(&[(END_TO_END, "operations::metrics::*")]),
+        tests: Scope(&[(END_TO_END, "operations::metrics::* operations::problems::*")]),
     },
     Need {
         key: "curl",
@@ -238,7 +239,7 @@ pub(super) static NEEDS: &[Need] = &[
         key: "python",
         source: Source::Tool(&["python3"], || drivers::psycopg(&progress).map(drop)),
         prerequisite: PYTHON,
-        tests: Scope(&[(END_TO_END, "*python*")]),
+        tests: Scope(&[(END_TO_END, "*python* manual::walkthrough::tutorial_*")]),
     },
     Need {
         key: "node",

@@ -11,10 +11,10 @@ use outbox_core::{Envelope, NewEvent, Payload, Publisher};
 use outbox_pg::inbox::Inbox;
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{CaptureAdmin, CaptureConfig, Start, TableMapping};
-use outbox_pg::{PgConfig, SchemaName, migrate};
+use outbox_pg::{PgConfig, SchemaName, migrate, routes};
 use outbox_relay::http::{AdminRouter, Auth, User};
 use outbox_relay::outboxes::{Discovery, PgOutboxes, PgOutboxesBuilder};
-use outbox_relay::problems::Code;
+use outbox_relay::problems::{Code, Severity};
 use outbox_relay::{FanOut, Filter, OnDead, Pattern, PgRelay, RouteConfig};
 use outbox_testkit::memory::{MemoryPublisher, MemoryQueue};
 use tokio::time::Instant;
@@ -107,7 +107,7 @@ impl Deployment {
             publisher = Arc::new(FanOut::new([("old", publisher), ("new", Arc::new(MemoryPublisher::new()))]).unwrap());
         }
         let route = RouteConfig::new("orders").with_filter(Filter::default().aggregate_types(["order"]).unwrap());
-        let route = route.with_on_dead(self.on_dead).with_max_attempts(1);
+        let route = route.with_on_dead(self.on_dead).with_max_attempts(1).with_publish_timeout(seconds(3_600));
         let (router, task) = match self.kind {
             Kind::Many => {
                 let relay = many(database).route(route, publisher).build().unwrap();
@@ -143,6 +143,22 @@ impl Deployment {
         self.sql(&format!(r#"SELECT enqueue('{aggregate_type}', '1', 'placed', '{{"order": 1}}')"#)).await;
     }
 
+    /// Causes a harmless warning, by pausing a route that has no events.
+    pub(super) async fn warn_elsewhere(&self) {
+        let mut conn = self.database.connect().await.unwrap();
+        assert!(routes::pause(&mut conn, &self.database.schema, "elsewhere", &Operator::default()).await.unwrap());
+    }
+
+    pub(super) async fn end_warning(&self) {
+        let mut conn = self.database.connect().await.unwrap();
+        routes::resume(&mut conn, &self.database.schema, "elsewhere", &Operator::default()).await.unwrap();
+    }
+
+    pub(super) async fn scrape(&self) -> Vec<(&'static str, String)> {
+        let Some((router, ..)) = &self.relay else { return Vec::new() };
+        vec![("a", get(router, "/metrics").await.1)]
+    }
+
     pub(super) async fn await_delivery(&self) {
         let (mut conn, pending) =
             (self.database.connect().await.unwrap(), format!("SELECT count(*) FROM {SCHEMA}.events"));
@@ -167,15 +183,19 @@ impl Deployment {
     }
 
     pub(super) async fn command(&self, arguments: &'static str) -> String {
+        let output = self.run(arguments).await;
+        assert!(output.status.success(), "{arguments}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    async fn run(&self, arguments: &'static str) -> std::process::Output {
         let is_many = self.kind == Kind::Many && arguments.starts_with("status");
         let config = RelayConfig::new(&self.database.url)
             .with(if is_many { "outboxes.schemas" } else { "database.schema" }, SCHEMA);
         let mut command = tokio::process::Command::from(
             config.command(&arguments.split(' ').collect::<Vec<_>>(), &std::env::temp_dir()),
         );
-        let output = command.output().await.unwrap();
-        assert!(output.status.success(), "{arguments}: {output:?}");
-        String::from_utf8(output.stdout).unwrap()
+        command.output().await.unwrap()
     }
 
     /// Waits until each interface has `code` as its most urgent problem.
@@ -200,6 +220,12 @@ impl Deployment {
         for command in ["status", "status --output json"] {
             self.await_code(code, async || (true, self.command(command).await)).await;
         }
+        let severity = code.map(Code::severity);
+        let exit_code = severity.map_or(0, |severity| if severity == Severity::Error { 2 } else { 1 });
+        until(DEADLINE, "the exit code", async || {
+            self.run("status --exit-code").await.status.code() == Some(exit_code)
+        })
+        .await;
         if let Some(router) = mounted {
             until(DEADLINE, &format!("readiness with {code:?}"), async || get(router, "/readyz").await.0 == is_ready)
                 .await;
@@ -214,7 +240,9 @@ impl Deployment {
         let deadline = Instant::now() + DEADLINE;
         loop {
             let (is_success, text) = ask().await;
-            let found = Code::ALL.iter().copied().find(|code| names(&text, *code));
+            // The pause of another route outranks some warnings.
+            let is_harmless = |code| code == Code::RoutePaused && expected.is_some_and(|expected| expected != code);
+            let found = Code::ALL.iter().copied().find(|code| !is_harmless(*code) && names(&text, *code));
             if is_success && found == expected {
                 return;
             }
@@ -231,10 +259,13 @@ impl Deployment {
 /// Whether metrics, JSON, a page or the text of `status` has the problem.
 fn names(text: &str, code: Code) -> bool {
     let (code, text) = (code.as_str(), text.replace("\": \"", "\":\""));
-    let is_counted = text.lines().any(|line| line.contains(&format!("code=\"{code}\"")) && !line.ends_with(" 0"));
+    let is_counted = text.lines().any(|line| {
+        line.starts_with("outbox_problems") && line.contains(&format!("code=\"{code}\"")) && !line.ends_with(" 0")
+    });
     let forms =
         [format!("\"code\":\"{code}\""), format!("\"problem\">{code}<"), format!("  {code} ("), format!("  {code}: ")];
-    is_counted || forms.iter().any(|form| text.contains(form))
+    let has_remedy = text.contains(&format!("\n{code}: "));
+    is_counted || has_remedy || forms.iter().any(|form| text.contains(form))
 }
 
 async fn get(router: &Router, path: &str) -> (bool, String) {

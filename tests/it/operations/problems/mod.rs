@@ -1,23 +1,28 @@
-//! Every interface names the same problem, in every kind of deployment, and stops doing so after the repair.
+//! Every interface names the same problem, in every kind of deployment and beside a harmless warning. An error pages
+//! once, and the problem ends with the repair.
 
+mod alerts;
 mod deployment;
+mod recording;
 
 use outbox_core::{ErrorKind, PublishError};
 use outbox_relay::OnDead;
 use outbox_relay::problems::Code;
-use outbox_testkit::memory::Scripted;
+use outbox_testkit::memory::{Hold, Scripted};
 use outbox_testkit::services::postgres::Options;
 
 use self::deployment::Kind::{self, Capture, Consumer, FanOut, Many, One};
 use self::deployment::{Deployment, LOGIN};
+use self::recording::{Recording, alert_of};
 use crate::fixtures::database::Database;
 
 /// Each failure, the deployments that can have it, and whether their relay stays ready.
-const FAILURES: [(Code, &[Kind], bool); 11] = [
+const FAILURES: [(Code, &[Kind], bool); 12] = [
     (Code::BrokerUnavailable, &[One, Many, FanOut, Capture], false),
     (Code::TopicPaused, &[One, Many, FanOut, Capture, Consumer], false),
     (Code::DatabaseError, &[One, Many, FanOut, Capture], false),
     (Code::NoRelay, &[One, Many, FanOut, Capture, Consumer], false),
+    (Code::Stalled, &[One, Many, FanOut], true),
     (Code::NoRoute, &[One, Many, FanOut, Capture], true),
     (Code::RoutePaused, &[One, Many, FanOut, Capture, Consumer], true),
     (Code::Blocked, &[One, Many, FanOut, Capture, Consumer], true),
@@ -27,7 +32,7 @@ const FAILURES: [(Code, &[Kind], bool); 11] = [
     (Code::IntakeFailing, &[Consumer], false),
 ];
 
-async fn inject(code: Code, deployment: &mut Deployment) {
+async fn inject(code: Code, deployment: &mut Deployment, hold: &Hold) {
     match code {
         Code::BrokerUnavailable => deployment.broker.set_down(),
         Code::TopicPaused if deployment.kind != Consumer => {
@@ -38,6 +43,21 @@ async fn inject(code: Code, deployment: &mut Deployment) {
         // A consumer deletes an event in its handler's transaction, so the event's type is paused.
         Code::DatabaseError | Code::TopicPaused => deployment.sql("REVOKE DELETE ON events FROM relay").await,
         Code::NoRelay => deployment.stop().await,
+        // A scheduled event cannot be moved.
+        Code::Stalled if deployment.kind != One => {
+            let overdue = "REVOKE DELETE ON scheduled FROM relay;
+                INSERT INTO scheduled (aggregate_type, aggregate_id, event_type, payload, created_at, due_at)
+                VALUES ('order', '1', 'placed', '{}', now() - interval '80 s', now() - interval '80 s')";
+            return deployment.sql(overdue).await;
+        }
+        // The destination never answers.
+        Code::Stalled => {
+            let hold = hold.clone();
+            deployment.broker.set_script(move |_, _| Scripted::Hold(hold.clone(), Box::new(Scripted::Confirm)));
+            let old = "INSERT INTO events (aggregate_type, aggregate_id, event_type, payload, created_at)
+                       VALUES ('order', '1', 'placed', '{}', now() - interval '60 s')";
+            return deployment.sql(old).await;
+        }
         Code::NoRoute => return deployment.enqueue("unrouted").await,
         Code::RoutePaused => drop(deployment.command("routes pause orders --reason maintenance").await),
         Code::Blocked | Code::DeadLetters => deployment.broker.set_script(|_, _| Scripted::fail(ErrorKind::Rejected)),
@@ -65,6 +85,7 @@ async fn repair(code: Code, deployment: &mut Deployment) {
     match code {
         Code::DatabaseError | Code::TopicPaused => deployment.sql("GRANT DELETE ON events TO relay").await,
         Code::NoRelay => deployment.start(),
+        Code::Stalled => deployment.sql("GRANT DELETE ON scheduled TO relay").await,
         Code::NoRoute => deployment.sql("DELETE FROM events").await,
         Code::RoutePaused => drop(deployment.command("routes resume orders").await),
         Code::Blocked => drop(deployment.command("blocked retry --all").await),
@@ -73,6 +94,11 @@ async fn repair(code: Code, deployment: &mut Deployment) {
         Code::CleanupFailing => deployment.sql("DROP TABLE child").await,
         _ => {}
     }
+}
+
+fn expected_alert(code: Code, kind: Kind) -> Option<&'static str> {
+    let names_the_outbox = kind == Many && matches!(code, Code::DatabaseError | Code::Stalled);
+    if names_the_outbox { Some("OutboxFailing") } else { alert_of(code) }
 }
 
 /// The failures run concurrently, each in its own database, because the gauge follows a sample that is 15 s apart.
@@ -91,8 +117,20 @@ async fn interfaces_agree(kind: Kind) {
             deployment.start();
             deployment.enqueue("order").await;
             deployment.await_delivery().await;
-            inject(code, &mut deployment).await;
-            deployment.expect(Some(code), is_ready).await;
+            let (hold, mut recording) = (Hold::new(), Recording::default());
+            recording.add(deployment.scrape().await);
+            recording.failure_begins();
+            if code != Code::RoutePaused {
+                deployment.warn_elsewhere().await;
+            }
+            inject(code, &mut deployment, &hold).await;
+            recording.during(async || deployment.scrape().await, deployment.expect(Some(code), is_ready)).await;
+            if let Some(alert) = expected_alert(code, kind) {
+                recording.complete(async || deployment.scrape().await).await;
+                recording.assert_pages(name, &[alert]);
+            }
+            hold.release();
+            deployment.end_warning().await;
             repair(code, &mut deployment).await;
             deployment.expect(None, true).await;
         }));

@@ -1,0 +1,124 @@
+//! Alerts for failures that only the relay itself sees, and for operations that must page nobody.
+
+use outbox_pg::{SchemaName, migrate};
+use outbox_relay::problems::{Code, Severity};
+use outbox_testkit::services::process::free_port;
+
+use super::recording::{Recording, alert_of};
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+const TENANTS: usize = 30;
+
+async fn scrape(relays: &[(&'static str, &Relay)]) -> Vec<(&'static str, String)> {
+    let mut pages = Vec::new();
+    for (instance, relay) in relays {
+        pages.push((*instance, relay.scrape().await));
+    }
+    pages
+}
+
+async fn shows(relay: &Relay, line: &str) {
+    until(seconds(90), line, async || relay.scrape().await.contains(line)).await;
+}
+
+#[test]
+fn every_error_has_one_critical_alert() {
+    let rules = include_str!("../../../../deploy/prometheus/alerts.yml");
+    for code in Code::ALL {
+        let alert = alert_of(*code);
+        assert_eq!(alert.is_some(), code.severity() == Severity::Error, "{code:?}");
+        let Some(alert) = alert else { continue };
+        let rule = rules.split("- alert: ").find(|rule| rule.lines().next() == Some(alert)).unwrap();
+        assert!(rule.contains("severity: critical") && rule.contains(&format!("code=\"{}\"", code.as_str())), "{rule}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn burst_and_rolling_restart_page_nobody() {
+    let db = Database::shared("alerts_healthy").await;
+    let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
+    let (mut conn, mut recording) = (db.connect().await, Recording::default());
+    let burst = "SELECT outbox.enqueue('order', (n % 100)::text, 'placed', '{}') FROM generate_series(1, 20000) AS n";
+    let drained = || until(seconds(120), "the outbox is empty", async || db.count("events").await == 0);
+    let old = config.start().await;
+    old.wait_owner(seconds(20)).await;
+    recording
+        .during(async || scrape(&[("old", &old)]).await, async { (run(&mut conn, burst).await, drained().await) })
+        .await;
+    let new = config.start().await;
+    recording.during(async || scrape(&[("old", &old), ("new", &new)]).await, new.wait_owner(seconds(20))).await;
+    run(&mut conn, burst).await;
+    assert_eq!(old.stop().await, Some(0));
+    let settled = async {
+        drained().await;
+        shows(&new, "outbox_buckets_owned{route=\"default\"} 64").await;
+        shows(&new, "outbox_events_pending{route=\"*\"} 0").await;
+    };
+    recording.during(async || scrape(&[("new", &new)]).await, settled).await;
+    recording.failure_begins();
+    recording.complete(async || scrape(&[("new", &new)]).await).await;
+    recording.assert_pages("healthy", &[]);
+}
+
+/// Starts a relay on one or many outboxes, breaks something with `sql`, and expects one page for `code`.
+async fn failure_pages_once(
+    name: &str,
+    outboxes: usize,
+    config: fn(RelayConfig) -> RelayConfig,
+    sql: &str,
+    code: Code,
+) {
+    let db = Database::own().await;
+    let mut conn = db.connect().await;
+    let schemas: Vec<_> =
+        std::iter::once("outbox".to_owned()).chain((1..outboxes).map(|n| format!("outbox_{n}"))).collect();
+    for schema in &schemas {
+        migrate::up(&mut conn, &SchemaName::new(schema).unwrap()).await.unwrap();
+    }
+    run(&mut conn, "CREATE ROLE relay LOGIN SUPERUSER PASSWORD 'relay'").await;
+    let config = config(RelayConfig::new(&format!("postgres://relay:relay@{}", db.url().rsplit_once('@').unwrap().1)));
+    let relay = if outboxes > 1 { config.with("outboxes.schemas", "outbox*") } else { config }.start().await;
+    let mut recording = Recording::default();
+    shows(&relay, "outbox_problems{route=\"*\",code=\"stale\",severity=\"warning\"} 0").await;
+    recording.add(scrape(&[("a", &relay)]).await);
+    recording.failure_begins();
+    run(&mut conn, sql).await;
+    for schema in &schemas {
+        run(&mut conn, &format!("SELECT {schema}.enqueue('order', '1', 'placed', '{{}}')")).await;
+    }
+    let noticed = async {
+        shows(&relay, &format!("code=\"{}\",severity=\"error\"}} 1\n", code.as_str())).await;
+        if outboxes > 1 {
+            shows(&relay, &format!("affected_outboxes{{route=\"*\",code=\"{}\"}} {outboxes}", code.as_str())).await;
+        }
+    };
+    recording.during(async || scrape(&[("a", &relay)]).await, noticed).await;
+    recording.complete(async || scrape(&[("a", &relay)]).await).await;
+    recording.assert_pages(name, &[alert_of(code).unwrap()]);
+}
+
+const DISABLE_LOGIN: &str =
+    "ALTER ROLE relay NOLOGIN; COMMIT; SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'";
+
+fn printing(config: RelayConfig) -> RelayConfig {
+    config.with("route.0.stdout", "{}")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_login_pages_once() {
+    Box::pin(failure_pages_once("login", 1, printing, DISABLE_LOGIN, Code::DatabaseError)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_database_of_many_outboxes_pages_once() {
+    Box::pin(failure_pages_once("database", TENANTS, printing, DISABLE_LOGIN, Code::DatabaseError)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_broker_of_many_outboxes_pages_once() {
+    let dead =
+        |config: RelayConfig| config.with("route.0.nats.url", &format!("nats://127.0.0.1:{}", free_port().unwrap()));
+    Box::pin(failure_pages_once("broker", TENANTS, dead, "SELECT", Code::BrokerUnavailable)).await;
+}
