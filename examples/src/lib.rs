@@ -5,6 +5,7 @@
 //! | `src/bin/axum-service.rs` | A web service that produces, relays and consumes events, with tests |
 //! | `src/orders.rs` | Business code that writes data and its event in one transaction |
 //! | `src/legacy_outbox.rs` | The same service with a Debezium outbox table, for change data capture |
+//! | `src/bin/billing.rs` | The tutorial's typed handler |
 //! | `src/bin/custom-relay.rs` | A custom relay binary for any broker |
 //! | `src/bin/journal-relay.rs` | The stock command line with a custom publisher and a transform |
 //! | `src/bin/idempotent-consumer.rs` | A consumer that ignores duplicate deliveries |

@@ -1,4 +1,4 @@
-//! Runs `docs/operations/walkthrough.md` and `docs/start/getting-started.md` as scripts and checks their output.
+//! Runs the walkthrough, the quickstart and the tutorial as scripts and checks their output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,9 +8,10 @@ use std::process::{Child, Command, Stdio};
 
 use outbox_core::EventId;
 use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::nats::{Nats, Version};
 use outbox_testkit::services::postgres::{Options, Postgres};
 use outbox_testkit::services::process::{Guard, Identity, free_port, private_dir};
-use outbox_testkit::services::{ServiceError, require};
+use outbox_testkit::services::{ServiceError, drivers, require};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::authority;
@@ -103,7 +104,7 @@ impl Session {
     /// Registers the shell's relay processes with the guard that kills them on drop. Returns whether the shell has
     /// exited.
     fn watch(&mut self) -> bool {
-        for name in ["relay.pid", "first.pid", "second.pid"] {
+        for name in ["relay.pid", "first.pid", "second.pid", "handler.pid", "source.pid"] {
             let pid = self.read(name).trim().parse().ok().filter(|pid| !self.watched.contains(pid));
             if let Some(process) = pid.and_then(Identity::of) {
                 self.guard.watch(&process).unwrap();
@@ -131,7 +132,7 @@ impl Session {
     /// Asserts that every step printed its documented output and that the script succeeded.
     fn judge(&mut self, steps: &[Step<'_>]) {
         let logs = |session: &Self| {
-            ["shell.log", "relay.log", "first.log", "second.log"].map(|name| {
+            ["shell.log", "relay.log", "first.log", "second.log", "handler.log", "source.log"].map(|name| {
                 let text = session.read(name);
                 let lines: Vec<&str> = text.lines().collect();
                 format!("{name}:\n{}", lines[lines.len().saturating_sub(15)..].join("\n"))
@@ -230,6 +231,45 @@ async fn getting_started_commands_print_documented_output() {
         shell.judge(&steps);
     })
     .await;
+}
+
+/// Runs the tutorial without the step that starts with `other_handler`.
+async fn tutorial_prints_documented_output(other_handler: &str) {
+    let relay = binary();
+    let (server, nats, psycopg) = block_in_place(|| {
+        let psycopg = require("python", drivers::psycopg(&|_| {}));
+        (require("pg", Postgres::start(Options::default())), require("nats", Nats::start(Version::New)), psycopg)
+    });
+    let port = free_port().unwrap().to_string();
+    let page = page("start/tutorial.md")
+        .replace("8080", &port)
+        .replace("postgres://postgres@localhost/app", &server.url())
+        .replace("nats://localhost:4222", &nats.url())
+        .replace("~/outbox", concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    let (_, page) = page.split_once("Work in an empty directory").unwrap();
+    let mut steps = steps(page);
+    steps.remove(steps.iter().position(|step| step.shell.starts_with(other_handler)).unwrap());
+    steps.insert(0, Step { shell: r#"PATH="$BUILT:$PATH""#, prints: None });
+    let variables = [
+        ("BUILT", relay.parent().unwrap().to_str().unwrap()),
+        ("PSQLRC", "/dev/null"),
+        ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0"),
+        ("PYTHONPATH", psycopg.to_str().unwrap()),
+        ("PORT", &port),
+    ];
+    let mut shell = Session::begin(&steps, &server, &variables);
+    until(seconds(150), "the script exits", || std::future::ready(shell.watch())).await;
+    shell.judge(&steps);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tutorial_works_with_a_python_handler() {
+    tutorial_prints_documented_output("billing ").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tutorial_works_with_a_rust_handler() {
+    tutorial_prints_documented_output("cat >billing.toml").await;
 }
 
 #[test]
