@@ -3,6 +3,7 @@
 mod axum_service;
 mod backup;
 mod blue_green;
+mod configurations;
 mod idempotent_consumer;
 mod journal_relay;
 mod modular_monolith;
