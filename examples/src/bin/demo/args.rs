@@ -24,7 +24,7 @@ pub(crate) struct Args {
     pub(crate) seed: u64,
 
     /// Kill (SIGKILL) and restart the relay this many times; allows duplicates
-    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=20))]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=20))]
     pub(crate) kill: u8,
 
     /// Runs the relay of the example `custom-relay` instead of `outbox-relay`
