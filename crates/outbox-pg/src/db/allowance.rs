@@ -211,6 +211,7 @@ mod tests {
             let tenant = Allowance::new(Arc::clone(&database));
             let _permits = tenant.borrow(is_lease_call).await;
             let waited = started.elapsed().as_secs();
+            // tidy: the clock is paused, and this is the call's duration
             tokio::time::sleep(Duration::from_secs(1)).await;
             waited
         };
