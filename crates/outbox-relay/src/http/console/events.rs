@@ -141,10 +141,16 @@ pub(super) fn results(found: &EventList, params: &Params, page: &str, selection:
 
 pub(super) fn list(events: &[Event], is_selectable: bool) -> Markup {
     let columns = ["Event", "Aggregate", "State", "Delivery", "Route", "Updated"];
-    table(columns, events.iter().map(|event| row(event, is_selectable)))
+    let previous = std::iter::once(None).chain(events.iter().map(detail));
+    table(columns, events.iter().zip(previous).map(|(event, previous)| row(event, previous, is_selectable)))
 }
 
-fn row(event: &Event, is_selectable: bool) -> [Markup; 6] {
+fn detail(event: &Event) -> Option<&str> {
+    event.waiting.as_ref()?.detail.as_deref()
+}
+
+/// An outage gives every row the same error, so the `previous` row's is not repeated.
+fn row(event: &Event, previous: Option<&str>, is_selectable: bool) -> [Markup; 6] {
     let id = event.summary.event_id.to_string();
     let short = &id[id.len() - SHORT_ID_CHARS..];
     [
@@ -165,7 +171,9 @@ fn row(event: &Event, is_selectable: bool) -> [Markup; 6] {
                 @if let Some(due_at) = event.due_at.as_ref().filter(|_| matches!(event.state, State::Scheduled | State::Retrying)) {
                     small { "Due " (time(due_at)) }
                 }
-                @if let Some(detail) = &waiting.detail { small { (message(detail)) } }
+                @if let Some(detail) = detail(event) {
+                    small { @if Some(detail) == previous { "The same error" } @else { (message(detail)) } }
+                }
             } @else { "Delivered" }
         },
         route_link(event, "–"),

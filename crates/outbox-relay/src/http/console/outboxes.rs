@@ -48,7 +48,7 @@ pub(super) fn page(health: &dyn Directory, params: &Params) -> Reply {
                 (empty(Tone::Neutral, Icon::Search, "No outboxes", html! { p { (hint) } }))
             } @else {
                 @let columns = ["Outbox", "State", "Backlog", "Oldest", "Blocked", "Dead letters"];
-                (table(columns, matching[skipped..end].iter().map(|outbox| row(outbox))))
+                (table(columns, rows(&matching[skipped..end])))
                 (pager(first, next))
             }
         }
@@ -56,7 +56,13 @@ pub(super) fn page(health: &dyn Directory, params: &Params) -> Reply {
     Ok(Page::new("Outboxes", body).live())
 }
 
-fn row(OutboxStatus { name, state, backlog, problems, .. }: &OutboxStatus) -> [Markup; 6] {
+/// One failure can affect every outbox, so a row does not repeat the previous row's cause.
+fn rows(outboxes: &[&OutboxStatus]) -> Vec<[Markup; 6]> {
+    let previous = std::iter::once(None).chain(outboxes.iter().map(|outbox| outbox.problems.first()));
+    outboxes.iter().zip(previous).map(|(outbox, previous)| row(outbox, previous)).collect()
+}
+
+fn row(OutboxStatus { name, state, backlog, problems, .. }: &OutboxStatus, previous: Option<&Problem>) -> [Markup; 6] {
     let (tone, label) = match state {
         OutboxState::Starting => (Tone::Neutral, "Starting"),
         OutboxState::Sleeping => (Tone::Neutral, "Sleeping"),
@@ -68,7 +74,13 @@ fn row(OutboxStatus { name, state, backlog, problems, .. }: &OutboxStatus) -> [M
     let count = |rows: u64| html! { (format::count(&Count { rows, exact: rows < outbox_pg::status::COUNT_LIMIT })) };
     [
         html! { a href=(directory(name)) { (text(name)) } },
-        problems.first().map_or_else(|| badge(tone, label), problems::cell),
+        match problems.first() {
+            Some(problem) if previous.is_some_and(|previous| previous.cause == problem.cause) => {
+                problems::label(problem)
+            }
+            Some(problem) => problems::cell(problem),
+            None => badge(tone, label),
+        },
         count(backlog.pending),
         html! { @if backlog.pending > 0 { (format::duration(backlog.oldest_age.as_secs_f64())) } @else { "–" } },
         count(backlog.blocked),

@@ -38,7 +38,11 @@ pub(super) fn list(problems: &[Problem], healthy: &str, link: impl Fn(&Problem) 
 
 /// A table cell for the state of something that has this problem.
 pub(super) fn cell(problem: &Problem) -> Markup {
-    html! { (badge(tone(problem.code), problem.code.summary())) small { (message(&problem.cause)) } }
+    html! { (label(problem)) small { (message(&problem.cause)) } }
+}
+
+pub(super) fn label(problem: &Problem) -> Markup {
+    badge(tone(problem.code), problem.code.summary())
 }
 
 const fn tone(code: Code) -> Tone {

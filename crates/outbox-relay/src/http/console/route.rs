@@ -30,9 +30,10 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
     let load = async {
         let route = admin.routes().await?.items.into_iter().find(|route| route.name == name);
         let is_active = route.as_ref().is_some_and(|route| route.filter.is_some());
-        Ok((route, if is_active { Box::pin(failures(&mut admin, &name)).await? } else { Failures::default() }))
+        let failures = if is_active { Box::pin(failures(&mut admin, &name)).await? } else { Failures::default() };
+        Ok((route, failures, admin.counts().await.ok()))
     };
-    let Json((route, failures)) = call.run(load).await.map_err(|error| Page::from(error).live())?;
+    let Json((route, failures, counts)) = call.run(load).await.map_err(|error| Page::from(error).live())?;
     let unknown = || ApiError::new(StatusCode::NOT_FOUND, format!("There is no route `{}`.", excerpt(&name)));
     let (route, selection) = (route.ok_or_else(unknown)?, Params::of("route", &name));
     let actions = html! {
@@ -56,13 +57,13 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
         }
         (card("Recent failures", failures.gap.unwrap_or("newest first"), html! {
             @if failures.events.is_empty() {
-                (empty(Tone::Good, Icon::Check, "No failures", ""))
+                (empty(Tone::Neutral, Icon::Check, "No failed events", "An outage fails no events. They wait."))
             } @else {
                 (events::list(&failures.events, false))
             }
         }))
     };
-    Ok(Page::new("Route", body).live())
+    Ok(Page::new("Route", body).with_counts_of(counts.as_ref()).live())
 }
 
 async fn failures(admin: &mut AdminService, route: &str) -> Result<Failures, AdminError> {
