@@ -222,7 +222,9 @@ groups:
           description: The event remains in the outbox and is identified in /readyz. Add a route or delete the event.
 
       - alert: OutboxListenerDown
-        expr: min by (job, instance) (outbox_listener_up) == 0
+        expr: |
+          min by (job, instance) (outbox_listener_up) == 0
+          unless on (job) ALERTS{alertname="OutboxDatabaseError"}
         for: 2m
         labels: { severity: warning }
         annotations:

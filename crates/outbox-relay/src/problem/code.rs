@@ -75,11 +75,11 @@ codes! {
     NoRelay = "no_relay", Error, "No relay",
         "Start a relay with this route. If one is running, it takes over within one lease period.";
     BrokerUnavailable = "broker_unavailable", Error, "Broker unavailable",
-        "Restore the broker, or for a handler, what it reports as unavailable. If the cause names a missing exchange, queue or stream, `outbox-relay provision --apply` creates it. Delivery resumes automatically and uses no attempts.";
+        "Restore the destination. If the cause names a missing exchange, queue or stream, `outbox-relay provision --apply` creates it. Delivery resumes automatically and uses no attempts.";
     DatabaseError = "database_error", Error, "Database error",
         "Run `outbox-relay check --connect` with the relay's configuration.";
     TopicPaused = "topic_paused", Error, "A topic of the route is paused",
-        "Fix the topic at the destination; `outbox-relay provision --apply` creates a missing one. If it refuses only one event, remove that with `events discard`.";
+        "Fix the topic or the endpoint that the cause names. `outbox-relay provision --apply` creates a missing topic. If it refuses only one event, remove that with `events discard`.";
     CaptureHalted = "capture_halted", Error, "Capture halted",
         "Fix the cause; `outbox-relay wal status` shows the slot, which retains WAL meanwhile.";
     CaptureStopped = "capture_stopped", Error, "Capture not running",

@@ -176,7 +176,9 @@ impl Reporter {
             None => self.store_succeeded(StoreCall::Overdue),
             Some(_) if self.failing.contains_key(&StoreCall::Overdue) => {}
             Some(started) => {
-                let text = format!("reading events: no response for more than {READ_OVERDUE:?}");
+                let hint =
+                    if self.is_one_of_many { "; it may be waiting for one of outboxes.max_connections" } else { "" };
+                let text = format!("reading events: no response for more than {READ_OVERDUE:?}{hint}");
                 self.log_store_error(started, StoreErrorKind::Unavailable, &text);
                 self.failing.insert(StoreCall::Overdue, text);
                 self.update_store_status();
