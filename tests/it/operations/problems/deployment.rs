@@ -167,6 +167,9 @@ impl Deployment {
         let router = &self.relay.as_ref().unwrap().0;
         let is_settled = async || get(router, "/metrics").await.1.contains("in_flight{route=\"orders\"} 0");
         until(DEADLINE, "nothing is in flight", is_settled).await;
+        // A sample that saw the event would make a recording show it as waiting.
+        let no_age = "outbox_oldest_pending_age_seconds{route=\"*\"} 0\n";
+        until(DEADLINE, "the sample is empty", async || get(router, "/metrics").await.1.contains(no_age)).await;
     }
 
     /// Renames the aggregate ID in the table and the mapping, once the status of capture names the missing column.
