@@ -133,12 +133,12 @@ impl RouteConfig {
         }
     }
 
-    /// Raises [`window`](Self::window) to 8,000, [`batch_size`](Self::batch_size) to 2,000 and
-    /// [`queue_events`](Self::queue_events) to 20,000, which keeps a distant Kafka busy. A crash can then cause up to
-    /// 8,000 duplicates. The binary starts from these values on a Kafka route.
+    /// Raises [`window`](Self::window) to 6,000, [`batch_size`](Self::batch_size) to 1,500 and
+    /// [`queue_events`](Self::queue_events) to 12,000, which keeps a distant Kafka busy. A crash can then cause up to
+    /// 6,000 duplicates. The binary starts from these values on a Kafka route.
     #[must_use]
     pub const fn with_large_batches(self) -> Self {
-        self.with_window(8_000).with_batch_size(2_000).with_queue_events(20_000)
+        self.with_window(6_000).with_batch_size(1_500).with_queue_events(12_000)
     }
 
     /// Sets which events the route matches.

@@ -201,7 +201,7 @@ pub(crate) const KEYS: &[Key] = &[
         "window",
         Kind::Number,
         Default::Of(Field::Count(|c| &mut c.window)),
-        "Maximum events in flight (sent but not yet deleted), 1 to 100,000. This bounds duplicates after a crash. The relay shrinks the window under backpressure. Low values limit throughput when latency is high. The default on a Kafka route is 8,000.",
+        "Maximum events in flight (sent but not yet deleted), 1 to 100,000. This bounds duplicates after a crash. The relay shrinks the window under backpressure. Low values limit throughput when latency is high. The default on a Kafka route is 6,000.",
     ),
     key(
         BOTH,
@@ -215,7 +215,7 @@ pub(crate) const KEYS: &[Key] = &[
         "batch_size",
         Kind::Number,
         Default::Of(Field::Count(|c| &mut c.batch_size)),
-        "Maximum events per publish call and per read, 1 to 10,000. Backlog reads fetch up to five times as many. The default on a Kafka route is 2,000.",
+        "Maximum events per publish call and per read, 1 to 10,000. Backlog reads fetch up to five times as many. The default on a Kafka route is 1,500.",
     ),
     key(
         BOTH,
@@ -229,7 +229,7 @@ pub(crate) const KEYS: &[Key] = &[
         "queue_events",
         Kind::Number,
         Default::Of(Field::Count(|c| &mut c.queue_events)),
-        "Maximum events queued in memory, 1 to 1,000,000. Events that do not fit are reread later. The default on a Kafka route is 20,000.",
+        "Maximum events queued in memory, 1 to 1,000,000. Events that do not fit are reread later. The default on a Kafka route is 12,000.",
     ),
     key(
         BOTH,

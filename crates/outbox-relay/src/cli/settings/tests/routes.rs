@@ -199,9 +199,9 @@ fn kafka_route_has_larger_defaults_unless_a_key_is_set() {
     let limits = |route: &RouteSettings| (route.config.window, route.config.batch_size, route.config.queue_events);
     assert_eq!(
         settings.routes.iter().map(limits).collect::<Vec<_>>(),
-        [(2_000, 1_000, 10_000), (8_000, 1_000, 10_000)]
+        [(2_000, 1_000, 10_000), (6_000, 1_000, 10_000)]
     );
     let shown = |key: &str| settings.shown.iter().find(|shown| shown.key == key).map(|shown| shown.value.as_str());
     let keys = ["route[0].window", "route[1].window", "route[1].batch_size", "route[1].queue_events"];
-    assert_eq!(keys.map(shown), [None, Some("8000"), Some("1000"), None]);
+    assert_eq!(keys.map(shown), [None, Some("6000"), Some("1000"), None]);
 }
