@@ -4,6 +4,7 @@ mod axum_service;
 mod backup;
 mod blue_green;
 mod configurations;
+mod figures;
 mod idempotent_consumer;
 mod journal_relay;
 mod modular_monolith;

@@ -1,0 +1,45 @@
+//! The README's figures are the medians of the published benchmark results.
+
+use serde_json::Value;
+
+use crate::fixtures::pages::page;
+
+fn median(scenario: &str, case: &str, name: &str, measure: &str) -> f64 {
+    let report: Value = serde_json::from_str(&page(&format!("performance/{scenario}.json"))).unwrap();
+    let mut results = report["results"].as_array().unwrap().iter();
+    let result = results.find(|result| result["case"] == case && result["name"] == name).unwrap();
+    result["median"][measure].as_f64().unwrap()
+}
+
+#[test]
+fn readme_figures_match_the_published_results() {
+    let kafka = |case, name, measure| median("debezium-kafka", case, name, measure);
+    let rate = |case, name| format!("{:.0},000", kafka(case, name, "events_per_second") / 1000.0);
+    let rates = |label, case, name| format!("| {label} | Higher | {} | {} |", rate(case, name), rate(case, "debezium"));
+    let memory = |name| {
+        let cases = ["near_10000", "near_50", "near_1", "far_50", "far_1", "latency"];
+        cases.map(|case| kafka(case, name, "peak_resident_mb")).into_iter().fold(0.0, f64::max)
+    };
+    let [latency, their_latency] = ["direct", "debezium"].map(|name| kafka("latency", name, "p50_ms"));
+    let everyday = |label, case| {
+        let cells =
+            |name| ["backends_percent_of_a_core", "p50_ms"].map(|measure| median("everyday", case, name, measure));
+        let ([cpu, latency], [their_cpu, their_latency]) = (cells("relay"), cells("textbook"));
+        format!("| {label} | {cpu:.1} | {their_cpu:.1} | {latency:.1} | {their_latency:.1} |")
+    };
+    let readme = page("../README.md");
+    for expected in [
+        rates("Backlog of 50 aggregates, events/s", "near_50", "direct"),
+        rates("The same, 10 ms to the broker", "far_50", "direct"),
+        rates("Backlog of one aggregate", "near_1", "direct"),
+        rates("Backlog of 50 aggregates through CDC", "near_50", "capture"),
+        format!("| Median latency at 500 events/s, ms | Lower | {latency:.1} | {their_latency:.1} |"),
+        format!("| Peak memory across these loads, MB | Lower | {:.0} | {:.0} |", memory("direct"), memory("debezium")),
+        format!("{:.0}% of Debezium's memory", 100.0 * memory("direct") / memory("debezium")),
+        everyday("One relay", "rate_100"),
+        everyday("Three relays", "three_relays"),
+        everyday("One relay with four routes", "four_routes"),
+    ] {
+        assert!(readme.contains(&expected), "the README lacks: {expected}");
+    }
+}
