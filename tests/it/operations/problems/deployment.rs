@@ -167,9 +167,8 @@ impl Deployment {
         let router = &self.relay.as_ref().unwrap().0;
         let is_settled = async || get(router, "/metrics").await.1.contains("in_flight{route=\"orders\"} 0");
         until(DEADLINE, "nothing is in flight", is_settled).await;
-        // A sample that saw the event would make a recording show it as waiting.
-        let no_age = "outbox_oldest_pending_age_seconds{route=\"*\"} 0\n";
-        until(DEADLINE, "the sample is empty", async || get(router, "/metrics").await.1.contains(no_age)).await;
+        // A recording repeats its last scrape, which must not hold a sample from the start-up.
+        until(DEADLINE, "the sample is healthy", async || is_healthy(&get(router, "/metrics").await.1)).await;
     }
 
     /// Renames the aggregate ID in the table and the mapping, once the status of capture names the missing column.
@@ -257,6 +256,13 @@ impl Deployment {
             pass(Duration::from_millis(500)).await;
         }
     }
+}
+
+/// Whether the metrics show no waiting event, no idle capture slot and no problem.
+fn is_healthy(metrics: &str) -> bool {
+    metrics.contains("outbox_oldest_pending_age_seconds{route=\"*\"} 0\n")
+        && !metrics.contains("outbox_wal_slot_active{route=\"*\"} 0")
+        && Code::ALL.iter().all(|code| !names(metrics, *code))
 }
 
 /// Whether metrics, JSON, a page or the text of `status` has the problem.
