@@ -12,6 +12,7 @@ use crate::database::{Database, number, run};
 
 /// The last migration of release 0.1.3.
 const WITHOUT_KEY: i64 = 20_261_225_000_004;
+const LATER_MIGRATIONS: usize = 3;
 
 fn fill_history(rows: u32, payload: &str) -> String {
     format!(
@@ -42,7 +43,7 @@ async fn subscriber_follows_an_upgrade_an_erasure_and_a_new_partition() {
     publisher.psql(&fill_history(3, "'{}'")).unwrap();
 
     subscriber.psql("ALTER SUBSCRIPTION copy DISABLE").unwrap();
-    assert_eq!(migrate::up(&mut subscribing, &schema).await.unwrap().len(), 2);
+    assert_eq!(migrate::up(&mut subscribing, &schema).await.unwrap().len(), LATER_MIGRATIONS);
     subscriber.psql("ALTER SUBSCRIPTION copy ENABLE").unwrap();
     assert!(migrate::up(&mut subscribing, &schema).await.unwrap().is_empty());
     migrate::up(&mut publishing, &schema).await.unwrap();
@@ -58,7 +59,7 @@ async fn subscriber_follows_an_upgrade_an_erasure_and_a_new_partition() {
     // A subscriber that is promoted before the publisher has migrated has the objects, but not their records.
     subscriber.psql("DROP SUBSCRIPTION copy").unwrap();
     subscriber.psql(&format!("DELETE FROM outbox._sqlx_migrations WHERE version > {WITHOUT_KEY}")).unwrap();
-    assert_eq!(migrate::up(&mut subscribing, &schema).await.unwrap().len(), 2);
+    assert_eq!(migrate::up(&mut subscribing, &schema).await.unwrap().len(), LATER_MIGRATIONS);
 }
 
 #[tokio::test]
@@ -96,7 +97,7 @@ async fn large_history_is_indexed_while_relays_and_producers_write() {
         format!("SET lock_timeout = '1s'; SELECT outbox.enqueue('order', '1', 'a', '1'); {}", fill_history(1, "'2'"));
     run(&mut conn, &write).await.unwrap();
     run(&mut relay, "COMMIT").await.unwrap();
-    assert_eq!(migration.await.unwrap().unwrap().len(), 2);
+    assert_eq!(migration.await.unwrap().unwrap().len(), LATER_MIGRATIONS);
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 25_002);
 }
 

@@ -76,7 +76,9 @@ async function see(page, text, selector = "main") {
 async function follow(page, name) {
   // Unlike a click, a key press cannot miss when a live refresh moves the link.
   const loaded = page.waitForEvent("load");
-  await Promise.all([loaded, page.getByRole("link", { name, exact: true }).first().press("Enter")]);
+  // A section or tab may have a count after its name.
+  const pattern = new RegExp(`^${name.replace(/[.*+?^${}()|[\]\\]/g, "\\$&")}( [\\d,]+\\+?)?$`);
+  await Promise.all([loaded, page.getByRole("link", { name: pattern }).first().press("Enter")]);
 }
 
 /**
