@@ -66,6 +66,8 @@ mod maintenance;
 pub mod migrate;
 pub mod outboxes;
 mod producer;
+#[doc(hidden)]
+pub mod queues;
 mod reader;
 mod shared;
 mod store;

@@ -204,7 +204,13 @@ impl Routes {
                 parts.push(format!("`{name}` was removed ({filter})"));
             }
         }
-        if parts.is_empty() { "the same routes in a different order".to_owned() } else { parts.join("; ") }
+        if self == in_force {
+            // Relays with equal routes exclude each other only if their queues differ.
+            parts.push("the queued destinations differ".to_owned());
+        } else if parts.is_empty() {
+            parts.push("the same routes in a different order".to_owned());
+        }
+        parts.join("; ")
     }
 }
 

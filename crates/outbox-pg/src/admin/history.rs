@@ -2,6 +2,7 @@
 //!
 //! The history has only its primary key, to keep writes cheap. [`find`] scans it once and [`replay`] moves rows by their location.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::EventId;
@@ -11,6 +12,7 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::admin::dead_letters::Redriven;
 use crate::admin::operator::{self, Operator, Selector, batch_len};
+use crate::db::schema::filled;
 
 /// The maximum events moved per transaction.
 pub const MAX_CHANGED: usize = 1_000;
@@ -73,24 +75,68 @@ pub async fn replay(
     redriven: Redriven,
     found: &[Published],
 ) -> Result<Option<usize>, sqlx::Error> {
-    let fit = batch_len(found.iter().take(MAX_CHANGED).map(|event| (event.id, event.bytes)));
-    let found = &found[..fit];
-    let row_ids: Vec<i64> = found.iter().map(|event| event.row_id).collect();
-    let event_ids: Vec<Uuid> = found.iter().map(|event| event.event_id.as_uuid()).collect();
-    let ctids: Vec<&str> = found.iter().map(|event| event.ctid.as_str()).collect();
-    let first_ids: Vec<i64> = found.iter().map(|event| event.id).collect();
-    let mut transaction = operator::begin(conn, schema).await?;
-    let query = sqlx::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/history_replay.sql")))).persistent(false);
-    let query = query.bind(row_ids).bind(event_ids).bind(redriven == Redriven::NewId).bind(ctids).bind(first_ids);
-    let moved: i64 = query.fetch_one(&mut *transaction).await?;
-    let moved = moved.unsigned_abs();
-    if moved < fit as u64 {
-        transaction.rollback().await?;
-        return Ok(None);
+    let sql = schema.sql(include_str!("sql/history_replay.sql"));
+    let batch = Batch { action: "replay", sql, new_ids: Some(redriven == Redriven::NewId) };
+    batch.apply(conn, schema, selector, operator, found).await
+}
+
+/// Like [`replay`], but copies the events into a destination's queue, ahead of its live events. The history keeps them,
+/// and an event that the queue already has from an earlier call is not copied again.
+///
+/// # Errors
+/// As for [`replay`].
+#[doc(hidden)]
+pub async fn backfill(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    selector: &Selector,
+    operator: &Operator,
+    queue: &SchemaName,
+    found: &[Published],
+) -> Result<Option<usize>, sqlx::Error> {
+    let sql = filled(&schema.sql(include_str!("sql/history_backfill.sql")), &[("{queue}", queue.quoted())]);
+    let batch = Batch { action: "replay --into", sql: sql.into(), new_ids: None };
+    batch.apply(conn, schema, selector, operator, found).await
+}
+
+/// A statement that sends found events again, and returns how many of them it still found.
+struct Batch {
+    /// The action recorded in `audit`.
+    action: &'static str,
+    sql: Arc<str>,
+    /// The parameter $5, if the statement has one.
+    new_ids: Option<bool>,
+}
+
+impl Batch {
+    async fn apply(
+        self,
+        conn: &mut PgConnection,
+        schema: &SchemaName,
+        selector: &Selector,
+        operator: &Operator,
+        found: &[Published],
+    ) -> Result<Option<usize>, sqlx::Error> {
+        let fit = batch_len(found.iter().take(MAX_CHANGED).map(|event| (event.id, event.bytes)));
+        let found = &found[..fit];
+        let row_ids: Vec<i64> = found.iter().map(|event| event.row_id).collect();
+        let event_ids: Vec<Uuid> = found.iter().map(|event| event.event_id.as_uuid()).collect();
+        let ctids: Vec<&str> = found.iter().map(|event| event.ctid.as_str()).collect();
+        let first_ids: Vec<i64> = found.iter().map(|event| event.id).collect();
+        let mut transaction = operator::begin(conn, schema).await?;
+        let query = sqlx::query_scalar(AssertSqlSafe(self.sql)).persistent(false);
+        let query = query.bind(row_ids).bind(event_ids).bind(ctids).bind(first_ids);
+        let query = if let Some(new_ids) = self.new_ids { query.bind(new_ids) } else { query };
+        let moved: i64 = query.fetch_one(&mut *transaction).await?;
+        let moved = moved.unsigned_abs();
+        if moved < fit as u64 {
+            transaction.rollback().await?;
+            return Ok(None);
+        }
+        if moved > 0 {
+            operator::audit(&mut transaction, schema, self.action, selector, operator, moved).await?;
+        }
+        transaction.commit().await?;
+        Ok(Some(fit))
     }
-    if moved > 0 {
-        operator::audit(&mut transaction, schema, "replay", selector, operator, moved).await?;
-    }
-    transaction.commit().await?;
-    Ok(Some(fit))
 }

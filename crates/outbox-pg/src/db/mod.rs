@@ -5,6 +5,7 @@ pub(crate) mod cache;
 pub(crate) mod config;
 pub(crate) mod connect;
 pub(crate) mod dedicated;
+pub(crate) mod digest;
 pub(crate) mod error;
 pub(crate) mod lock_wait;
 pub(crate) mod password;

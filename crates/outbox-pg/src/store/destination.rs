@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::db::digest::digest;
+
 /// The destination of one route of this relay.
 #[derive(Debug)]
 pub(crate) struct Destination {
@@ -10,12 +12,8 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// Hashes the destination's description with 32-bit FNV-1a, which is stable across builds and too short to reveal a
-    /// secret URL.
     pub(crate) fn new(description: &str) -> Self {
-        let digest =
-            description.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-        Self { digest: format!("{digest:08x}"), differs: AtomicBool::new(false) }
+        Self { digest: digest(description), differs: AtomicBool::new(false) }
     }
 
     /// Adds the destination's hash to the condition JSON that a relay stores with each lease renewal.

@@ -44,6 +44,7 @@ use self::settle::{History, SettleSql};
 use self::write_back::WriteBackSql;
 use crate::db::config::{PgConfig, default_connections, min_connections};
 use crate::db::session::{Begin, Pool, Sessions};
+use crate::queues::{Configured, Queues};
 use crate::reader::lane::PgLane;
 use crate::reader::matching::Matching;
 use crate::reader::statements::ReadSql;
@@ -73,6 +74,8 @@ pub struct PgStore {
     relay_name: String,
     destinations: HashMap<String, Destination>,
     pauses: Pauses,
+    /// `None` if the relay has not said what its destinations are. It then cannot take over from one with queues.
+    queues: Option<Arc<Queues>>,
     reports: Reports,
     liveness: Arc<Liveness>,
     detector: Option<CrashDetector>,
@@ -106,6 +109,7 @@ impl PgStore {
             relay_name,
             destinations: HashMap::new(),
             pauses: Pauses::default(),
+            queues: None,
             reports: Reports::default(),
             liveness: Liveness::new(config),
             detector: None,
@@ -153,6 +157,16 @@ impl PgStore {
         self
     }
 
+    /// Declares all destinations of the relay, and returns the queues that the store then keeps in order.
+    ///
+    /// # Errors
+    /// Fails if a queued destination has an invalid name.
+    #[doc(hidden)]
+    pub fn set_destinations(&mut self, all: Vec<Configured>) -> Result<Arc<Queues>, ConfigError> {
+        let queues = Queues::new(&self.config.schema, &self.pool, all)?;
+        Ok(Arc::clone(self.queues.insert(Arc::new(queues))))
+    }
+
     /// Closes idle connections. Later calls reconnect.
     pub async fn close(&self) {
         if let Some(detector) = &self.detector {
@@ -185,6 +199,13 @@ impl PgStore {
             self.pool.share(maximum.saturating_sub(min_connections(routes)));
         }
         Ok(())
+    }
+
+    async fn delete(&self, route: &str, confirmed: &[Confirmed], history: History) -> Result<Vec<i64>, StoreError> {
+        if let Some(queues) = &self.queues {
+            queues.secure_copies(route).await?;
+        }
+        settle::settle(&self.sessions(route), &self.settle, confirmed, history).await
     }
 
     async fn lane(
@@ -221,11 +242,12 @@ impl Store for PgStore {
         let (sessions, standby) = self.route(route.name());
         let relay =
             JoiningRelay { name: &self.relay_name, standby, pauses: &self.pauses, detector: self.detector.as_ref() };
-        ownership::acquire(&sessions, &self.ownership, relay, route, lease).await
+        ownership::acquire(&sessions, &self.ownership, self.queues.as_deref(), relay, route, lease).await
     }
 
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {
-        ownership::take_more(&self.sessions(ownership.route()), &self.ownership, ownership).await
+        ownership::take_more(&self.sessions(ownership.route()), &self.ownership, self.queues.as_deref(), ownership)
+            .await
     }
 
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
@@ -247,7 +269,7 @@ impl Store for PgStore {
     }
 
     fn is_paused(&self, route: &str) -> bool {
-        self.pauses.contains(route)
+        self.pauses.contains(route) || self.queues.as_ref().is_some_and(|queues| queues.holds(route))
     }
 
     fn set_report(&self, route: &str, mut report: RouteReport) {
@@ -269,7 +291,7 @@ impl Store for PgStore {
     }
 
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        settle::settle(&self.sessions(route), &self.settle, confirmed, self.history).await
+        self.delete(route, confirmed, self.history).await
     }
 
     async fn promote(&self, route: &str) -> Result<Promotion, StoreError> {
@@ -293,6 +315,6 @@ impl Store for PgStore {
     }
 
     async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        settle::settle(&self.sessions(route), &self.settle, confirmed, History::Off).await
+        self.delete(route, confirmed, History::Off).await
     }
 }

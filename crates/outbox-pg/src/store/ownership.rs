@@ -15,7 +15,8 @@
 //! An event's route depends on the whole ordered list of routes, so relays with different lists could publish the same
 //! event. `config_in_force` therefore stores the one list that may own buckets. Every acquisition locks that row first,
 //! and replaces the list only if no relay with a different list owns a bucket. A standby relay, which waits for that,
-//! also has a row in `relays` so that operators can see it. It owns no buckets and is not an active member.
+//! also has a row in `relays` so that operators can see it. It owns no buckets and is not an active member. The routes'
+//! queued destinations are part of the list.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::db::lock_wait::LockWait;
 use crate::db::session::{Begin, CallError, OPEN_DEADLINE, Purpose, Session, Sessions};
+use crate::queues::Queues;
 use crate::store::destination::Destination;
 use crate::store::liveness::CrashDetector;
 use crate::store::pause_transfer::{self, StoredPauses};
@@ -131,6 +133,7 @@ impl JoiningRelay<'_> {
 pub(crate) async fn acquire(
     sessions: &Sessions,
     sql: &OwnershipSql,
+    queues: Option<&Queues>,
     relay: JoiningRelay<'_>,
     selection: &Selection,
     lease: Duration,
@@ -145,19 +148,20 @@ pub(crate) async fn acquire(
     // Connecting has its own, longer deadline, so that a slow step such as a DNS timeout does not count against the
     // call. Waiting longer is safe here, because the relay has no lease yet that could expire.
     let opened = sessions.within("joining the route", OPEN_DEADLINE, sessions.open_for(Purpose::Ownership)).await?;
-    sessions.within("joining the route", DEADLINE, take(opened, sql, ownership, Some(relay))).await
+    sessions.within("joining the route", DEADLINE, take(opened, sql, queues, ownership, Some(relay))).await
 }
 
 /// Acquires free buckets until an existing member has its share.
 pub(crate) async fn take_more(
     sessions: &Sessions,
     sql: &OwnershipSql,
+    queues: Option<&Queues>,
     ownership: &Ownership,
 ) -> Result<Acquisition, StoreError> {
     let work = async {
         // This can wait for another relay's acquisition, so it must not occupy the connection reserved for renewals.
         let session = sessions.open().await?;
-        take(session, sql, ownership.clone(), None).await
+        take(session, sql, queues, ownership.clone(), None).await
     };
     sessions.within("acquiring buckets", DEADLINE, work).await
 }
@@ -167,6 +171,7 @@ pub(crate) async fn take_more(
 async fn take(
     mut session: Session<'_>,
     sql: &OwnershipSql,
+    queues: Option<&Queues>,
     mut ownership: Ownership,
     joining: Option<JoiningRelay<'_>>,
 ) -> Result<Acquisition, CallError> {
@@ -179,7 +184,7 @@ async fn take(
     session.connection().execute(sqlx::raw_sql("COMMIT")).await?;
     session.begin(&sql.begin, DEADLINE).await?;
     let connection = session.connection();
-    let fingerprint = match activate_config(connection, sql, ownership.selection.routes()).await? {
+    let fingerprint = match activate_config(connection, sql, queues, ownership.selection.routes()).await? {
         ActiveConfig::Ours(fingerprint) => fingerprint,
         ActiveConfig::Others { in_force, ours } => {
             if let Some(relay) = joining {
@@ -211,7 +216,10 @@ async fn take(
         .fetch_one(&mut *connection)
         .await?;
     let owned = ownership.tokens.len();
-    let missing = fair_share(count(sharing), before.map(count), owned).saturating_sub(owned);
+    // A running member learns that its route is held only at its next renewal, and would publish until then.
+    let is_held = joining.is_none() && queues.is_some_and(|queues| queues.holds(&route));
+    let share = if is_held { owned } else { fair_share(count(sharing), before.map(count), owned) };
+    let missing = share.saturating_sub(owned);
     let taken: Vec<(i16, i64, i32)> = sqlx::query_as(AssertSqlSafe(&*sql.take))
         .persistent(false)
         .bind(&route)
@@ -270,6 +278,7 @@ enum ActiveConfig {
 async fn activate_config(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
+    queues: Option<&Queues>,
     routes: &Routes,
 ) -> Result<ActiveConfig, CallError> {
     let serialization_failed = |error: serde_json::Error| StoreError::new(StoreErrorKind::Failed, error.to_string());
@@ -277,7 +286,7 @@ async fn activate_config(
     let in_force: Option<(Option<String>, Option<String>, String, String)> =
         sqlx::query_as(AssertSqlSafe(&*sql.lock_config))
             .persistent(false)
-            .bind(&text)
+            .bind(text.clone() + &queues.map(Queues::fingerprint_suffix).unwrap_or_default())
             .fetch_optional(&mut *connection)
             .await?;
     let Some((in_force, active_json, ours, pauses)) = in_force else {
@@ -292,7 +301,11 @@ async fn activate_config(
         .await?;
     let active = || active_json.and_then(|text| serde_json::from_str::<Routes>(&text).ok());
     if others {
+        queues.into_iter().for_each(Queues::stand_by);
         return Ok(ActiveConfig::Others { in_force: active(), ours });
+    }
+    if let Some(queues) = queues {
+        queues.activate(connection, &ours).await?;
     }
     if in_force.as_deref() != Some(&ours) {
         let pauses =

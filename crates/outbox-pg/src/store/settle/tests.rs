@@ -36,7 +36,7 @@ fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
 async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
     let route = Selection::everything("orders");
     let relay = JoiningRelay { name: "test", standby: Uuid::new_v4(), pauses: &Pauses::default(), detector: None };
-    ownership::acquire(sessions, sql, relay, &route, lease).await.unwrap().owned().unwrap()
+    ownership::acquire(sessions, sql, None, relay, &route, lease).await.unwrap().owned().unwrap()
 }
 
 async fn waiting(conn: &mut PgConnection) -> i64 {

@@ -1,0 +1,13 @@
+//! The storage of queued destinations. Use them through `outbox_relay::Destination`.
+//!
+//! A queue is a second outbox schema. A route copies its events into it, and an ordinary relay delivers them from
+//! there. An aggregate's next event is copied only after the previous copy has committed, so the queue is in order.
+
+mod copier;
+mod handover;
+mod queue;
+mod record;
+
+pub use self::handover::{Leftover, Queues};
+pub use self::queue::{Contents, Queue, RecordedQueue, activated_at, recorded};
+pub use self::record::Configured;

@@ -1,0 +1,210 @@
+//! One queue's schema: its name, its setup and its contents.
+
+use std::time::SystemTime;
+
+use outbox_core::ConfigError;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+
+use super::record::Record;
+use crate::admin::operator::system_time;
+use crate::admin::status::COUNT_LIMIT;
+use crate::db::schema::{filled, text_literal};
+use crate::db::session;
+use crate::{Role, SchemaName, migrate};
+
+/// Live copies get row IDs from here on. A backfill keeps the history's IDs, so its events sort before all of them.
+/// The value is part of stored queues, and small enough to be exact in a JSON number.
+const FIRST_LIVE_ID: i64 = 1_000_000_000_000_000;
+
+/// The queue of one destination.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Queue {
+    outbox: SchemaName,
+    name: String,
+    schema: SchemaName,
+}
+
+/// What a queue holds. Each count stops at [`COUNT_LIMIT`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Contents {
+    /// The undelivered events.
+    pub events: u64,
+    /// The dead letters.
+    pub dead_letters: u64,
+}
+
+/// A queue that a relay has used, and whose schema still exists.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordedQueue {
+    /// The queue.
+    pub queue: Queue,
+    /// Whether the active routes fill it.
+    pub is_active: bool,
+}
+
+impl Queue {
+    /// Names the queue of the destination `name`, beside the schema `outbox`.
+    ///
+    /// # Errors
+    /// Fails if the name cannot be part of a schema name.
+    pub fn new(outbox: &SchemaName, name: &str) -> Result<Self, ConfigError> {
+        let invalid = |problem: String| ConfigError::new("name", problem);
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte)) {
+            return Err(invalid("must have only ASCII letters, digits, `_` and `-`, because it names a queue".into()));
+        }
+        let schema = SchemaName::new(format!("{outbox}_queue_{name}"));
+        let schema = schema.map_err(|error| invalid(format!("gives the queue an invalid schema: {error}")))?;
+        Ok(Self { outbox: outbox.clone(), name: name.to_owned(), schema })
+    }
+
+    /// Returns the destination's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the queue's own schema.
+    #[must_use]
+    pub const fn schema(&self) -> &SchemaName {
+        &self.schema
+    }
+
+    /// Turns the migrated schema into a queue of the outbox. Takes no lock if that has been done.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn set_up(&self, conn: &mut PgConnection) -> Result<(), sqlx::Error> {
+        if self.is_set_up(conn).await? {
+            return Ok(());
+        }
+        let mut tx = session::begin_query(conn).await?;
+        tx.execute(sqlx::raw_sql(include_str!("sql/setup_timeout.sql"))).await?;
+        tx.execute(sqlx::raw_sql(AssertSqlSafe(self.setup_sql()))).await?;
+        tx.commit().await
+    }
+
+    /// Returns whether [`set_up`](Self::set_up) has been done.
+    ///
+    /// # Errors
+    /// Returns the database error, also if the schema is missing.
+    pub async fn is_set_up(&self, conn: &mut PgConnection) -> Result<bool, sqlx::Error> {
+        let query = sqlx::query(AssertSqlSafe(self.sql(include_str!("sql/is_set_up.sql"))));
+        let (is_set_up,) = session::fetch_one(conn, query.bind(self.outbox.as_str())).await?;
+        Ok(is_set_up)
+    }
+
+    /// Returns an idempotent script that does what [`set_up`](Self::set_up) does.
+    #[must_use]
+    pub fn setup_sql(&self) -> String {
+        self.sql(include_str!("sql/setup.sql"))
+    }
+
+    /// Returns a script that creates the queue's roles, and grants each to the same role of the outbox.
+    #[must_use]
+    pub fn roles_sql(&self) -> String {
+        // tidy: this text is printed, not executed
+        let grant = |role: Role| format!("GRANT {} TO {};\n", role.of(&self.schema), role.of(&self.outbox));
+        let grants = [Role::Relay, Role::Operator, Role::Reader, Role::Migrator].map(grant).concat();
+        format!("{}\n{grants}", migrate::roles_sql(&self.schema))
+    }
+
+    /// Counts the queue's events. A queue whose schema has been dropped is empty.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn contents(&self, conn: &mut PgConnection) -> Result<Contents, sqlx::Error> {
+        let mut tx = session::begin_query(conn).await?;
+        let contents = self.count(&mut tx).await?;
+        tx.commit().await?;
+        Ok(contents)
+    }
+
+    /// Like [`contents`](Self::contents), within a transaction.
+    pub(super) async fn count(&self, tx: &mut PgConnection) -> Result<Contents, sqlx::Error> {
+        if !self.exists(tx).await? {
+            return Ok(Contents::default());
+        }
+        let query = sqlx::query_as(AssertSqlSafe(self.sql(include_str!("sql/contents.sql")))).persistent(false);
+        let (events, dead_letters): (i64, i64) = query.bind(COUNT_LIMIT.cast_signed()).fetch_one(tx).await?;
+        Ok(Contents { events: events.unsigned_abs(), dead_letters: dead_letters.unsigned_abs() })
+    }
+
+    /// Returns whether a live copy has left the queue, so that a backfill could no longer come first.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn has_delivered(&self, conn: &mut PgConnection) -> Result<bool, sqlx::Error> {
+        let mut tx = session::begin_query(conn).await?;
+        self.exclude_copies(&mut tx).await?;
+        let query = sqlx::query(AssertSqlSafe(self.sql(include_str!("sql/has_delivered.sql"))));
+        let (has_delivered,) = session::fetch_one(&mut tx, query).await?;
+        tx.commit().await?;
+        Ok(has_delivered)
+    }
+
+    /// Waits for the copies in progress, and makes new ones wait until the transaction ends.
+    pub(super) async fn exclude_copies(&self, tx: &mut PgConnection) -> Result<(), sqlx::Error> {
+        tx.execute(sqlx::raw_sql(AssertSqlSafe(self.sql(include_str!("sql/exclude_copies.sql"))))).await.map(drop)
+    }
+
+    async fn exists(&self, tx: &mut PgConnection) -> Result<bool, sqlx::Error> {
+        let query = sqlx::query_scalar(include_str!("sql/exists.sql")).persistent(false);
+        query.bind(self.schema.as_str()).fetch_one(tx).await
+    }
+
+    /// Fills in `{schema}`, which is the outbox, and `{queue}`, `{queue_name}`, `{name}` and `{first_live_id}`.
+    pub(crate) fn sql(&self, template: &str) -> String {
+        let (queue_name, name) = (text_literal(self.schema.as_str()), text_literal(&self.name));
+        let first_live_id = FIRST_LIVE_ID.to_string();
+        let values = [
+            ("{queue}", self.schema.quoted()),
+            ("{queue_name}", &queue_name),
+            ("{name}", &name),
+            ("{first_live_id}", &first_live_id),
+        ];
+        filled(&self.outbox.sql(template), &values)
+    }
+}
+
+/// Lists the queues that the outbox's relays have used, except those that have been dropped.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn recorded(conn: &mut PgConnection, outbox: &SchemaName) -> Result<Vec<RecordedQueue>, sqlx::Error> {
+    let mut tx = session::begin_query(conn).await?;
+    let record = Record::read(&mut tx, outbox).await?.unwrap_or_default();
+    let mut found = Vec::new();
+    for queue in record.names().filter_map(|name| Queue::new(outbox, name).ok()) {
+        if queue.exists(&mut tx).await? {
+            found.push(RecordedQueue { is_active: record.is_active(queue.name()), queue });
+        }
+    }
+    tx.commit().await?;
+    Ok(found)
+}
+
+/// Returns when the active routes took over. Their queues have a copy of every event that was published since.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn activated_at(conn: &mut PgConnection, outbox: &SchemaName) -> Result<SystemTime, sqlx::Error> {
+    let query = sqlx::query(AssertSqlSafe(outbox.sql(include_str!("sql/activated_at.sql"))));
+    let (micros,) = session::fetch_one(conn, query).await?;
+    Ok(system_time(micros))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_must_fit_into_a_schema_name() {
+        let schema = |name: &str| Queue::new(&SchemaName::default(), name).map(|queue| queue.schema.to_string());
+        assert_eq!(schema("Partner-2").unwrap(), "outbox_queue_Partner-2");
+        for name in ["", "a b", "a'b", "\u{17c}", &"x".repeat(51)] {
+            assert!(schema(name).is_err(), "{name}");
+        }
+    }
+}

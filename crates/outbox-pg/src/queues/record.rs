@@ -1,0 +1,144 @@
+//! The outbox's record of its queues, in the column `config_in_force.queues`. Setting up a queue adds that column.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
+
+use crate::SchemaName;
+use crate::db::digest::digest;
+
+/// A destination in a relay's configuration.
+#[derive(Debug, Clone)]
+pub struct Configured {
+    /// The name of its route.
+    pub route: String,
+    /// Its own name, or else its route's.
+    pub name: String,
+    /// Its publisher's description.
+    pub description: String,
+    /// Whether it has a queue.
+    pub is_queued: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Record {
+    /// The active routes' fingerprint, if they have queues. A constraint ties it to the column `fingerprint`, so a relay
+    /// that does not know about queues cannot activate its routes and overtake the queued events.
+    fingerprint: Option<String>,
+    /// The queues that the active routes fill.
+    active: BTreeSet<String>,
+    /// Every queue that has been active.
+    known: BTreeMap<String, Known>,
+}
+
+/// How to recognize a queue's destination after it has been renamed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Known {
+    /// The digest of its description.
+    description: String,
+    /// The digests of the names of other destinations that had the same description, such as webhooks on one host.
+    lookalikes: BTreeSet<String>,
+}
+
+impl Record {
+    /// Returns `None` if no queue has been set up.
+    pub(super) async fn read(tx: &mut PgConnection, outbox: &SchemaName) -> Result<Option<Self>, sqlx::Error> {
+        let query = sqlx::query(AssertSqlSafe(outbox.sql(include_str!("sql/record_read.sql")))).persistent(false);
+        let row = tx.fetch_optional(query).await?;
+        match row.map(|row| row.try_get::<Option<String>, _>("queues")) {
+            None | Some(Err(sqlx::Error::ColumnNotFound(_))) => Ok(None),
+            Some(json) => serde_json::from_str(json?.as_deref().unwrap_or("{}"))
+                .map(Some)
+                .map_err(|error| sqlx::Error::Decode(error.into())),
+        }
+    }
+
+    /// Stores the record together with the active routes' fingerprint, as the constraint requires.
+    pub(super) async fn write(
+        &self,
+        tx: &mut PgConnection,
+        outbox: &SchemaName,
+        fingerprint: &str,
+    ) -> sqlx::Result<()> {
+        let json = serde_json::to_string(self).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        let query = sqlx::query(AssertSqlSafe(outbox.sql(include_str!("sql/record_write.sql")))).persistent(false);
+        tx.execute(query.bind(json).bind(fingerprint)).await.map(drop)
+    }
+
+    /// Returns the record after routes with these destinations have become active.
+    pub(super) fn activated(&self, destinations: &[Configured], fingerprint: &str) -> Self {
+        let mut record = Self { known: self.known.clone(), ..Self::default() };
+        for queued in destinations.iter().filter(|destination| destination.is_queued) {
+            let is_lookalike =
+                |other: &&Configured| other.name != queued.name && other.description == queued.description;
+            let lookalikes = destinations.iter().filter(is_lookalike).map(|other| digest(&other.name)).collect();
+            record.known.insert(queued.name.clone(), Known { description: digest(&queued.description), lookalikes });
+            record.active.insert(queued.name.clone());
+            record.fingerprint = Some(fingerprint.to_owned());
+        }
+        record
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.known.keys().map(String::as_str)
+    }
+
+    pub(super) fn is_active(&self, name: &str) -> bool {
+        self.active.contains(name)
+    }
+
+    /// Returns the routes that may send to the destination of this queue, and so could overtake its events.
+    pub(super) fn routes_to(&self, name: &str, destinations: &[Configured]) -> BTreeSet<String> {
+        let Some(known) = self.known.get(name) else { return BTreeSet::new() };
+        let is_renamed = |destination: &Configured| {
+            digest(&destination.description) == known.description
+                && !known.lookalikes.contains(&digest(&destination.name))
+        };
+        let same = destinations.iter().filter(|destination| destination.name == name || is_renamed(destination));
+        same.map(|destination| destination.route.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses destinations such as `route/name=description`, with a `+` for a queue.
+    fn destinations(text: &str) -> Vec<Configured> {
+        let parse = |entry: &str| {
+            let (route, rest) = entry.split_once('/').unwrap();
+            let (name, description) = rest.trim_end_matches('+').split_once('=').unwrap();
+            let is_queued = entry.ends_with('+');
+            Configured { route: route.into(), name: name.into(), description: description.into(), is_queued }
+        };
+        text.split(' ').map(parse).collect()
+    }
+
+    #[test]
+    fn only_a_route_to_the_same_destination_can_overtake_a_queue() {
+        let record = Record::default().activated(&destinations("a/kafka=k a/partner=host+ b/twin=host"), "first");
+        for (after, expected) in [
+            ("a/kafka=k a/partner=host b/twin=host", "a"),
+            ("a/kafka=k a/partner=moved", "a"),
+            ("a/kafka=k c/renamed=host+", "c"),
+            ("a/a=host", "a"),
+            ("a/kafka=k b/twin=host", ""),
+            ("a/a=k", ""),
+        ] {
+            let routes = Vec::from_iter(record.routes_to("partner", &destinations(after)));
+            assert_eq!(routes.join(" "), expected, "{after}");
+        }
+    }
+
+    #[test]
+    fn removed_queue_is_remembered_but_no_longer_excludes_older_relays() {
+        let with = Record::default().activated(&destinations("a/partner=host+"), "first");
+        assert!(with.is_active("partner") && with.fingerprint.is_some());
+        let without = with.activated(&destinations("a/a=k"), "second");
+        assert!(!without.is_active("partner") && without.fingerprint.is_none());
+        assert_eq!(Vec::from_iter(without.names()), ["partner"]);
+    }
+}
