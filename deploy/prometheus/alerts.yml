@@ -148,10 +148,21 @@ groups:
           summary: A consumer is not receiving events
           description: Messages wait at the broker. `outbox-relay status` on the consumer's schema gives the cause.
 
+      - alert: OutboxQueueStuck
+        expr: |
+          max by (job) (outbox_problems{code="queue_stuck"}) > 0
+          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|BreakerOpen)"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxQueueStuck.md
+          summary: A route waits for a former queue that cannot be delivered
+          description: New events would overtake those in the queue. `outbox-relay status` gives the cause.
+
       - alert: OutboxOldestPendingOld
         expr: |
           max by (job) (outbox_oldest_pending_age_seconds) > 60
-          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|NoRelay|NoOwner|BreakerOpen|TopicsPaused|Stalled|Blocked|Failing)"}
+          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|NoRelay|NoOwner|BreakerOpen|TopicsPaused|Stalled|Blocked|Failing|QueueStuck)"}
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -294,6 +305,15 @@ groups:
           runbook: docs/operations/OutboxReplicationAtRisk.md
           summary: A new history partition would stop logical replication
           description: Run `outbox-relay status`, which names the publication and the steps.
+
+      - alert: OutboxQueueStranded
+        expr: max by (job) (outbox_problems{code="queue_stranded"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxQueueStranded.md
+          summary: The queue of a former destination is not empty
+          description: Nothing delivers or expires its events. `outbox-relay status` names the queue.
 
       - alert: OutboxDiscoveryFailing
         expr: min by (job) (outbox_discovery_up) == 0

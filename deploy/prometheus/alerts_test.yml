@@ -176,6 +176,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="OutboxNotReceiving",job="refused"}', value: 1 }
 
+  - name: a former queue pages only while it holds a route
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="drained",instance="a",route="*",code="queue_draining",severity="warning"}', values: '1x4 0x76' }
+      - { series: 'outbox_problems{job="renamed",instance="a",route="*",code="queue_stuck",severity="error"}', values: '1x80' }
+      - { series: 'outbox_oldest_pending_age_seconds{job="renamed",instance="a",route="*"}', values: '0+15x80' }
+      - { series: 'outbox_problems{job="removed",instance="a",route="*",code="queue_stranded",severity="warning"}', values: '1x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="OutboxQueueStuck",job="renamed"}', value: 1 }
+          - { labels: '{alertname="OutboxQueueStranded",job="removed"}', value: 1 }
+
   - name: one cause pages once, however many outboxes it affects
     interval: 15s
     input_series:

@@ -113,7 +113,7 @@ pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunE
 pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
 #[cfg(feature = "postgres")]
-pub use pg_relay::{PgRelay, builder::PgRelayBuilder, health::PgRelayHealth};
+pub use pg_relay::{PgRelay, builder::PgRelayBuilder, destination::Destination, health::PgRelayHealth};
 #[doc(hidden)]
 pub use problem::WAITING_FOR_HANDLER;
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};

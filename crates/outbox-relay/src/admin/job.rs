@@ -45,6 +45,7 @@ pub(crate) struct Job {
     operator: Operator,
     dry_run: bool,
     ids: Redriven,
+    into: Option<SchemaName>,
     batch: Bisect,
     scan: Scan,
     progress: Progress,
@@ -77,8 +78,9 @@ impl Job {
         let ids = if change.new_id { Redriven::NewId } else { Redriven::SameId };
         let batch = change.batch_size.unwrap_or(u32::MAX).min(dead_letters::MAX_CHANGED) as usize;
         let progress = Progress { next: Some(change.after), until, ..Progress::default() };
-        let (dry_run, scan) = (change.dry_run, Scan::default());
-        Ok(Self { database, action, selector, operator, dry_run, ids, batch: Bisect::new(batch), scan, progress })
+        let Change { dry_run, into, .. } = change;
+        let scan = Scan::default();
+        Ok(Self { database, action, selector, operator, dry_run, ids, into, batch: Bisect::new(batch), scan, progress })
     }
 
     pub(crate) const fn progress(&self) -> &Progress {
@@ -211,7 +213,12 @@ impl Job {
         {
             let size = self.batch.size().min(scan.pending.len());
             let batch = &scan.pending.make_contiguous()[..size];
-            let replay = history::replay(conn, schema, &self.selector, &self.operator, self.ids, batch);
+            let replay = async {
+                match &self.into {
+                    Some(queue) => history::backfill(conn, schema, &self.selector, &self.operator, queue, batch).await,
+                    None => history::replay(conn, schema, &self.selector, &self.operator, self.ids, batch).await,
+                }
+            };
             let done = match insert(schema, replay).await? {
                 Ok(Some(count)) => {
                     self.batch.succeeded();

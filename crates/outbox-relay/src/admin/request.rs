@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::units::{parse_duration, parse_time};
 use outbox_core::{EventId, Routes, parse_rfc3339};
+use outbox_pg::SchemaName;
 use outbox_pg::events::{Cursor, State};
 use outbox_pg::operator::{RouteScope, Selector};
 
@@ -75,6 +76,8 @@ pub(crate) struct Change {
     pub(crate) dry_run: bool,
     /// Whether a redrive or replay assigns new event ids.
     pub(crate) new_id: bool,
+    /// The queue that a replay copies the events to, instead of moving them back to the outbox.
+    pub(crate) into: Option<SchemaName>,
     /// Lowers the number of events per redrive or replay transaction.
     pub(crate) batch_size: Option<u32>,
     /// Recorded in the `audit` table, like `actor`.

@@ -7,6 +7,7 @@ use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::Search;
 use outbox_pg::migrate::{self, MigrationStatus};
 use outbox_pg::operator::{self, Operator, Selector};
+use outbox_pg::queues::{self, Contents, Queue, RecordedQueue};
 use outbox_pg::routes::Routing;
 use outbox_pg::wal::{self, CaptureState, CaptureStatus};
 use outbox_pg::{
@@ -314,6 +315,31 @@ impl AdminService {
     pub(crate) async fn migrations(&mut self) -> Result<MigrationStatus> {
         let (connection, schema) = self.database.open().await?;
         query(schema, migrate::status(connection, schema)).await
+    }
+
+    /// Lists the queues that this outbox's relays have used.
+    pub(crate) async fn queues(&mut self) -> Result<Vec<RecordedQueue>> {
+        Ok(read!(self.database, queues::recorded))
+    }
+
+    pub(crate) async fn routes_activated_at(&mut self) -> Result<SystemTime> {
+        Ok(read!(self.database, queues::activated_at))
+    }
+
+    pub(crate) async fn set_up_queue(&mut self, queue: &Queue) -> Result<()> {
+        query(queue.schema(), queue.set_up(self.database.open().await?.0)).await
+    }
+
+    pub(crate) async fn is_queue_set_up(&mut self, queue: &Queue) -> Result<bool> {
+        query(queue.schema(), queue.is_set_up(self.database.open().await?.0)).await
+    }
+
+    pub(crate) async fn queue_contents(&mut self, queue: &Queue) -> Result<Contents> {
+        query(queue.schema(), queue.contents(self.database.open().await?.0)).await
+    }
+
+    pub(crate) async fn queue_has_delivered(&mut self, queue: &Queue) -> Result<bool> {
+        query(queue.schema(), queue.has_delivered(self.database.open().await?.0)).await
     }
 
     /// Checks that a relay with these requirements could run on the database, and optionally that notifications arrive.

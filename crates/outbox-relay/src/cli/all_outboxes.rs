@@ -15,8 +15,9 @@ use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change, EventQuery, RouteChange};
 use crate::cli::settings::Settings;
 
-const SUPPORTED: &str = "--all-outboxes applies to `routes pause`, `routes resume`, `dead-letters redrive`, \
-                         `events list` and `migrate roles`";
+const SUPPORTED: &str = "--all-outboxes applies to `events list`, `events discard`, `dead-letters redrive` and \
+                         `dead-letters discard`, and with `[outboxes]` to `routes pause`, `routes resume` and \
+                         `migrate roles`";
 
 /// One outbox's result.
 #[derive(Debug, Serialize)]
@@ -28,17 +29,19 @@ struct Printed {
 }
 
 pub(super) async fn run(settings: &Settings, command: Command, output: Output) -> Result<(), CommandError> {
-    if settings.outboxes.is_none() {
-        return Err(CommandError::Usage("--all-outboxes: the configuration has no `[outboxes]` section".to_owned()));
-    }
+    let is_many = settings.outboxes.is_some();
     let results = match command {
-        Command::Routes(RoutesCommand::Pause { name, reason }) => {
+        Command::Routes(RoutesCommand::Pause { name, reason }) if is_many => {
             change_route(settings, name, true, Some(reason)).await
         }
-        Command::Routes(RoutesCommand::Resume { name, reason }) => change_route(settings, name, false, reason).await,
-        Command::DeadLetters(DeadLettersCommand::Redrive(args)) => redrive(settings, args.into()).await,
+        Command::Routes(RoutesCommand::Resume { name, reason }) if is_many => {
+            change_route(settings, name, false, reason).await
+        }
+        Command::DeadLetters(DeadLettersCommand::Redrive(args)) => apply(settings, Action::Redrive, args.into()).await,
+        Command::DeadLetters(DeadLettersCommand::Discard(args)) => apply(settings, Action::Discard, args.into()).await,
+        Command::Events(EventsCommand::Discard(args)) => apply(settings, Action::DiscardEvents, (*args).into()).await,
         Command::Events(EventsCommand::List(args)) => search(settings, (*args).into()).await,
-        Command::Migrate(Migrate::Roles) => return roles(settings, output).await,
+        Command::Migrate(Migrate::Roles) if is_many => return roles(settings, output).await,
         _ => Err(CommandError::Usage(SUPPORTED.to_owned())),
     }?;
     let mut text = String::new();
@@ -80,13 +83,13 @@ async fn change_route(
     Ok(results)
 }
 
-async fn redrive(settings: &Settings, change: Change) -> Result<Results<Printed>, CommandError> {
-    change.validate(Action::Redrive)?;
+async fn apply(settings: &Settings, action: Action, change: Change) -> Result<Results<Printed>, CommandError> {
+    change.validate(action)?;
     // `--rate` limits all outboxes together, so they then take turns.
     let turn = tokio::sync::Mutex::new(());
     let call = async |admin: AdminService, _| {
         let _turn = if change.batch_size.is_some() { Some(turn.lock().await) } else { None };
-        let done = Box::pin(execute(admin, Action::Redrive, change.clone(), false)).await;
+        let done = Box::pin(execute(admin, action, change.clone(), false)).await;
         let (text, affected) = done.map_err(|failure| {
             render_failure(&failure, Output::Text).trim().trim_start_matches("error: ").to_owned()
         })?;

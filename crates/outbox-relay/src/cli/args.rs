@@ -8,13 +8,12 @@ use clap::{Parser, Subcommand};
 use super::adopt::AdoptArgs;
 use super::audit::AuditCommand;
 use super::blocked::BlockedCommand;
-use super::change::RepublishArgs;
 use super::dead_letters::DeadLettersCommand;
 use super::enqueue::EnqueueArgs;
 use super::events::EventsCommand;
 use super::generate::{Generate, version};
 use super::handlers::HandlersCommand;
-use super::history::PurgeArgs;
+use super::history::{PurgeArgs, ReplayArgs};
 use super::inbox::InboxCommand;
 use super::migrate::SqlArgs;
 use super::output::Output;
@@ -56,11 +55,12 @@ pub(crate) struct Args {
     #[arg(long = "set", global = true, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
 
-    /// Act on one outbox of the `[outboxes]` section
+    /// Act on one outbox of the `[outboxes]` section, or on the queue of a destination
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) outbox: Option<String>,
 
-    /// Act on every outbox: for routes pause and resume, dead-letters redrive, events list and migrate roles
+    /// Act on every outbox or queue: for events list and discard, dead-letters redrive and discard, and with
+    /// `[outboxes]` also routes pause and resume and migrate roles
     #[arg(long, global = true, conflicts_with = "outbox")]
     pub(crate) all_outboxes: bool,
 
@@ -203,7 +203,7 @@ pub(crate) enum Command {
     /// Events move back into the outbox, after any newer events of the same aggregate. Concurrent replays move each
     /// event only once. Changes are recorded in the `audit` table. Requires the outbox_operator role.
     #[command(after_help = super::history::REPLAY_EXAMPLES)]
-    Replay(RepublishArgs),
+    Replay(ReplayArgs),
 
     /// Delete old history or dead letters
     ///

@@ -137,7 +137,12 @@ impl Cli {
         route: impl Into<String>,
         change: impl Fn(&Envelope, &mut Payload, &mut Headers) -> Result<(), HandlerError> + Send + Sync + 'static,
     ) -> Self {
-        self.transforms.add(route.into(), Box::new(|inner| Transform::new(inner, change)));
+        let change = Arc::new(change);
+        let wrap = move |inner| {
+            let change = Arc::clone(&change);
+            Transform::new(inner, move |event, payload, headers| change(event, payload, headers))
+        };
+        self.transforms.add(route.into(), Box::new(wrap));
         self
     }
 

@@ -50,6 +50,7 @@ pub(crate) async fn run(
         let is_reachable = |finding: &Finding| (finding.about, finding.severity) == ("database", "ok");
         if settings.outboxes.is_none() && report.findings.iter().any(is_reachable) {
             report.findings.extend(for_admin::capture_service(settings)?.check().await);
+            report.findings.extend(Box::pin(super::queues::check(&mut admin, settings)).await);
         }
         if let Some(source) = &settings.source {
             let database = settings.database.pg.as_ref().filter(|_| report.findings.iter().any(is_reachable));

@@ -8,10 +8,12 @@ use super::change::{ChangeArgs, RepublishArgs, apply};
 use super::filter::{FailedFilterArgs, ListArgs};
 use super::list::print_page;
 use super::output::{Output, print};
+use super::queues::mention_copies;
 use crate::admin::escape::{multiline, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter};
 use crate::admin::{Action, AdminService};
+use crate::cli::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -71,6 +73,7 @@ pub(crate) enum DeadLettersCommand {
 
 pub(super) async fn run(
     mut admin: AdminService,
+    settings: &Settings,
     command: DeadLettersCommand,
     output: Output,
 ) -> Result<(), CommandError> {
@@ -92,7 +95,11 @@ pub(super) async fn run(
             print(output, &found.items.iter().map(details).collect::<Vec<_>>().join("\n"), &found)
         }
         DeadLettersCommand::Redrive(args) => apply(admin, Action::Redrive, args.into(), output).await,
-        DeadLettersCommand::Discard(args) => apply(admin, Action::Discard, args.into(), output).await,
+        DeadLettersCommand::Discard(args) => {
+            apply(admin, Action::Discard, args.into(), output).await?;
+            mention_copies(settings, output).await;
+            Ok(())
+        }
     }
 }
 

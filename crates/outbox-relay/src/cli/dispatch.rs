@@ -1,16 +1,15 @@
 //! Loads the configuration and runs one command.
 
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 
 use super::args::{Args, Command, Invocation, Migrate};
 use super::inbox::InboxCommand;
+use super::routes::RoutesCommand;
 use super::{
     adopt, all_outboxes, audit, blocked, check, dead_letters, enqueue, events, generate, handlers, history, inbox,
-    init, logging, migrate, outboxes, provision, retries, routes, scheduled, status, wal,
+    init, logging, migrate, outboxes, provision, queues, retries, routes, scheduled, status, wal,
 };
 use crate::admin::failure::CommandError;
-use crate::admin::{AdminService, Limits};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::table::Broker;
 use crate::cli::settings::{self, Inputs, Needs, for_admin};
@@ -73,16 +72,24 @@ pub(super) fn dispatch(
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
     let runtime = runtime.map_err(|error| CommandError::Failed(format!("cannot start the runtime: {error}")))?;
     let output = args.output;
-    let local = Arc::new(for_admin::local_config(&settings));
     let result = runtime.block_on(async {
+        let is_many = settings.outboxes.is_some();
         match (&args.outbox, &command) {
+            (Some(name), Command::Console) if !is_many => queues::select(&mut settings, name).await?,
             (Some(_), Command::Run { .. } | Command::Console) => {
                 return Err(CommandError::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()));
             }
-            (Some(name), _) => outboxes::select(&mut settings, name).await?,
+            (Some(name), _) if is_many => outboxes::select(&mut settings, name).await?,
+            (Some(name), _) => queues::select(&mut settings, name).await?,
+            // No route has the name of a queued destination, except that of its queue.
+            (None, Command::Routes(RoutesCommand::Pause { name, .. } | RoutesCommand::Resume { name, .. }))
+                if !args.all_outboxes && settings.queues.iter().any(|queue| queue.name() == name) =>
+            {
+                queues::select(&mut settings, name).await?;
+            }
             (None, _) => {}
         }
-        let admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, local);
+        let admin = for_admin::service(&settings);
         let is_many = settings.outboxes.is_some();
         match command {
             command if args.all_outboxes => Box::pin(all_outboxes::run(&settings, command, output)).await,
@@ -110,15 +117,15 @@ pub(super) fn dispatch(
             _ if is_many => Err(CommandError::Usage(NEEDS_OUTBOX.to_owned())),
             Command::Migrate(Migrate::Sql(script)) => migrate::sql(&settings, &script, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
-            Command::Events(command) => events::run(admin, command, output).await,
+            Command::Events(command) => events::run(admin, &settings, command, output).await,
             Command::Handlers(command) => handlers::run(&settings, command, output).await,
             Command::Routes(command) => routes::run(admin, command, output).await,
             Command::Audit(command) => audit::run(admin, command, output).await,
-            Command::DeadLetters(command) => dead_letters::run(admin, command, output).await,
+            Command::DeadLetters(command) => dead_letters::run(admin, &settings, command, output).await,
             Command::Blocked(command) => blocked::run(admin, command, output).await,
             Command::Retries(command) => retries::run(admin, command, output).await,
             Command::Scheduled(command) => scheduled::run(admin, command, output).await,
-            Command::Replay(args) => history::replay(admin, args, output).await,
+            Command::Replay(args) => history::replay(admin, &settings, args, output).await,
             Command::Purge(args) => history::purge(admin, &settings, args, output).await,
             Command::Wal(command) => Box::pin(wal::run(for_admin::capture_service(&settings)?, command, output)).await,
             Command::Adopt(args) => Box::pin(adopt::run(&settings, &args, output)).await,

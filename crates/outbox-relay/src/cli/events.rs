@@ -7,11 +7,13 @@ use uuid::Uuid;
 use super::change::{ChangeArgs, apply};
 use super::filter::{FailedFilterArgs, FilterArgs};
 use super::output::{Output, print};
+use super::queues::mention_copies;
 use crate::admin::escape::{multiline, one_line};
 use crate::admin::events::{EventDetail, EventList};
 use crate::admin::failure::CommandError;
 use crate::admin::response::EventSummary;
 use crate::admin::{Action, AdminService, EventQuery};
+use crate::cli::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -66,7 +68,12 @@ impl From<SearchArgs> for EventQuery {
     }
 }
 
-pub(super) async fn run(mut admin: AdminService, command: EventsCommand, output: Output) -> Result<(), CommandError> {
+pub(super) async fn run(
+    mut admin: AdminService,
+    settings: &Settings,
+    command: EventsCommand,
+    output: Output,
+) -> Result<(), CommandError> {
     match command {
         EventsCommand::List(args) => {
             let found = admin.events((*args).into()).await?;
@@ -79,7 +86,11 @@ pub(super) async fn run(mut admin: AdminService, command: EventsCommand, output:
             let found = admin.event(EventId::from_uuid(event_id), None).await?;
             print(output, &details(&found), &found)
         }
-        EventsCommand::Discard(args) => Box::pin(apply(admin, Action::DiscardEvents, (*args).into(), output)).await,
+        EventsCommand::Discard(args) => {
+            Box::pin(apply(admin, Action::DiscardEvents, (*args).into(), output)).await?;
+            mention_copies(settings, output).await;
+            Ok(())
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use clap::Args;
 
+use super::backfill;
 use super::change::{RepublishArgs, apply};
 use super::output::Output;
 use crate::admin::failure::CommandError;
@@ -12,13 +13,27 @@ pub(crate) const REPLAY_EXAMPLES: &str = "\
 Examples:
   outbox-relay replay --event-type order.placed --since 2h --dry-run
   outbox-relay replay --aggregate-type order --aggregate-id 17 --rate 50 --reason 'consumer lost its data'
-  outbox-relay replay --since 2026-12-24T18:00:00Z --before 2026-12-24T19:00:00Z --new-id";
+  outbox-relay replay --since 2026-12-24T18:00:00Z --before 2026-12-24T19:00:00Z --new-id
+  outbox-relay replay --into partner --since 7d";
 
 pub(crate) const PURGE_EXAMPLES: &str = "\
 Examples:
   outbox-relay purge --dry-run
   outbox-relay purge --before 30d --reason 'disk is full'
   outbox-relay purge --dead-letters --before 90d --reason 'retention policy'";
+
+#[derive(Debug, Args)]
+pub(crate) struct ReplayArgs {
+    #[command(flatten)]
+    republish: RepublishArgs,
+    /// Send the events only to this queued destination, before its live events. Start this before you deploy the
+    /// destination: it pauses the queue, waits for the deploy, copies the route's history and resumes the queue
+    #[arg(long, value_name = "DESTINATION", conflicts_with_all = ["new_id", "route", "unrouted"])]
+    into: Option<String>,
+    /// With --into, continue although the destination has received live events; it gets the past ones after those
+    #[arg(long, requires = "into")]
+    late: bool,
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct PurgeArgs {
@@ -36,8 +51,17 @@ pub(crate) struct PurgeArgs {
     reason: Option<String>,
 }
 
-pub(super) async fn replay(admin: AdminService, args: RepublishArgs, output: Output) -> Result<(), CommandError> {
-    apply(admin, Action::Replay, args.into(), output).await
+pub(super) async fn replay(
+    admin: AdminService,
+    settings: &Settings,
+    args: ReplayArgs,
+    output: Output,
+) -> Result<(), CommandError> {
+    let ReplayArgs { republish, into, late } = args;
+    match into {
+        Some(name) => Box::pin(backfill::run(admin, settings, &name, republish.into(), late, output)).await,
+        None => apply(admin, Action::Replay, republish.into(), output).await,
+    }
 }
 
 pub(super) async fn purge(

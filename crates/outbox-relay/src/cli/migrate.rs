@@ -1,7 +1,9 @@
 //! `migrate up`, `migrate status`, `migrate sql` and `migrate roles`.
 
 use clap::Args;
+use outbox_pg::SchemaName;
 use outbox_pg::migrate::{self, MigrateError, MigrationStatus};
+use outbox_pg::queues::Queue;
 use serde::Serialize;
 use serde_json::json;
 
@@ -10,7 +12,7 @@ use super::source;
 use crate::admin::AdminService;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
-use crate::cli::settings::Settings;
+use crate::cli::settings::{Settings, for_admin};
 
 #[derive(Debug, Args)]
 pub(crate) struct SqlArgs {
@@ -39,7 +41,33 @@ pub(crate) async fn up(
     doorbell: Option<bool>,
     output: Output,
 ) -> Result<(), CommandError> {
-    let schema = &settings.database.schema;
+    let (mut text, applied) = apply(&mut admin, &settings.database.schema, doorbell).await?;
+    if let (Some(_), Some(database)) = (&settings.source, &settings.database.pg) {
+        source::migrate(database).await.map_err(|error| error.context(&text))?;
+        text.push_str("; the inbox is up to date");
+    }
+    for queue in &settings.queues {
+        let mut admin = for_admin::queue_service(settings, queue);
+        let done = async {
+            let line =
+                if settings.is_narrowed { None } else { Some(apply(&mut admin, queue.schema(), doorbell).await?.0) };
+            admin.set_up_queue(queue).await?;
+            Ok::<_, CommandError>(line)
+        };
+        if let Some(line) = Box::pin(done).await.map_err(|error| error.context(&text))? {
+            text = format!("{text}\n{line}");
+        }
+    }
+    let items = applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
+    print(output, &text, &Items { items })
+}
+
+/// Migrates one schema, and returns a summary and the versions that it applied.
+async fn apply(
+    admin: &mut AdminService,
+    schema: &SchemaName,
+    doorbell: Option<bool>,
+) -> Result<(String, Vec<i64>), CommandError> {
     let applied = admin.migrate().await?;
     let mut text = match applied.len() {
         0 => format!("schema {schema} is up to date"),
@@ -51,12 +79,7 @@ pub(crate) async fn up(
     {
         text.push_str(if enabled { "; doorbell trigger restored" } else { "; doorbell trigger removed" });
     }
-    if let (Some(_), Some(database)) = (&settings.source, &settings.database.pg) {
-        source::migrate(database).await.map_err(|error| error.context(&text))?;
-        text.push_str("; the inbox is up to date");
-    }
-    let items = applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
-    print(output, &text, &Items { items })
+    Ok((text, applied))
 }
 
 pub(crate) async fn status(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), CommandError> {
@@ -68,14 +91,24 @@ pub(crate) async fn status(mut admin: AdminService, settings: &Settings, output:
     if status.is_foreign() {
         return Err(CommandError::failed(&MigrateError::Foreign { schema: schema.quoted().to_owned() }));
     }
-    if status.is_current() {
-        return Ok(());
+    if !status.is_current() {
+        let pending = status.pending.len();
+        return Err(CommandError::Failed(format!("schema {schema} lacks {pending} migrations: run `migrate up`")));
     }
-    Err(CommandError::Failed(format!("schema {schema} lacks {} migrations: run `migrate up`", status.pending.len())))
+    for queue in &settings.queues {
+        let mut admin = for_admin::queue_service(settings, queue);
+        if !admin.migrations().await?.is_current() || !admin.is_queue_set_up(queue).await? {
+            let schema = queue.schema();
+            return Err(CommandError::Failed(format!("schema {schema} is missing or out of date: run `migrate up`")));
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn roles(settings: &Settings, output: Output) -> Result<(), CommandError> {
-    let mut sql = migrate::roles_sql(&settings.database.schema);
+    let is_queue = settings.is_narrowed && !settings.queues.is_empty();
+    let own = (!is_queue).then(|| migrate::roles_sql(&settings.database.schema));
+    let mut sql = own.into_iter().chain(settings.queues.iter().map(Queue::roles_sql)).collect::<Vec<_>>().join("\n");
     if settings.source.is_some() {
         sql = format!("{sql}\n{}", source::roles_sql(&settings.database.schema));
     }
@@ -83,7 +116,20 @@ pub(crate) fn roles(settings: &Settings, output: Output) -> Result<(), CommandEr
 }
 
 pub(crate) fn sql(settings: &Settings, args: &SqlArgs, output: Output) -> Result<(), CommandError> {
-    let schema = &settings.database.schema;
+    let mut sql = script(&settings.database.schema, args)?;
+    for queue in &settings.queues {
+        if !settings.is_narrowed {
+            sql = format!("{sql}\n{}", script(queue.schema(), args)?);
+        }
+        sql = format!("{sql}\n{}", queue.setup_sql());
+    }
+    if settings.source.is_some() {
+        sql = format!("{sql}\n{}", source::tables_sql());
+    }
+    print(output, &sql, &json!({ "sql": sql }))
+}
+
+fn script(schema: &SchemaName, args: &SqlArgs) -> Result<String, CommandError> {
     let unknown =
         |version: i64| CommandError::Usage(format!("--from: unknown migration {version}; see `migrate status`"));
     let mut sql = match (args.from, args.no_transaction) {
@@ -96,10 +142,7 @@ pub(crate) fn sql(settings: &Settings, args: &SqlArgs, output: Output) -> Result
         sql.push('\n');
         sql.push_str(&migrate::no_doorbell_sql(schema));
     }
-    if settings.source.is_some() {
-        sql = format!("{sql}\n{}", source::tables_sql());
-    }
-    print(output, &sql, &json!({ "sql": sql }))
+    Ok(sql)
 }
 
 /// Every migration known to the binary or the database, oldest first.

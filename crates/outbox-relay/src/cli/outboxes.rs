@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::output::{Output, print, print_report};
+use super::queues;
 use crate::admin::check::Finding;
 use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
@@ -33,9 +34,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Points the settings at one outbox, so that any command works on it.
 pub(super) async fn select(settings: &mut Settings, name: &str) -> Result<(), CommandError> {
-    let needs_section = || CommandError::Usage("--outbox: the configuration has no `[outboxes]` section".to_owned());
-    let Listing { mut outboxes, errors, .. } =
-        Discovery::list(&settings.outboxes.take().ok_or_else(needs_section)?.sources).await;
+    let sources = settings.outboxes.take().map(|outboxes| outboxes.sources).unwrap_or_default();
+    let Listing { mut outboxes, errors, .. } = Discovery::list(&sources).await;
     let config = match (outboxes.remove(name), errors.first()) {
         (Some(config), _) => {
             config.map_err(|problem| CommandError::Failed(format!("outbox `{}`: {problem}", excerpt(name))))?
@@ -48,6 +48,7 @@ pub(super) async fn select(settings: &mut Settings, name: &str) -> Result<(), Co
             return Err(CommandError::Usage(format!("--outbox: there is no outbox `{}`; {hint}", excerpt(name))));
         }
     };
+    settings.is_narrowed = true;
     settings.database.schema = config.schema.clone();
     (settings.admin.pg, settings.database.pg) = (None, Some(config));
     Ok(())
@@ -90,6 +91,22 @@ impl<T> Results<T> {
     }
 }
 
+/// Lists the outboxes of `[outboxes]`, or else the only outbox and its queues.
+async fn list(settings: &Settings) -> Result<Listing, CommandError> {
+    if let Some(outboxes) = &settings.outboxes {
+        return Ok(Discovery::list(&outboxes.sources).await);
+    }
+    let queues = queues::all(&mut for_admin::service(settings), settings).await;
+    let queues = if settings.queues.is_empty() { queues.unwrap_or_default() } else { queues? };
+    if queues.is_empty() {
+        return Err(CommandError::Usage(format!("--all-outboxes: {}", queues::NO_OTHER_OUTBOXES)));
+    }
+    let own = (settings.database.schema.to_string(), settings.database.pg.clone());
+    let all = queues.iter().map(|queue| (queue.name().to_owned(), settings.database_of(queue))).chain([own]);
+    let outboxes = all.filter_map(|(name, config)| Some((name, Ok(config?)))).collect();
+    Ok(Listing { outboxes, ..Listing::default() })
+}
+
 /// Runs `call` on every outbox, whatever the others return. Passes each result to `each` as it arrives, and reports
 /// progress on stderr.
 pub(super) async fn for_all<T>(
@@ -97,9 +114,8 @@ pub(super) async fn for_all<T>(
     call: impl AsyncFn(AdminService, PgConfig) -> Result<T, String>,
     mut each: impl FnMut(&Item<T>) -> Result<(), CommandError>,
 ) -> Result<Results<T>, CommandError> {
-    let sources = settings.outboxes.as_ref().map_or(&[][..], |outboxes| &outboxes.sources);
-    let (Listing { outboxes, errors, warnings }, local) =
-        (Discovery::list(sources).await, Arc::new(for_admin::local_config(settings)));
+    let Listing { outboxes, errors, warnings } = list(settings).await?;
+    let local = Arc::new(for_admin::local_config(settings));
     warnings.iter().for_each(|warning| tracing::warn!("{}", one_line(warning)));
     let (total, mut reported, mut items) = (outboxes.len(), Instant::now(), Vec::new());
     let run = async |(outbox, config): (String, Result<PgConfig, String>)| {

@@ -9,7 +9,7 @@ use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::{Count, Owner, Status};
 use crate::cli::settings::{Settings, for_admin};
-use crate::problems::{Code, Severity};
+use crate::problems::{Code, Problem, Severity, rules};
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
 
 #[derive(Serialize)]
@@ -22,6 +22,36 @@ struct Report {
     /// Each route that fans out, with its destinations.
     #[serde(skip)]
     fan_outs: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    queues: Vec<QueueReport>,
+}
+
+/// The queue of a destination.
+#[derive(Serialize)]
+struct QueueReport {
+    outbox: String,
+    #[serde(flatten)]
+    report: Option<Report>,
+    /// Why the queue could not be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+impl QueueReport {
+    fn text(&self) -> String {
+        let name = &self.outbox;
+        let error = self.error.as_ref().map(|error| format!("{:<16}{}\n", "error", one_line(error)));
+        let details = self.report.as_ref().map(|report| text(report, false)).or(error).unwrap_or_default();
+        format!("\n{:<16}{name}; commands act on it with --outbox {name}\n{details}", "queue")
+    }
+
+    fn problems(&self) -> impl Iterator<Item = Problem> {
+        let own = self.report.iter().flat_map(|report| report.status.problems.iter().cloned());
+        own.chain(self.error.iter().map(|error| Problem::new(Code::DatabaseError, error))).map(|mut problem| {
+            problem.scope.outbox = Some(self.outbox.clone());
+            problem
+        })
+    }
 }
 
 /// Prints the status, and returns the code of its most urgent problem.
@@ -40,9 +70,41 @@ pub(super) async fn run(
         let lists = route.destinations.iter().filter_map(|description| description.strip_prefix(DESCRIPTION_PREFIX));
         fan_outs.extend(lists.map(|destinations| format!("{}: {destinations}", route.name)));
     }
-    let report = Report { status, capture_error, fan_outs };
-    print_report(output, &text(&report, admin.takes_turns()), &report)?;
+    let queues = Box::pin(queues(&mut admin, settings)).await?;
+    let mut report = Report { status, capture_error, fan_outs, queues };
+    let text = text(&report, admin.takes_turns()) + &report.queues.iter().map(QueueReport::text).collect::<String>();
+    // A monitor that reads only this list must see the queues' problems too.
+    report.status.problems.extend(report.queues.iter().flat_map(QueueReport::problems));
+    rules::sort(&mut report.status.problems);
+    print_report(output, &text, &report)?;
     Ok(report.status.problems.first().map(|problem| problem.code))
+}
+
+/// Reads the queues that are in use, and any other that is not empty.
+async fn queues(admin: &mut AdminService, settings: &Settings) -> Result<Vec<QueueReport>, CommandError> {
+    let mut reports = Vec::new();
+    let recorded = admin.queues().await?;
+    for queue in super::queues::all(admin, settings).await? {
+        let is_active = recorded.iter().any(|recorded| recorded.queue == queue && recorded.is_active);
+        let outbox = queue.name().to_owned();
+        let mut status = match for_admin::queue_service(settings, &queue).status().await {
+            Ok(status) => status,
+            Err(error) => {
+                reports.push(QueueReport { outbox, report: None, error: Some(error.message) });
+                continue;
+            }
+        };
+        if !is_active && !settings.queues.contains(&queue) {
+            if status.pending.rows == 0 && status.dead_letters.rows == 0 {
+                continue;
+            }
+            // It needs no relay. The outbox's relays report what is left in it.
+            status.problems.retain(|problem| problem.code != Code::NoRelay);
+        }
+        let report = Report { status, capture_error: None, fan_outs: Vec::new(), queues: Vec::new() };
+        reports.push(QueueReport { outbox, report: Some(report), error: None });
+    }
+    Ok(reports)
 }
 
 /// With `--exit-code`, turns the most urgent problem into the exit code of a Nagios plugin.

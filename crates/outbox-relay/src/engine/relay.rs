@@ -236,6 +236,14 @@ impl Relay {
         }
     }
 
+    /// Leaves the publishers open at the end, for another relay that uses them.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn leave_publishers_open(&mut self) {
+        for route in &mut self.routes {
+            route.closes_publisher = false;
+        }
+    }
+
     /// Creates an independent observer of event outcomes on all routes.
     #[must_use]
     pub fn observe(&mut self) -> Observer {

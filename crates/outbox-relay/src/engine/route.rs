@@ -48,6 +48,8 @@ pub struct Route {
     /// Set by [`Relay::run_until_idle`](crate::Relay::run_until_idle).
     pub(super) idle: Option<IdleTracker>,
     pub(super) problems: Option<Arc<dyn ProblemSource>>,
+    /// False if other routes use the publisher too.
+    pub(super) closes_publisher: bool,
 }
 
 impl Route {
@@ -81,8 +83,9 @@ impl Route {
         reporter.is_one_of_many = outbox.is_some();
         let counters = Arc::clone(&reporter.counters);
         counters.recorded.watch_destinations(&publisher.destination_stats());
+        let closes_publisher = outbox.is_none();
         let executor = Executor { config, store, publisher, counters, isolation_lock, outbox };
-        Self { executor: Arc::new(executor), selection, wakeup, reporter, idle: None, problems: None }
+        Self { executor: Arc::new(executor), selection, wakeup, reporter, idle: None, problems: None, closes_publisher }
     }
 
     /// Replaces polling with a custom wake-up source.
@@ -120,7 +123,7 @@ impl Route {
     pub(super) async fn run_until(mut self, shutdown: CancellationToken) -> Result<(), RunError> {
         let result = self.run_leases(&shutdown).await;
         self.reporter.ended();
-        if self.executor.outbox.is_none() && timeout(CLOSE_TIMEOUT, self.executor.publisher.close()).await.is_err() {
+        if self.closes_publisher && timeout(CLOSE_TIMEOUT, self.executor.publisher.close()).await.is_err() {
             tracing::warn!(route = self.name(), "the publisher did not close within {CLOSE_TIMEOUT:?}");
         }
         result

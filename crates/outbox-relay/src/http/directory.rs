@@ -33,6 +33,12 @@ pub(crate) trait Directory: Send + Sync {
 
     /// Returns the budget that the API's connections count against.
     fn budget(&self) -> Option<&Budget>;
+
+    /// Returns the one relay whose queues the other outboxes are. It is served as if it had none.
+    fn main(&self) -> Option<&Member>;
+
+    /// Returns the relays of the queues of [`main`](Self::main).
+    fn queues(&self) -> &[Member];
 }
 
 impl Directory for PgOutboxesHealth {
@@ -70,6 +76,14 @@ impl Directory for PgOutboxesHealth {
 
     fn budget(&self) -> Option<&Budget> {
         Some(Self::budget(self))
+    }
+
+    fn main(&self) -> Option<&Member> {
+        None
+    }
+
+    fn queues(&self) -> &[Member] {
+        &[]
     }
 }
 
@@ -111,6 +125,14 @@ impl Directory for ServiceHealth {
 
     fn budget(&self) -> Option<&Budget> {
         None
+    }
+
+    fn main(&self) -> Option<&Member> {
+        Self::main(self)
+    }
+
+    fn queues(&self) -> &[Member] {
+        if self.main().is_some() { &self.members()[1..] } else { &[] }
     }
 }
 

@@ -14,9 +14,11 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::api::{Api, Call};
+use super::directory::Directory;
 use super::outboxes::{self, code};
 use crate::metrics;
 use crate::pg_relay::health::is_route_live;
+use crate::service::Member;
 use crate::{PgRelayHealth, RouteHealth, Unrouted};
 
 #[derive(Debug)]
@@ -25,6 +27,28 @@ pub(super) struct Probes {
     /// Whether anonymous callers get metrics and details.
     pub(super) is_public: bool,
     pub(super) api: Arc<Api>,
+}
+
+/// A relay in this process.
+struct Probed {
+    relay: PgRelayHealth,
+    /// Set if the relay has queued destinations.
+    directory: Option<Arc<dyn Directory>>,
+}
+
+impl Probed {
+    fn queues(&self) -> impl Iterator<Item = &Member> {
+        self.directory.iter().flat_map(|directory| directory.queues())
+    }
+
+    /// Returns the relay and the relays of its queues.
+    fn all(&self) -> impl Iterator<Item = &PgRelayHealth> {
+        std::iter::once(&self.relay).chain(self.queues().map(|queue| &queue.health))
+    }
+
+    fn routes(&self) -> impl Iterator<Item = &RouteHealth> {
+        self.all().flat_map(|health| health.relay.routes())
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -88,12 +112,14 @@ struct RouteReady {
 }
 
 pub(super) fn router(Probes { relay, is_public, api }: Probes) -> Router {
-    let router = match (relay, api.outboxes()) {
-        (_, Some(outboxes)) => outboxes::probes(Arc::clone(&outboxes.health)),
-        (Some(relay), None) => {
+    let directory = api.outboxes().map(|outboxes| Arc::clone(&outboxes.health));
+    let main = directory.as_ref().and_then(|directory| Some(directory.main()?.health.clone()));
+    let router = match (relay.or(main), directory) {
+        (Some(relay), directory) => {
             let router = Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
-            router.route("/metrics", get(scrape)).with_state(Arc::new(relay))
+            router.route("/metrics", get(scrape)).with_state(Arc::new(Probed { relay, directory }))
         }
+        (None, Some(directory)) => outboxes::probes(directory),
         (None, None) => {
             let live = async || Json(Live { live: true, routes: Vec::new() });
             Router::new().route("/livez", get(live)).route("/readyz", get(database_ready)).with_state(Arc::clone(&api))
@@ -119,17 +145,17 @@ async fn database_ready(call: Call) -> (StatusCode, Json<serde_json::Value>) {
     }
 }
 
-async fn livez(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<Live>) {
+async fn livez(State(probed): State<Arc<Probed>>) -> (StatusCode, Json<Live>) {
     let live = |route: &RouteHealth| {
         let live = is_route_live(route);
         RouteLive { route: route.name().to_owned(), live }
     };
-    let routes: Vec<RouteLive> = probes.relay.routes().iter().map(live).collect();
-    let live = probes.is_live();
+    let routes: Vec<RouteLive> = probed.routes().map(live).collect();
+    let live = probed.all().all(PgRelayHealth::is_live);
     (code(live), Json(Live { live, routes }))
 }
 
-async fn readyz(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<Ready>) {
+async fn readyz(State(probed): State<Arc<Probed>>) -> (StatusCode, Json<Ready>) {
     let ready = |route: &RouteHealth| {
         let status = route.status();
         let reason = status.not_ready();
@@ -137,19 +163,21 @@ async fn readyz(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<R
         let locked = (status.locked > 0).then_some(status.locked);
         RouteReady { route, ready: reason.is_none(), owner, buckets, standby: status.standby, locked, reason }
     };
-    let routes: Vec<RouteReady> = probes.relay.routes().iter().map(ready).collect();
+    let routes: Vec<RouteReady> = probed.routes().map(ready).collect();
+    let probes = &probed.relay;
     let unrouted = probes.relay.unrouted().map(UnroutedEvent::from);
     let stopping = probes.shutdown.is_cancelled();
     let capture = probes.capture_problem().map(|error| error.to_string());
     let state = if probes.capture_halted().is_some() { "capture is halted" } else { "capture is not running" };
     let reason = if stopping { Some("shutting down") } else { capture.as_ref().map(|_| state) };
     let reason = reason.map(str::to_owned).or_else(|| Some(probes.components.not_ready()?.to_string()));
-    let ready = probes.is_ready();
+    let ready = probes.is_ready() && probed.queues().all(|queue| queue.not_ready().is_none());
     (code(ready), Json(Ready { ready, reason, routes, capture, unrouted }))
 }
 
-async fn scrape(State(probes): State<Arc<PgRelayHealth>>) -> impl IntoResponse {
-    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], probes.metrics())
+async fn scrape(State(probed): State<Arc<Probed>>) -> impl IntoResponse {
+    let page = probed.directory.as_ref().map_or_else(|| probed.relay.metrics(), |directory| directory.metrics());
+    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page)
 }
 
 #[cfg(test)]
@@ -184,7 +212,7 @@ mod tests {
             retention,
             capture: None,
         };
-        let probes = Arc::new(probes);
+        let probes = Arc::new(Probed { relay: probes, directory: None });
         let ask = async || livez(State(Arc::clone(&probes))).await;
         let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
         hangs.reached().await;

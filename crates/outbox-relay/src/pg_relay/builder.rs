@@ -1,18 +1,23 @@
 //! Configures and assembles a [`PgRelay`].
 
+use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use outbox_core::units::format_duration;
 use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher, Routes};
+use outbox_pg::queues::Queue;
 #[cfg(feature = "wal")]
 use outbox_pg::wal::{Capture, CaptureConfig};
 use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;
+use super::destination::{Destination, Target, queue_of, queue_route};
 use super::health::PgRelayHealth;
+use super::leftovers::{BuildRelay, Leftovers};
 use crate::problems::{Component, Components};
 #[cfg(feature = "source")]
 use crate::source::Source;
@@ -26,18 +31,26 @@ pub(crate) const DOORBELL_FALLBACK: Duration = Duration::from_secs(2);
 pub(crate) const RETENTION_PERIODS: RangeInclusive<Duration> =
     Duration::from_secs(3_600)..=Duration::from_secs(36_500 * 86_400);
 
+/// The settings that the relay of a queue inherits.
+#[derive(Debug, Clone)]
+struct Options {
+    name: String,
+    doorbell_fallback: Option<Duration>,
+    dead_letters: Option<Duration>,
+    database_metrics: bool,
+    crash_detection: bool,
+}
+
 /// Builds a [`PgRelay`].
 #[derive(Debug)]
 pub struct PgRelayBuilder {
     database: PgConfig,
-    name: String,
-    routes: Vec<(RouteConfig, Arc<dyn Publisher>)>,
+    options: Options,
+    routes: Vec<(RouteConfig, Target)>,
     destinations: Vec<(String, String)>,
-    doorbell_fallback: Option<Duration>,
     history: Option<(Duration, Partition)>,
-    dead_letters: Option<Duration>,
-    database_metrics: bool,
-    crash_detection: bool,
+    /// Whether the caller runs the relays of the queued destinations.
+    has_queue_relays: bool,
     components: Components,
     shared: Option<SharedConnections>,
     #[cfg(feature = "wal")]
@@ -48,16 +61,20 @@ pub struct PgRelayBuilder {
 
 impl PgRelayBuilder {
     pub(super) fn new(database: PgConfig) -> Self {
-        Self {
-            database,
+        let options = Options {
             name: "outbox-relay".to_owned(),
-            routes: Vec::new(),
-            destinations: Vec::new(),
             doorbell_fallback: Some(DOORBELL_FALLBACK),
-            history: None,
             dead_letters: None,
             database_metrics: true,
             crash_detection: true,
+        };
+        Self {
+            database,
+            options,
+            routes: Vec::new(),
+            destinations: Vec::new(),
+            history: None,
+            has_queue_relays: false,
             components: Components::default(),
             shared: None,
             #[cfg(feature = "wal")]
@@ -69,9 +86,8 @@ impl PgRelayBuilder {
 
     /// Appends a route. Each event goes to the first route whose filter matches.
     #[must_use]
-    pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.routes.push((config, publisher));
-        self
+    pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
+        self.route_to(config, Target::Publisher(publisher))
     }
 
     /// Like [`route`](Self::route), with a route's name or its configuration, and any publisher.
@@ -80,10 +96,24 @@ impl PgRelayBuilder {
         self.route(route.into(), publisher.into_publisher())
     }
 
+    /// Appends a route that sends every event to 1 to 16 destinations, like a [`FanOut`](crate::FanOut). Any of them can
+    /// be [queued](Destination::queued).
+    ///
+    /// A destination that stops being queued should keep its name. The relay then delivers its queue first.
+    #[must_use]
+    pub fn fan_out(self, route: impl Into<RouteConfig>, to: impl IntoIterator<Item = Destination>) -> Self {
+        self.route_to(route.into(), Target::FanOut(to.into_iter().collect()))
+    }
+
+    pub(crate) fn route_to(mut self, config: RouteConfig, target: Target) -> Self {
+        self.routes.push((config, target));
+        self
+    }
+
     /// Sets the relay's label in `outbox-relay status`. Default `outbox-relay`.
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
-        self.name = name.into();
+        self.options.name = name.into();
         self
     }
 
@@ -98,14 +128,14 @@ impl PgRelayBuilder {
     /// `fallback`, from 10 ms to 365 days. This is the default, with 2 s.
     #[must_use]
     pub const fn with_doorbell(mut self, fallback: Duration) -> Self {
-        self.doorbell_fallback = Some(fallback);
+        self.options.doorbell_fallback = Some(fallback);
         self
     }
 
     /// Polls every [`RouteConfig::poll_interval`] instead. Scheduled events use the first route's interval.
     #[must_use]
     pub const fn without_doorbell(mut self) -> Self {
-        self.doorbell_fallback = None;
+        self.options.doorbell_fallback = None;
         self
     }
 
@@ -120,21 +150,21 @@ impl PgRelayBuilder {
     /// Requires [extra privileges](Retention::with_dead_letters).
     #[must_use]
     pub const fn with_dead_letter_retention(mut self, keep: Duration) -> Self {
-        self.dead_letters = Some(keep);
+        self.options.dead_letters = Some(keep);
         self
     }
 
     /// Sets whether backlog and vacuum gauges are sampled, which uses one more connection. Default `true`.
     #[must_use]
     pub const fn with_database_metrics(mut self, enabled: bool) -> Self {
-        self.database_metrics = enabled;
+        self.options.database_metrics = enabled;
         self
     }
 
     /// Sets whether [crash detection](PgStore::with_crash_detection) is on, which uses one more connection. Default `true`.
     #[must_use]
     pub const fn with_crash_detection(mut self, enabled: bool) -> Self {
-        self.crash_detection = enabled;
+        self.options.crash_detection = enabled;
         self
     }
 
@@ -171,7 +201,60 @@ impl PgRelayBuilder {
 
     /// Returns each route's name and publisher.
     pub(crate) fn publishers(&self) -> impl Iterator<Item = (String, Arc<dyn Publisher>)> {
-        self.routes.iter().map(|(route, publisher)| (route.name.clone(), Arc::clone(publisher)))
+        let of_route = |(route, target): &(RouteConfig, Target)| {
+            let name = route.name.clone();
+            target.publishers().into_iter().map(move |publisher| (name.clone(), publisher))
+        };
+        self.routes.iter().flat_map(of_route)
+    }
+
+    /// Returns the queue and the relay of each queued destination. The caller must run them beside this relay.
+    pub(crate) fn queue_relays(&mut self) -> Result<Vec<(Queue, Self)>, ConfigError> {
+        self.has_queue_relays = true;
+        let routes = self.routes.iter().map(|(route, _)| route.name.as_str());
+        let names: Vec<&str> = routes.chain(self.named().map(|(_, destination)| destination.name.as_str())).collect();
+        let relay = |(route, destination): (&RouteConfig, &Destination)| {
+            let queue = queue_of(&self.database.schema, &destination.name, names.iter().copied());
+            let queue = queue.map_err(|error| ConfigError::new("destination.name", error.problem))?;
+            let relay = self.queue_relay(&queue, route, destination)();
+            Ok((queue, relay))
+        };
+        self.named().filter(|(_, destination)| destination.is_queued).map(relay).collect()
+    }
+
+    /// Returns the named destinations, each with its route.
+    fn named(&self) -> impl Iterator<Item = (&RouteConfig, &Destination)> {
+        self.routes.iter().flat_map(|(route, target)| target.destinations().iter().map(move |named| (route, named)))
+    }
+
+    /// Returns a function that configures the relay of a queue. It keeps no history, because the outbox does.
+    fn queue_relay(&self, queue: &Queue, route: &RouteConfig, to: &Destination) -> impl Fn() -> Self + use<> {
+        let database = self.database.clone().with_schema(queue.schema().clone());
+        let options = self.options.clone();
+        let route = queue_route(route, &to.name);
+        let publisher = Arc::clone(&to.publisher);
+        move || {
+            let relay = Self { options: options.clone(), ..Self::new(database.clone()) };
+            relay.route(route.clone(), Arc::clone(&publisher))
+        }
+    }
+
+    /// Prepares a relay for each direct destination, in case it had a queue before.
+    fn drain_relays(&self) -> HashMap<String, BuildRelay> {
+        let mut relays = HashMap::new();
+        for (route, destination) in self.named().filter(|(_, destination)| !destination.is_queued) {
+            let Ok(queue) = Queue::new(&self.database.schema, &destination.name) else { continue };
+            let configure = self.queue_relay(&queue, route, destination);
+            let build: BuildRelay = Box::new(move |stop| {
+                // The settings are those of the relay that calls this, so they are valid.
+                let mut relay = configure().build().ok()?;
+                relay.relay.leave_publishers_open();
+                // The engine logs a failure, and the relay's health shows it.
+                Some((relay.health(), relay.run(stop.cancelled_owned()).map(drop).boxed()))
+            });
+            relays.entry(destination.name.clone()).or_insert(build);
+        }
+        relays
     }
 
     pub(crate) const fn database(&self) -> &PgConfig {
@@ -189,28 +272,41 @@ impl PgRelayBuilder {
     /// Names the invalid setting, or every invalid route setting.
     pub fn build(mut self) -> Result<PgRelay, Errors<ConfigError>> {
         let single = |error| vec![error];
-        let store = Arc::new(self.store().map_err(single)?);
+        if !self.has_queue_relays && self.named().any(|(_, destination)| destination.is_queued) {
+            let problem =
+                "is queued, so it needs a relay of its own; pass this builder to `Service::builder().relay(…)`";
+            return Err(single(ConfigError::new("destination", problem)).into());
+        }
+        let mut store = self.store().map_err(single)?;
+        let configured = self.routes.iter().flat_map(|(route, target)| target.configured(&route.name));
+        let queues = store.set_destinations(configured.collect()).map_err(single)?;
+        let store = Arc::new(store);
+        let leftovers = Arc::new(Leftovers::new(Arc::clone(&queues), self.drain_relays()));
+        self.components.add(Arc::<Leftovers>::clone(&leftovers));
         let retention = self.retention().map_err(single)?;
         let sampler = match &self.shared {
             Some(shared) => shared.sampler(&self.database).map_err(single)?,
             None => Sampler::new(&self.database).map_err(single)?,
         };
-        let doorbell = self.doorbell_fallback.map(|fallback| Doorbell::new(&self.database, fallback));
+        let doorbell = self.options.doorbell_fallback.map(|fallback| Doorbell::new(&self.database, fallback));
         let doorbell = doorbell.transpose().map_err(single)?;
         #[cfg(feature = "wal")]
         let capture = self.capture().map_err(single)?;
 
         let mut relay = Relay::builder(Arc::<PgStore>::clone(&store));
-        if let Some(interval) = self.doorbell_fallback.or(self.routes.first().map(|(route, _)| route.poll_interval)) {
+        if let Some(interval) =
+            self.options.doorbell_fallback.or(self.routes.first().map(|(route, _)| route.poll_interval))
+        {
             relay = relay.promoting_every(interval);
         }
-        #[cfg(feature = "source")]
-        if let Some(source) = &self.source {
-            for (_, publisher) in &mut self.routes {
-                *publisher = source.guard(Arc::clone(publisher));
-            }
-        }
-        for (config, publisher) in self.routes {
+        for (index, (config, target)) in self.routes.into_iter().enumerate() {
+            let publisher = target.into_publisher(&config, Some(&queues));
+            let publisher = publisher.map_err(|error| single(route_error(RouteError { route: Some(index), error })))?;
+            #[cfg(feature = "source")]
+            let publisher = match &self.source {
+                Some(source) => source.guard(publisher),
+                None => publisher,
+            };
             relay = match &doorbell {
                 Some(doorbell) => relay.route_with_wakeup(config, publisher, doorbell.wakeup()),
                 None => relay.route(config, publisher),
@@ -224,8 +320,8 @@ impl PgRelayBuilder {
         let components = Arc::new(std::mem::take(&mut self.components));
         relay.report_problems(Arc::<Components>::clone(&components));
         let health = PgRelayHealth {
-            name: self.name.into(),
-            is_sampled: self.database_metrics,
+            name: self.options.name.into(),
+            is_sampled: self.options.database_metrics,
             components,
             relay: relay.health(),
             shutdown: CancellationToken::new(),
@@ -238,8 +334,9 @@ impl PgRelayBuilder {
         Ok(PgRelay {
             relay,
             store,
+            leftovers,
             doorbell,
-            sampler: self.database_metrics.then_some(sampler),
+            sampler: self.options.database_metrics.then_some(sampler),
             retention,
             #[cfg(feature = "wal")]
             capture,
@@ -257,13 +354,13 @@ impl PgRelayBuilder {
             self.database.check_routes(&routes)?;
         }
         let mut store = match &self.shared {
-            Some(shared) => shared.store(&self.database, &self.name)?,
-            None => PgStore::new(&self.database, &self.name)?,
+            Some(shared) => shared.store(&self.database, &self.options.name)?,
+            None => PgStore::new(&self.database, &self.options.name)?,
         };
         for (route, description) in &self.destinations {
             store = store.with_destination(route, description);
         }
-        if self.crash_detection {
+        if self.options.crash_detection {
             store = store.with_crash_detection();
         }
         Ok(if self.history.is_some() { store.with_history() } else { store })
@@ -276,14 +373,14 @@ impl PgRelayBuilder {
     }
 
     fn retention(&self) -> Result<Option<Retention>, ConfigError> {
-        if self.history.is_none() && self.dead_letters.is_none() {
+        if self.history.is_none() && self.options.dead_letters.is_none() {
             return Ok(None);
         }
         let mut retention = Retention::new(&self.database)?;
         if let Some((keep, partition)) = self.history {
             retention = retention.with_history(valid_period("history.keep", keep)?, partition);
         }
-        if let Some(keep) = self.dead_letters {
+        if let Some(keep) = self.options.dead_letters {
             retention = retention.with_dead_letters(valid_period("dead_letters.keep", keep)?);
         }
         Ok(Some(retention))

@@ -1,7 +1,9 @@
 //! A complete relay for PostgreSQL: the engine, its store and the background jobs. The binary runs this too.
 
 pub(crate) mod builder;
+pub(crate) mod destination;
 pub(crate) mod health;
+mod leftovers;
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -14,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::builder::PgRelayBuilder;
 use self::health::PgRelayHealth;
+use self::leftovers::Leftovers;
 use crate::observer::ObserverSender;
 use crate::{Observer, Relay, RunError};
 
@@ -39,6 +42,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct PgRelay {
     relay: Relay,
     store: Arc<PgStore>,
+    leftovers: Arc<Leftovers>,
     doorbell: Option<Doorbell>,
     sampler: Option<Sampler>,
     retention: Option<Retention>,
@@ -132,7 +136,13 @@ impl PgRelay {
         if let Some(capture) = self.capture {
             jobs.spawn(supervised(capture.run(), "capture panicked; this relay captures nothing until a restart"));
         }
-        let mut running = pin!(self.relay.run(self.health.shutdown.cancelled()));
+        let stop = self.health.shutdown.child_token();
+        let publish = async {
+            // This also stops the leftovers' relays if the engine fails.
+            let _stopping = stop.drop_guard_ref();
+            self.relay.run(self.health.shutdown.cancelled()).await
+        };
+        let mut running = pin!(async { tokio::join!(publish, Box::pin(self.leftovers.run(&stop))).0 });
         let result = tokio::select! {
             // The engine returns `Ok` only after `health.shutdown` is cancelled, which the other branch does.
             Err(error) = &mut running => Err(error),

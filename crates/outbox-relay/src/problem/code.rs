@@ -86,7 +86,9 @@ codes! {
         "Start a relay with `[capture]`, or fix the cause. Capture resumes automatically.";
     IntakeFailing = "intake_failing", Error, "The consumer is not receiving",
         "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker, and the consumer resumes automatically.";
-    Stalled = "stalled", Error, "Delivery has stalled",
+    QueueStuck(25) = "queue_stuck", Error, "A former queue cannot be delivered",
+        "Fix the cause, or give the destination its former name. To give up the events, run `events discard --outbox NAME --all`.";
+    Stalled(8) = "stalled", Error, "Delivery has stalled",
         "Look for a hanging destination or a locked table, and read the relays' logs.";
     Blocked = "blocked", Error, "Blocked events",
         "Fix the cause and retry them, or skip them so that their aggregates can continue.";
@@ -100,6 +102,8 @@ codes! {
         "End the transaction that locks them, or look for a rejected deletion in the relay's log.";
     HandlerMissing(23) = "handler_missing", Warning, "Events wait for a handler",
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
+    QueueDraining(26) = "queue_draining", Warning, "A route waits for a former queue",
+        "The relay is delivering the queue. The route continues when it is empty.";
     RoutePaused(14) = "route_paused", Warning, "Route paused",
         "Resume the route. Waiting uses no attempts.";
     NoRoute = "no_route", Warning, "Unrouted events",
@@ -114,6 +118,8 @@ codes! {
         "Fix the cause and redrive them, or discard them.";
     Lagging = "lagging", Warning, "Delivery is behind",
         "Events are being published. If the backlog does not shrink, look for a slow route.";
+    QueueStranded(27) = "queue_stranded", Warning, "A former queue is not empty",
+        "Restore the destination to deliver its events, or drop the queue's schema. `--outbox NAME` selects the queue.";
     ReplicationAtRisk(22) = "replication_at_risk", Warning, "Logical replication is at risk",
         "Pause writes, set `publish_via_partition_root` on the publication, and refresh its subscriptions.";
     ConnectionsScarce(24) = "connections_scarce", Warning, "Too few connections",

@@ -176,6 +176,8 @@ const fn holds_events(code: Code) -> bool {
             | Code::DatabaseError
             | Code::TopicPaused
             | Code::HandlerMissing
+            | Code::QueueStuck
+            | Code::QueueDraining
             | Code::RelayLate
             | Code::RowsLocked
             | Code::RoutePaused
@@ -289,7 +291,7 @@ fn of_capture(stored: &Stored, local: &Local, reported: &[Problem]) -> Vec<Probl
         .collect()
 }
 
-fn events(count: u64) -> String {
+pub(crate) fn events(count: u64) -> String {
     match count {
         1 => "1 event".to_owned(),
         COUNT_LIMIT.. => format!("{COUNT_LIMIT} or more events"),

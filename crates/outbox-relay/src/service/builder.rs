@@ -2,6 +2,7 @@
 
 use outbox_core::{ConfigError, Errors};
 use outbox_pg::SharedConnections;
+use outbox_pg::queues::Queue;
 
 use super::Service;
 use super::health::{Member, ServiceHealth};
@@ -11,12 +12,15 @@ use crate::PgRelayBuilder;
 #[derive(Debug, Default)]
 pub struct ServiceBuilder {
     relays: Vec<(String, PgRelayBuilder)>,
+    /// The queues among `relays`.
+    queues: Vec<Queue>,
     provisions: bool,
     errors: Vec<ConfigError>,
 }
 
 impl ServiceBuilder {
-    /// Adds a relay. Pass its builder, without calling `build`.
+    /// Adds a relay. Pass its builder, without calling `build`. Each of its [queued destinations](crate::Destination::queued)
+    /// becomes one more outbox.
     #[must_use]
     pub fn relay(self, relay: PgRelayBuilder) -> Self {
         let schema = relay.database().schema.as_str().to_owned();
@@ -25,8 +29,17 @@ impl ServiceBuilder {
 
     /// Like [`relay`](Self::relay), with a name for its outbox. Use it if two databases have the same schema.
     #[must_use]
-    pub fn named_relay(mut self, name: impl Into<String>, relay: PgRelayBuilder) -> Self {
-        self.relays.push((name.into(), relay));
+    pub fn named_relay(mut self, name: impl Into<String>, mut relay: PgRelayBuilder) -> Self {
+        let name = name.into();
+        let queues = relay.queue_relays().unwrap_or_else(|error| {
+            self.errors.push(ConfigError::new(format!("{name}.{}", error.field), error.problem));
+            Vec::new()
+        });
+        self.relays.push((name, relay));
+        for (queue, relay) in queues {
+            self.relays.push((queue.name().to_owned(), relay));
+            self.queues.push(queue);
+        }
         self
     }
 
@@ -74,6 +87,7 @@ impl ServiceBuilder {
             match share(builder, &mut connections).and_then(PgRelayBuilder::build) {
                 Ok(relay) => {
                     members.push(Member {
+                        queue: self.queues.iter().find(|queue| queue.name() == name).cloned(),
                         name,
                         database,
                         health: relay.health(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use outbox_pg::PgConfig;
 use outbox_pg::outboxes::Backlog;
+use outbox_pg::queues::Queue;
 
 use crate::PgRelayHealth;
 use crate::metrics::{self, DatabaseFigures};
@@ -16,6 +17,8 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) database: PgConfig,
     pub(crate) health: PgRelayHealth,
+    /// Set if the outbox is the queue of a destination.
+    pub(super) queue: Option<Queue>,
     #[cfg(feature = "source")]
     pub(super) intake: Option<Arc<crate::source::IntakeHealth>>,
 }
@@ -26,6 +29,15 @@ impl Member {
         return self.intake.is_some();
         #[cfg(not(feature = "source"))]
         false
+    }
+
+    /// Returns why the outbox keeps its process from being ready. The destination of a queue does not, or a third
+    /// party's outage would stop deploys and take the application out of service.
+    pub(crate) fn not_ready(&self) -> Option<String> {
+        if self.queue.is_none() {
+            return self.health.not_ready();
+        }
+        self.health.relay().routes().iter().find_map(|route| route.status().store_error)
     }
 
     fn status(&self) -> OutboxStatus {
@@ -63,14 +75,14 @@ impl ServiceHealth {
         self.0.iter().all(|member| member.health.is_live())
     }
 
-    /// Returns whether every relay and consumer is ready, like `/readyz`.
+    /// Returns whether every relay and consumer is ready, like `/readyz`. A queued destination may be down.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.not_ready().is_none()
     }
 
     pub(crate) fn not_ready(&self) -> Option<String> {
-        self.0.iter().find_map(|member| Some(format!("outbox `{}`: {}", member.name, member.health.not_ready()?)))
+        self.0.iter().find_map(|member| Some(format!("outbox `{}`: {}", member.name, member.not_ready()?)))
     }
 
     /// Returns the problems of all outboxes, the most urgent first.
@@ -91,6 +103,13 @@ impl ServiceHealth {
     #[must_use]
     pub fn metrics(&self) -> String {
         metrics::merge::pages(self.0.iter().map(|member| (member.name.as_str(), member.health.metrics())))
+    }
+
+    /// Returns the service's only relay, if all its other outboxes are that relay's queues.
+    #[cfg(feature = "admin")]
+    pub(crate) fn main(&self) -> Option<&Member> {
+        let (first, others) = self.0.split_first()?;
+        (!others.is_empty() && others.iter().all(|member| member.queue.is_some())).then_some(first)
     }
 
     pub(crate) fn members(&self) -> &[Member] {

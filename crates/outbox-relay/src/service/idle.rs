@@ -14,12 +14,13 @@ use crate::{Became, HandlerError, Observed, Observer};
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The problems that hold events for as long as they last.
-const OBSTACLES: [Code; 11] = [
+const OBSTACLES: [Code; 12] = [
     Code::BrokerUnavailable,
     Code::DatabaseError,
     Code::TopicPaused,
     Code::CaptureHalted,
     Code::IntakeFailing,
+    Code::QueueStuck,
     Code::Stalled,
     Code::Blocked,
     Code::HandlerMissing,

@@ -74,8 +74,8 @@ impl Service {
         observer
     }
 
-    /// Creates or upgrades the outbox of each relay, like `outbox-relay migrate up`. Consumers migrate their own tables
-    /// when they start.
+    /// Creates or upgrades the outbox and the queues of each relay, like `outbox-relay migrate up`. Consumers migrate
+    /// their own tables when they start.
     ///
     /// # Errors
     /// Fails if a database is unavailable or the role may not change the schema.
@@ -86,6 +86,9 @@ impl Service {
                 // A newer replica may have migrated already, which `up` would refuse.
                 if !migrate::status(&mut connection, schema).await?.is_current() {
                     migrate::up(&mut connection, schema).await?;
+                }
+                if let Some(queue) = &member.queue {
+                    queue.set_up(&mut connection).await?;
                 }
                 Ok::<_, HandlerError>(())
             };

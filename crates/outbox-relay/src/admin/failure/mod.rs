@@ -42,6 +42,7 @@ impl CommandError {
     pub(crate) fn context(self, context: &str) -> Self {
         match self {
             Self::Failed(text) => Self::Failed(format!("{context}; {text}")),
+            Self::NotIdle(text) => Self::NotIdle(format!("{context}: {text}")),
             other => other,
         }
     }

@@ -21,10 +21,11 @@ use std::sync::Arc;
 use outbox_core::Publisher;
 
 pub(crate) use self::transforms::Transforms;
-use crate::FanOut;
+use crate::Destination;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::{Broker, State};
 use crate::cli::settings::{DestinationSettings, RouteSettings, Settings};
+use crate::pg_relay::destination::Target;
 
 /// Every broker, in the order of the reference page.
 pub(crate) const ALL: &[Broker] = &[
@@ -63,30 +64,28 @@ pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, Co
     if problems.is_empty() { Ok(publishers) } else { Err(CommandError::Config(problems)) }
 }
 
-/// Builds one publisher per route, in order, passing the publisher of each destination through `wrap`.
+/// Builds the destinations of each route, in order, passing each publisher through `wrap`.
 ///
 /// # Errors
 /// As for [`connect`].
 pub(crate) fn connect_routes(
     settings: &Settings,
     wrap: impl Fn(Arc<dyn Publisher>, &DestinationSettings) -> Arc<dyn Publisher>,
-) -> Result<Vec<Arc<dyn Publisher>>, CommandError> {
-    let built = connect(settings)?.into_iter().zip(settings.destinations());
-    let mut publishers = built.map(|(publisher, destination)| wrap(publisher, destination));
-    let of_route = |route: &RouteSettings| combine(route, publishers.by_ref().take(route.destinations.len()).collect());
-    settings.routes.iter().map(of_route).collect()
-}
-
-/// Returns the publisher of a route's own broker table, or a fan-out to its named destinations.
-fn combine(route: &RouteSettings, mut publishers: Vec<Arc<dyn Publisher>>) -> Result<Arc<dyn Publisher>, CommandError> {
-    let names: Vec<&str> = route.destinations.iter().filter_map(|destination| destination.name.as_deref()).collect();
-    if names.is_empty()
-        && let Some(only) = publishers.pop()
-    {
-        return Ok(only);
-    }
-    let fan_out = FanOut::new(names.into_iter().zip(publishers)).map_err(|error| CommandError::failed(&error))?;
-    Ok(Arc::new(fan_out.with_publish_timeout(route.config.publish_timeout)))
+) -> Result<Vec<Target>, CommandError> {
+    let mut publishers = connect(settings)?.into_iter();
+    let of_route = |route: &RouteSettings| {
+        let mut destinations = Vec::new();
+        for (destination, publisher) in route.destinations.iter().zip(&mut publishers) {
+            let publisher = wrap(publisher, destination);
+            destinations.push(match &destination.name {
+                None => return Target::Publisher(publisher),
+                Some(name) if destination.is_queued => Destination::queued(name, publisher),
+                Some(name) => Destination::new(name, publisher),
+            });
+        }
+        Target::FanOut(destinations)
+    };
+    Ok(settings.routes.iter().map(of_route).collect())
 }
 
 #[cfg(test)]

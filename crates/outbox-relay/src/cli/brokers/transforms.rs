@@ -9,7 +9,7 @@ use crate::Transform;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::{InvalidInput, Settings};
 
-type Wrap = Box<dyn FnOnce(Arc<dyn Publisher>) -> Transform + Send>;
+type Wrap = Box<dyn Fn(Arc<dyn Publisher>) -> Transform + Send>;
 
 /// Route names and their transforms, in the order in which events pass through them.
 #[derive(Default)]
@@ -33,9 +33,10 @@ impl Transforms {
         Err(CommandError::Config(vec![problem.remedy(format!("set `name = {name:?}` on a route"))]))
     }
 
-    pub(crate) fn apply(&mut self, route: &str, publisher: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
-        let own: Vec<_> = self.0.extract_if(.., |(name, _)| name == route).collect();
-        own.into_iter().rfold(publisher, |inner, (_, wrap)| Arc::new(wrap(inner)))
+    /// Wraps one destination of a route. A queue holds the stored events, so each destination needs its own wrapper.
+    pub(crate) fn apply(&self, route: &str, publisher: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
+        let own = self.0.iter().filter(|(name, _)| name == route);
+        own.rfold(publisher, |inner, (_, wrap)| Arc::new(wrap(inner)))
     }
 }
 

@@ -8,9 +8,6 @@ mod signals;
 mod traces;
 pub(crate) mod until_idle;
 
-use std::sync::Arc;
-
-use outbox_core::Publisher;
 use tokio_util::sync::CancellationToken;
 
 use self::server::Server;
@@ -20,7 +17,8 @@ use crate::cli::brokers::{self, Transforms};
 use crate::cli::settings::{InvalidInput, Settings, Wakeup};
 use crate::http::AdminRouter;
 use crate::outboxes::PgOutboxes;
-use crate::{ConfigError, Errors, PgRelay, RunError};
+use crate::pg_relay::destination::Target;
+use crate::{ConfigError, Errors, PgRelay, PgRelayBuilder, Service};
 
 /// Runs until a signal. The database and brokers may be unavailable at startup.
 pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<(), CommandError> {
@@ -30,7 +28,7 @@ pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<()
         None => None,
     };
     let traces = Tracer::start(settings.traces.as_ref())?;
-    let relay = AnyRelay::build(&settings, publishers(&settings, &traces, transforms)?)?;
+    let relay = AnyRelay::build(&settings, targets(&settings, &traces, transforms)?)?;
     let (name, version) = (&settings.name, env!("CARGO_PKG_VERSION"));
     let listen = server.as_ref().map_or_else(|| "off".to_owned(), |server| server.address.to_string());
     let console = server.as_ref().map(Server::console_url);
@@ -43,6 +41,9 @@ pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<()
     let server = server.map(|server| {
         let router = match &relay {
             AnyRelay::One(relay) => AdminRouter::new(relay, server.auth(&settings)),
+            AnyRelay::WithQueues(service) => {
+                outboxes::with_login(AdminRouter::for_service(service, server.auth(&settings)), &settings)
+            }
             AnyRelay::Many(relay) => outboxes::router(relay, server.auth(&settings), &settings),
         };
         server.serve(router, &settings)
@@ -65,7 +66,7 @@ pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<()
             tracing::error!(error = why, "admin server failed; shutting down");
             shutdown.cancel();
             if let Ok(Err(error)) = running.await {
-                tracing::error!(error = %error, "route failed during shutdown");
+                tracing::error!(error, "route failed during shutdown");
             }
             return Err(CommandError::Failed(format!("admin server failed: {why}")));
         }
@@ -76,29 +77,41 @@ pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<()
             tracing::info!("the relay has stopped");
             Ok(())
         }
-        Ok(Err(error)) => Err(CommandError::failed(&error)),
+        Ok(Err(error)) => Err(CommandError::Failed(error)),
         Err(panicked) => Err(CommandError::Failed(format!("the relay panicked: {panicked}"))),
     }
 }
 
 enum AnyRelay {
     One(Box<PgRelay>),
+    /// One outbox and the queues of its destinations.
+    WithQueues(Service),
     Many(Box<PgOutboxes>),
 }
 
 impl AnyRelay {
-    fn build(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<Self, CommandError> {
-        let Some(many) = &settings.outboxes else { return Ok(Self::One(Box::new(build_relay(settings, publishers)?))) };
+    fn build(settings: &Settings, targets: Vec<Target>) -> Result<Self, CommandError> {
+        let Some(many) = &settings.outboxes else {
+            let relay = relay_builder(settings, targets)?;
+            return match settings.queues.is_empty() {
+                true => Ok(Self::One(Box::new(relay.build().map_err(invalid)?))),
+                false => Ok(Self::WithQueues(Service::builder().relay(relay).build().map_err(invalid)?)),
+            };
+        };
         let mut relay = outboxes::builder(settings, many);
-        for (route, publisher) in settings.routes.iter().zip(publishers) {
+        for (route, target) in settings.routes.iter().zip(targets) {
+            let publisher = target.into_publisher(&route.config, None).map_err(|error| CommandError::failed(&error))?;
             relay = relay.route(route.config.clone(), publisher);
         }
         Ok(Self::Many(Box::new(relay.build().map_err(invalid)?)))
     }
 
-    async fn run(self, shutdown: CancellationToken) -> Result<(), RunError> {
+    async fn run(self, shutdown: CancellationToken) -> Result<(), String> {
         match self {
-            Self::One(relay) => relay.run(shutdown.cancelled()).await,
+            Self::One(relay) => relay.run(shutdown.cancelled()).await.map_err(|error| with_causes(&error)),
+            Self::WithQueues(service) => {
+                Box::pin(service.run(shutdown.cancelled())).await.map_err(|error| with_causes(&error))
+            }
             Self::Many(relay) => {
                 relay.run(shutdown.cancelled()).await;
                 Ok(())
@@ -107,18 +120,10 @@ impl AnyRelay {
     }
 }
 
-fn publishers(
-    settings: &Settings,
-    traces: &Tracer,
-    mut transforms: Transforms,
-) -> Result<Vec<Arc<dyn Publisher>>, CommandError> {
-    let publishers = brokers::connect_routes(settings, |publisher, destination| traces.wrap(publisher, destination))?;
-    Ok(settings
-        .routes
-        .iter()
-        .zip(publishers)
-        .map(|(route, publisher)| transforms.apply(&route.config.name, publisher))
-        .collect())
+fn targets(settings: &Settings, traces: &Tracer, transforms: Transforms) -> Result<Vec<Target>, CommandError> {
+    brokers::connect_routes(settings, move |publisher, destination| {
+        transforms.apply(&destination.route.name, traces.wrap(publisher, destination))
+    })
 }
 
 fn invalid(errors: Errors<ConfigError>) -> CommandError {
@@ -128,7 +133,7 @@ fn invalid(errors: Errors<ConfigError>) -> CommandError {
 }
 
 /// Maps the settings onto the library's builder.
-fn build_relay(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Result<PgRelay, CommandError> {
+fn relay_builder(settings: &Settings, targets: Vec<Target>) -> Result<PgRelayBuilder, CommandError> {
     let missing = || CommandError::Config(vec![InvalidInput::new("database.url", "is missing")]);
     let database = settings.database.pg.clone().ok_or_else(missing)?;
     let mut relay = PgRelay::builder(database.clone())
@@ -151,8 +156,8 @@ fn build_relay(settings: &Settings, publishers: Vec<Arc<dyn Publisher>>) -> Resu
     if let Some(capture) = &settings.capture {
         relay = relay.with_capture(capture.clone());
     }
-    for (route, publisher) in settings.routes.iter().zip(publishers) {
-        relay = relay.route(route.config.clone(), publisher).with_destination(&route.config.name, route.destination());
+    for (route, target) in settings.routes.iter().zip(targets) {
+        relay = relay.route_to(route.config.clone(), target).with_destination(&route.config.name, route.destination());
     }
-    relay.build().map_err(invalid)
+    Ok(relay)
 }

@@ -31,9 +31,12 @@ pub(super) fn builder(settings: &Settings, outboxes: &Outboxes) -> PgOutboxesBui
     }
 }
 
-/// Returns a router that uses `admin.database_url` for the outboxes that are reached through `database.url`.
 pub(super) fn router(relay: &PgOutboxes, auth: Auth, settings: &Settings) -> AdminRouter {
-    let router = AdminRouter::for_outboxes(relay, auth);
+    with_login(AdminRouter::for_outboxes(relay, auth), settings)
+}
+
+/// Makes the router use `admin.database_url` for the outboxes that are reached through `database.url`.
+pub(super) fn with_login(router: AdminRouter, settings: &Settings) -> AdminRouter {
     let Some((database, admin)) = settings.database.pg.clone().zip(settings.admin.pg.clone()) else { return router };
     router.with_outbox_login(move |mut config: PgConfig| {
         if Database::key(&config)[0] == Database::key(&database)[0] {

@@ -1,25 +1,26 @@
 //! `run --until-idle`: publishes what is due and exits.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use outbox_core::Buckets;
 use outbox_pg::wal::{CaptureAdmin, CaptureErrorKind};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use super::traces::Tracer;
-use super::{build_relay, publishers, signals};
+use super::{invalid, relay_builder, signals, targets};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Status;
 use crate::admin::routes::RouteList;
-use crate::admin::{AdminError, AdminService, Limits};
+use crate::admin::{AdminError, AdminService};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::{Settings, for_admin, format_duration};
 use crate::problem::UNREACHED;
 use crate::problems::{Code, Problem, Severity};
-use crate::{PgRelayHealth, Rest};
+use crate::{PgRelay, PgRelayHealth, Rest};
 
 /// The delay before asking capture for its position again after an outage.
 const CAPTURE_RETRY: Duration = Duration::from_secs(1);
@@ -48,13 +49,46 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
     settings.admin.listen = None;
     let signal = signals::shutdown_token()?;
     let traces = Tracer::start(settings.traces.as_ref())?;
-    let relay = build_relay(&settings, publishers(&settings, &traces, transforms)?)?;
-    let health = relay.health();
+    let mut builder = relay_builder(&settings, targets(&settings, &traces, transforms)?)?;
+    let mut queues = Vec::new();
+    for (queue, relay) in builder.queue_relays().map_err(|error| CommandError::failed(&error))? {
+        queues.push((relay.build().map_err(invalid)?, queue));
+    }
+    let relay = builder.build().map_err(invalid)?;
     tracing::info!(relay = settings.name, timeout = format_duration(timeout), "publishing until idle");
     for warning in crate::cli::settings::warnings::all(&settings) {
         tracing::warn!("{warning}");
     }
 
+    let filled = CancellationToken::new();
+    let outbox = async {
+        let _filled = filled.drop_guard_ref();
+        drain(relay, for_admin::service(&settings), catch_up(&settings), &signal, timeout).await
+    };
+    let queues = queues.into_iter().map(async |(relay, queue)| {
+        // An outbox that never becomes idle must leave time for its queues.
+        let ready = async {
+            let waited = tokio::time::timeout(timeout / 2, filled.cancelled()).await;
+            waited.map_err(|_| "the outbox was still filling it".to_owned())
+        };
+        let drained =
+            Box::pin(drain(relay, for_admin::queue_service(&settings, &queue), ready, &signal, timeout)).await;
+        drained.map_err(|error| error.context(&format!("queue `{}`", queue.name())))
+    });
+    let (outbox, queues) = tokio::join!(Box::pin(outbox), join_all(queues));
+    traces.finish().await;
+    queues.into_iter().fold(outbox, Result::and)
+}
+
+/// Runs one relay until it is idle. It starts once `ready` has completed, whose error says why events may be missing.
+async fn drain(
+    relay: PgRelay,
+    mut admin: AdminService,
+    ready: impl Future<Output = Result<(), String>>,
+    signal: &CancellationToken,
+    timeout: Duration,
+) -> Result<(), CommandError> {
+    let health = relay.health();
     let started = Instant::now();
     let mut interruption = None;
     let shutdown = async {
@@ -66,9 +100,8 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
         interruption = Some(Interruption { cause, obstacles: obstacles(&health), activity: activity(&health) });
     };
     let mut capture = Err("capture had not caught up".to_owned());
-    let captured = async { capture = catch_up(&settings).await };
+    let captured = async { capture = ready.await };
     let rest = Box::pin(relay.run_until_idle(captured, shutdown)).await;
-    traces.finish().await;
     let rest = rest.map_err(|error| CommandError::failed(&error))?;
     let interruption = interruption.filter(|_| rest == Rest::Stopped);
     let not_idle = |reason: &str| match &interruption {
@@ -82,8 +115,6 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
     }
 
     // The database decides the result. A run that was cut short, or that waited for another relay, may have left nothing.
-    let local = Arc::new(for_admin::local_config(&settings));
-    let mut admin = AdminService::new(settings.database.pg.clone(), Limits::CLI, local);
     // Measure this before the query. Afterwards, an event from just before the run could seem younger than the run.
     let elapsed = started.elapsed();
     // Look at the scheduled events first, because another relay may be moving them to the pending ones.
@@ -94,6 +125,9 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
         Err(error) => return Err(error.into()),
     };
     let mut reasons = held_events(&status, &routes);
+    let waits_for_queue = |problem: &Problem| matches!(problem.code, Code::QueueDraining | Code::QueueStuck);
+    let former_queue = health.problems().into_iter().find(waits_for_queue);
+    reasons.extend(former_queue.map(|problem| format!("{}; a run with `queue = true` delivers them", problem.cause)));
     let has_earlier_events =
         has_overdue || status.oldest_pending_age_seconds.is_some_and(|age| age > elapsed.as_secs_f64());
     if reasons.is_empty() && has_earlier_events {

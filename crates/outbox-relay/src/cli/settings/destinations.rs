@@ -3,16 +3,19 @@
 use std::collections::BTreeMap;
 
 use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
+use outbox_pg::SchemaName;
+use outbox_pg::queues::Queue;
 
 use super::keys::{self, Value};
 use super::layers::Layers;
 use super::lookup::Lookup;
-use super::path::{Path, Scope};
+use super::path::{Path, QUEUE_KEY, Scope};
 use super::resolve::Values;
 use super::table::{State, Table};
 use super::{DestinationSettings, RouteSettings};
 use crate::admin::failure::CommandError;
 use crate::admin::failure::problem::{InvalidInput, Origin, joined, list};
+use crate::pg_relay::destination::queue_of;
 use crate::publishers::fan_out::check_name;
 use crate::{FanOut, RouteConfig};
 
@@ -39,6 +42,10 @@ pub(super) fn read(
     problems: &mut Vec<InvalidInput>,
 ) -> Option<Vec<DestinationSettings>> {
     let own = Scope::of_route(index);
+    if lookup.is_set(&own.path(QUEUE_KEY)) {
+        let problem = lookup.problem(&own.path(QUEUE_KEY), "applies only to a destination");
+        problems.push(problem.remedy("set it in a `[[route.destination]]`, above its broker table"));
+    }
     let mut scopes: Vec<Scope> = lookup.layers.destinations_of(index).collect();
     if scopes.is_empty() {
         scopes.push(own);
@@ -54,7 +61,8 @@ pub(super) fn read(
         let format = format(lookup, scope, problems);
         uses_source |= matches!(format, Format::CloudEvents(_));
         let Some(broker) = broker(lookup, scope, problems) else { continue };
-        let destination = DestinationSettings { name, route: route.clone(), format, broker };
+        let is_queued = name.is_some() && lookup.value(&scope.path(QUEUE_KEY)) == Some(Value::Switch(true));
+        let destination = DestinationSettings { name, route: route.clone(), format, broker, is_queued };
         validate(lookup, scope, &destination, problems);
         destinations.push(destination);
     }
@@ -62,6 +70,37 @@ pub(super) fn read(
         problems.extend(unused_source(lookup, own));
     }
     (destinations.len() == scopes.len()).then_some(destinations)
+}
+
+/// Returns the queue of each queued destination. `has_outboxes` is whether there is an `[outboxes]` section.
+pub(super) fn queues(
+    lookup: &Lookup<'_>,
+    routes: &[RouteSettings],
+    outbox: &SchemaName,
+    has_outboxes: bool,
+    problems: &mut Vec<InvalidInput>,
+) -> Vec<Queue> {
+    let named = routes.iter().flat_map(|route| &route.destinations).filter_map(|named| named.name.as_deref());
+    let names: Vec<&str> = routes.iter().map(|route| route.config.name.as_str()).chain(named).collect();
+    let mut queues = Vec::new();
+    for route in routes {
+        for (index, destination) in route.destinations.iter().enumerate() {
+            let Some(name) = destination.name.as_deref().filter(|_| destination.is_queued) else { continue };
+            let scope = Scope { route: route.index, destination: Some(index) };
+            if has_outboxes {
+                let problem =
+                    "cannot be combined with `[outboxes]`, because every outbox would need a queue of its own";
+                let remedy = "publish to a broker, and deliver from there with a second relay that has a `[source]`";
+                problems.push(lookup.problem(&scope.path(QUEUE_KEY), problem).remedy(remedy));
+                continue;
+            }
+            match queue_of(outbox, name, names.iter().copied()) {
+                Ok(queue) => queues.push(queue),
+                Err(error) => problems.push(lookup.problem(&scope.path("name"), error.problem)),
+            }
+        }
+    }
+    queues
 }
 
 /// Reports destinations that share a stream of lines with an earlier one.

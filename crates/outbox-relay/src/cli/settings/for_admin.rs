@@ -1,13 +1,16 @@
 //! Derives the inputs of the admin services from the settings. The services also run without the binary, so they do not
 //! read settings themselves.
 
+use std::sync::Arc;
+
 use outbox_core::wire::Format;
+use outbox_pg::queues::Queue;
 use outbox_pg::wal::{CaptureAdmin, DebeziumOutput};
 
 use super::{Settings, Wakeup};
 use crate::Ordering;
 use crate::admin::check::Requirements;
-use crate::admin::{AdminError, CaptureService, ErrorCode, LocalConfig};
+use crate::admin::{AdminError, AdminService, CaptureService, ErrorCode, Limits, LocalConfig};
 
 pub(crate) fn local_config(settings: &Settings) -> LocalConfig {
     let routes = settings.routes.iter().map(|route| &route.config);
@@ -16,6 +19,18 @@ pub(crate) fn local_config(settings: &Settings) -> LocalConfig {
         keeps_history: settings.history.is_some(),
         takes_turns: settings.outboxes.is_some(),
     }
+}
+
+/// Returns the admin service of the outbox.
+pub(crate) fn service(settings: &Settings) -> AdminService {
+    AdminService::new(settings.database.pg.clone(), Limits::CLI, Arc::new(local_config(settings)))
+}
+
+/// Returns the admin service of a queue. Its only route has the destination's name.
+pub(crate) fn queue_service(settings: &Settings, queue: &Queue) -> AdminService {
+    let is_ordered = settings.destination_of(queue).is_none_or(|to| to.route.ordering == Ordering::Aggregate);
+    let local = LocalConfig { routes: vec![(queue.name().to_owned(), is_ordered)], ..LocalConfig::default() };
+    AdminService::new(settings.database_of(queue), Limits::CLI, Arc::new(local))
 }
 
 pub(crate) fn requirements(settings: &Settings) -> Requirements<'_> {

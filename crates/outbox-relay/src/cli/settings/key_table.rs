@@ -439,4 +439,11 @@ pub(crate) const KEYS: &[Key] = &[
         Default::Is(outbox_core::wire::DEFAULT_SOURCE),
         "CloudEvents `source` attribute: a URI reference such as `/orders`, up to 255 bytes. Requires a CloudEvents format.",
     ),
+    key(
+        ROUTE,
+        "queue",
+        Kind::Switch,
+        Default::Absent("false"),
+        "Only in a `[[route.destination]]`. Gives it [a queue of its own](../guides/queued-destinations.md), so that its outages delay no other destination.",
+    ),
 ];

@@ -7,7 +7,7 @@ use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use super::keys::{Key, Kind, Place, reserved_key};
-use super::path::{DESTINATION_KEYS, Path, Scope, parse_index};
+use super::path::{DESTINATION_KEYS, Path, QUEUE_KEY, Scope, parse_index};
 use super::registry::Registry;
 use super::secret_file;
 use crate::RouteConfig;
@@ -368,7 +368,8 @@ fn misplaced(registry: &Registry, path: &Path, origin: &Origin) -> Option<Invali
 /// Whether `route.<name>` is anything but a broker table.
 pub(super) fn is_route_key(registry: &Registry, name: &str) -> bool {
     let own = format!("route.{name}");
-    matches!(name, "match" | "destination") || registry.find(&own).is_some() || reserved_key(&own).is_some()
+    let is_key = registry.find(&own).is_some() && name != QUEUE_KEY;
+    matches!(name, "match" | "destination") || is_key || reserved_key(&own).is_some()
 }
 
 /// The broker named by `route.<broker>` or a key below it.

@@ -32,6 +32,7 @@ use std::time::Duration;
 use outbox_core::SecretSource;
 pub(crate) use outbox_core::units::{format_duration, parse_duration};
 use outbox_core::wire::Format;
+use outbox_pg::queues::Queue;
 use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
@@ -80,6 +81,10 @@ pub(crate) struct Settings {
     pub(crate) database: Database,
     /// `None` if there is no `[outboxes]` section, and `database` is the only outbox.
     pub(crate) outboxes: Option<Outboxes>,
+    /// The queues of the destinations with `queue = true`.
+    pub(crate) queues: Vec<Queue>,
+    /// Whether `--outbox` has selected one outbox, so that commands leave the others alone.
+    pub(crate) is_narrowed: bool,
     /// The broker from which the outbox is filled; `None` if there is no `[source]` section.
     pub(crate) source: Option<Source>,
     /// The relay's label.
@@ -110,6 +115,16 @@ impl Settings {
     /// The destinations of all routes, in configuration order.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &DestinationSettings> {
         self.routes.iter().flat_map(|route| &route.destinations)
+    }
+
+    /// The destination that has this queue.
+    pub(crate) fn destination_of(&self, queue: &Queue) -> Option<&DestinationSettings> {
+        self.destinations().find(|destination| destination.name.as_deref() == Some(queue.name()))
+    }
+
+    /// The connection settings for a queue.
+    pub(crate) fn database_of(&self, queue: &Queue) -> Option<PgConfig> {
+        Some(self.database.pg.clone()?.with_schema(queue.schema().clone()))
     }
 }
 
@@ -195,6 +210,7 @@ pub(crate) struct DestinationSettings {
     /// The message format.
     pub(crate) format: Format,
     pub(crate) broker: Table,
+    pub(crate) is_queued: bool,
 }
 
 impl DestinationSettings {

@@ -39,6 +39,8 @@ impl Reader<'_> {
         let all = self.all_routes(&routes, problems);
         let pg = self.database(needs.database && !outboxes::has_own_urls(self), all.as_ref(), problems);
         let outboxes = pg.as_ref().and_then(|pg| outboxes::read(self, pg, problems));
+        let queues =
+            pg.as_ref().map(|pg| destinations::queues(self, &routes, &pg.schema, outboxes.is_some(), problems));
         let source = source::read(self, &routes, all.as_ref(), problems);
         let has_url = self.text(&Path::new(None, "database.url")).is_some();
         let database = pg.map(|pg| Database { schema: pg.schema.clone(), pg: has_url.then_some(pg) });
@@ -49,6 +51,8 @@ impl Reader<'_> {
         Some(Settings {
             database: database?,
             outboxes,
+            queues: queues?,
+            is_narrowed: false,
             source,
             name: self.text(&relay("name"))?,
             wakeup: match self.text(&relay("wakeup"))?.as_str() {

@@ -2,8 +2,11 @@
 
 use std::fmt;
 
-/// The keys of a `[[route]]` that a `[[route.destination]]` also accepts, besides a broker table.
-pub(crate) const DESTINATION_KEYS: [&str; 3] = ["name", "format", "cloudevents_source"];
+/// The keys of a `[[route.destination]]`, besides a broker table.
+pub(crate) const DESTINATION_KEYS: [&str; 4] = ["name", "format", "cloudevents_source", QUEUE_KEY];
+
+/// The one key that a destination has and a `[[route]]` does not. A custom publisher's table may have this name too.
+pub(crate) const QUEUE_KEY: &str = "queue";
 
 /// A table that can hold a broker table: a `[[route]]` or one of its `[[route.destination]]` tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

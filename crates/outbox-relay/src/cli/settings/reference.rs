@@ -44,7 +44,7 @@ const TABLES: &[(&str, &str)] = &[
     ),
     (
         "route.destination",
-        "[Fan-out](../concepts/routing.md#fan-out): 1 to 16 destinations that each receive all of the route's events. They replace the route's own broker table. Each has a `name` (required, unique in the route, 1 to 63 bytes without control characters) and exactly one of the broker tables below, written as `[route.destination.kafka]`. It may override the route's `format` and `cloudevents_source`.",
+        "[Fan-out](../concepts/routing.md#fan-out): 1 to 16 destinations that each receive all of the route's events. They replace the route's own broker table. Each has a `name` (required, unique in the route, 1 to 63 bytes without control characters) and exactly one of the broker tables below, written as `[route.destination.kafka]`. It may override the route's `format` and `cloudevents_source`, and set `queue`.",
     ),
 ];
 

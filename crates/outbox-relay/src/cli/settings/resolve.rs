@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::keys::{Key, Kind, Place, Value, reserved_key};
 use super::layers::{Layers, Raw, known_keys, unknown_variable};
-use super::path::{DESTINATION_KEYS, Path, Scope};
+use super::path::{DESTINATION_KEYS, Path, QUEUE_KEY, Scope};
 use super::registry::Registry;
 use super::secret_file;
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin, list, nearest};
@@ -153,11 +153,13 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> InvalidInput {
         return unknown_variable(registry, name);
     }
     let problem = problem("unknown key");
+    // Outside a destination, `queue` was probably meant for the broker.
+    let is_misleading = name == QUEUE_KEY && path.destination.is_none();
     if let (Some(scope), Some(broker)) = (path.scope(), table.strip_prefix("route.").filter(|below| *below != "match"))
     {
         let owner = if DESTINATION_KEYS.contains(&name) { scope } else { Scope::of_route(scope.route) };
         let (own, owner) = (owner.path(name), owner.header());
-        if registry.find(&own.key).is_some() {
+        if registry.find(&own.key).is_some() && !is_misleading {
             return problem.remedy(format!("it belongs in `[[{owner}]]`, above `[{header}.{broker}]`: set `{own}`"));
         }
     }
@@ -175,7 +177,7 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> InvalidInput {
     // A key of another broker is never what the user meant.
     let is_broker = |table: &str| table.strip_prefix("route.").is_some_and(|name| registry.broker(name).is_some());
     let is_other_broker = |place: &Place| is_broker(table) && matches!(place, Place::Table(other) if is_broker(other));
-    if let Some(key) = registry.keys().find(|key| key.name == name && !is_other_broker(&key.place)) {
+    if let Some(key) = registry.keys().find(|key| key.name == name && !is_misleading && !is_other_broker(&key.place)) {
         let own = path.sibling(key.paths().swap_remove(0));
         let where_else = match key.place {
             Place::Table("relay") if table == "route" => format!("it can't be set per route; set `{own}`"),

@@ -61,7 +61,10 @@ fn select_outbox(api: &Api, request: &mut Request) -> Result<(), ApiError> {
     let query = request.uri().query().unwrap_or_default().to_owned();
     let (named, others): (Vec<&str>, Vec<&str>) = query.split('&').partition(|pair| pair.starts_with("outbox="));
     let name = match named[..] {
-        [] => return Ok(()),
+        [] => {
+            let main = api.outboxes().and_then(|outboxes| outboxes.health.main());
+            return main.map_or(Ok(()), |main| api.select(request, &main.name));
+        }
         [pair] => form_urlencoded::parse(pair.as_bytes()).map(|(_, name)| name).collect::<String>(),
         _ => return Err(ApiError::new(StatusCode::BAD_REQUEST, "outbox: duplicate parameter; specify it once")),
     };

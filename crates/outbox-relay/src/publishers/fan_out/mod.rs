@@ -29,7 +29,8 @@ const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 
 /// Publishes every event to several named destinations concurrently, and acknowledges it once all of them have.
 ///
-/// Each destination receives an aggregate's events in order. One that is down holds the route for all of them.
+/// Each destination receives an aggregate's events in order. One that is down holds the route for all of them;
+/// `PgRelayBuilder::fan_out` can give it a queue instead.
 ///
 /// ```
 /// use std::sync::Arc;

@@ -96,3 +96,14 @@ fn format_reaches_only_a_publisher_that_supports_it() {
     let built = crate::cli::brokers::connect(&load(Formats::All).unwrap()).unwrap_err();
     assert!(format!("{built:?}").contains("built with CloudEvents"), "{built:?}");
 }
+
+#[test]
+fn publisher_may_be_named_like_the_key_of_a_queued_destination() {
+    let build = |_: Config, _| Err("not built".into());
+    let brokers = vec![broker("queue", Formats::Plain, Box::new(build)).unwrap()].leak();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "[[route]]\n[route.queue]\nlabel = 'mine'\n").unwrap();
+    let inputs = Inputs { file: Some(file.path().into()), ..Inputs::default() };
+    let settings = settings::load(&inputs, Needs { database: false, route: true }, brokers).unwrap();
+    assert_eq!(parsed(&settings).label, "mine");
+}

@@ -120,3 +120,22 @@ fn identity_of_a_route_does_not_depend_on_the_order_of_its_destinations() {
     assert_eq!(one.destination(), other.destination());
     assert_eq!(route(VALID).destination(), "stdout     ");
 }
+
+#[test]
+fn queue_is_refused_where_it_cannot_work() {
+    let queued = NEW.replace("name", "queue = true\nname");
+    let settings = load_text(&format!("{ROUTE}{OLD}{queued}"), &[], &[]).unwrap();
+    assert_eq!(Vec::from_iter(settings.queues.iter().map(|queue| queue.schema().as_str())), ["outbox_queue_new"]);
+    assert_eq!(shown(&settings, "route[0].destination[1].queue"), Some("true"));
+    for (text, expected) in [
+        (format!("{queued}[outboxes]\nschemas = ['t_*']\n"), "cannot be combined with `[outboxes]`, because"),
+        (queued.replace("'new'", "'a b'"), "only ASCII letters"),
+        (queued.replace("'new'", "'default'"), "must differ from the schema, routes and other destinations"),
+        (queued.replace("'new'", &format!("'{}'", "x".repeat(60))), "at most 63 bytes"),
+        ("queue = true\n[route.stdout]\n".to_owned(), "applies only to a destination"),
+        (format!("{NEW}queue = true\n"), "it belongs in `[[route.destination]]`"),
+    ] {
+        let found = problems(&format!("{ROUTE}{text}"), &[], &[]);
+        assert!(matches!(&found[..], [only] if only.contains(expected)), "{text}: {found:?}");
+    }
+}

@@ -1,0 +1,134 @@
+//! Drains and reports the queues that the relay's routes no longer fill.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::panic::RefUnwindSafe;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use outbox_pg::queues::{Contents, Leftover, Queues};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::health::PgRelayHealth;
+use crate::problems::rules::events;
+use crate::problems::{Code, Component, Problem};
+
+/// How often the queues are counted while a route waits for one.
+const HELD_INTERVAL: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Builds a relay that delivers a queue until the token is cancelled, and returns its health and its future.
+pub(super) type BuildRelay =
+    Box<dyn Fn(CancellationToken) -> Option<(PgRelayHealth, BoxFuture<'static, ()>)> + Send + Sync>;
+
+/// A relay that is delivering a queue.
+struct Drain {
+    health: PgRelayHealth,
+    stop: CancellationToken,
+}
+
+pub(super) struct Leftovers {
+    queues: Arc<Queues>,
+    /// By the names of the destinations without a queue. Only the name identifies a destination well enough to send it
+    /// the events of a queue.
+    builders: HashMap<String, BuildRelay>,
+    drains: Mutex<HashMap<String, Drain>>,
+}
+
+// The builders are only called, and a panic leaves no other field inconsistent.
+impl RefUnwindSafe for Leftovers {}
+
+impl Leftovers {
+    pub(super) fn new(queues: Arc<Queues>, builders: HashMap<String, BuildRelay>) -> Self {
+        Self { queues, builders, drains: Mutex::default() }
+    }
+
+    /// Runs until `stop` is cancelled, and then waits for the relays that it started.
+    pub(super) async fn run(&self, stop: &CancellationToken) {
+        let mut relays = JoinSet::new();
+        let watch = async {
+            loop {
+                let changed = self.queues.changed();
+                if let Err(error) = self.queues.recount().await {
+                    tracing::warn!(error = %error, "cannot read the queue of a former destination");
+                }
+                let leftovers = self.queues.leftovers();
+                self.adjust_drains(&leftovers, &mut relays, stop);
+                while relays.try_join_next().is_some() {}
+                if leftovers.is_empty() {
+                    changed.await;
+                } else {
+                    let is_held = leftovers.iter().any(|leftover| !leftover.held_routes.is_empty());
+                    let _ = timeout(if is_held { HELD_INTERVAL } else { INTERVAL }, changed).await;
+                }
+            }
+        };
+        stop.run_until_cancelled(watch).await;
+        while relays.join_next().await.is_some() {}
+    }
+
+    /// Runs a relay for each queue that has events and a destination, and for no other.
+    fn adjust_drains(&self, leftovers: &[Leftover], relays: &mut JoinSet<()>, stop: &CancellationToken) {
+        let unfinished = leftovers.iter().filter(|leftover| leftover.contents.events > 0);
+        let unfinished: Vec<&str> = unfinished.map(|leftover| leftover.queue.name()).collect();
+        let mut drains = self.drains();
+        for (_, drain) in drains.extract_if(|name, _| !unfinished.contains(&name.as_str())) {
+            drain.stop.cancel();
+        }
+        for name in unfinished {
+            let stop = stop.child_token();
+            if !drains.contains_key(name)
+                && let Some((health, relay)) = self.builders.get(name).and_then(|build| build(stop.clone()))
+            {
+                tracing::info!(destination = name, "delivering the destination's queue before publishing directly");
+                relays.spawn(relay);
+                drains.insert(name.to_owned(), Drain { health, stop });
+            }
+        }
+    }
+
+    fn problem(&self, Leftover { queue, contents, held_routes, .. }: &Leftover) -> Option<Problem> {
+        let name = queue.name();
+        let Some(route) = held_routes.first() else {
+            let Contents { events, dead_letters, .. } = contents;
+            let counts = format!("pending: {events}, dead letters: {dead_letters}");
+            let cause = format!("`{name}` is no longer queued, but schema {} is not empty ({counts})", queue.schema());
+            return (*contents != Contents::default()).then(|| Problem::new(Code::QueueStranded, cause));
+        };
+        let waiting = format!("route `{route}` waits for {} in the queue of `{name}`", events(contents.events));
+        if !self.builders.contains_key(name) {
+            return Some(Problem::new(Code::QueueStuck, format!("{waiting}, and no destination has that name")));
+        }
+        let problems = self.drains().get(name).map(|drain| drain.health.problems()).unwrap_or_default();
+        Some(match problems.iter().find(|problem| problem.is_error() || problem.code == Code::RoutePaused) {
+            Some(obstacle) => Problem::new(Code::QueueStuck, format!("{waiting}: {obstacle}")),
+            None => Problem::new(Code::QueueDraining, waiting),
+        })
+    }
+
+    fn drains(&self) -> MutexGuard<'_, HashMap<String, Drain>> {
+        self.drains.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Component for Leftovers {
+    fn problems(&self) -> Vec<Problem> {
+        let mut problems: Vec<Problem> = Vec::new();
+        for problem in self.queues.leftovers().iter().filter_map(|leftover| self.problem(leftover)) {
+            match problems.iter_mut().find(|earlier| earlier.code == problem.code) {
+                Some(earlier) => earlier.cause = format!("{}; {}", earlier.cause, problem.cause),
+                None => problems.push(problem),
+            }
+        }
+        problems
+    }
+}
+
+impl fmt::Debug for Leftovers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Leftovers").field("queues", &self.queues).finish_non_exhaustive()
+    }
+}
