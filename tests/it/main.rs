@@ -21,5 +21,6 @@ mod operations;
 mod outboxes;
 mod ownership;
 mod performance;
+mod queues;
 mod security;
 mod wakeup;

@@ -6,9 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use outbox_fixtures::subscription::Subscription;
+use outbox_testkit::kafka_gateway::Gateway;
+use outbox_testkit::proxy::{FaultProxy, Mode};
 use tokio::process::{Child, Command};
 
 use super::chaos::{CHANGE, MISPLACED};
+use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::{Database, authority, run};
 use crate::fixtures::deadline::{pass, seconds, until, within};
 use crate::fixtures::pages::{below, blocks, page};
@@ -20,6 +23,7 @@ const LIMIT: Duration = seconds(60);
 const STAGE: i64 = 60;
 
 const COMMITTED: &str = "SELECT sum(version)::bigint FROM accounts";
+const QUEUED: &str = "SELECT count(*) FROM outbox_queue_new.events";
 const HANDLED: &str = "SELECT count(*) FROM ledger";
 
 /// Opens another account, and returns the ID of its first event.
@@ -31,6 +35,8 @@ struct System {
     sink: Database,
     rabbitmq: Subscription,
     kafka: Subscription,
+    /// The relays reach Kafka through this proxy.
+    to_kafka: FaultProxy,
 }
 
 impl System {
@@ -39,7 +45,7 @@ impl System {
         let toml = toml
             .replace("amqp://rabbitmq.example", &self.rabbitmq.url)
             .replace(r#"exchange = "orders""#, &format!(r#"exchange = "{}""#, self.rabbitmq.name))
-            .replace("kafka.example:9092", authority(&self.kafka.url))
+            .replace("kafka.example:9092", &self.to_kafka.addr().to_string())
             .replace(r#"topic = "events""#, &format!(r#"topic = "{}""#, self.kafka.name));
         assert!(!toml.contains(".example"), "{toml}");
         fs::write(file, toml).unwrap();
@@ -66,18 +72,33 @@ impl System {
         until(LIMIT, "new events are handled", async || self.sink.number(HANDLED).await >= target).await;
     }
 
-    /// Replaces a relay. The first replacement crashes, so its aggregates return to the old configuration, which
-    /// leaves gaps at the broker that only one of the configurations names.
-    async fn roll_out(&self, old: Relay, config: &RelayConfig) -> Relay {
-        let crashing = config.start_with(&[]).await;
-        crashing.wait_owner(LIMIT).await;
-        self.wait_published().await;
-        crashing.kill9().await;
-        self.wait_published().await;
+    /// Starts a relay, which stands by, and stops the old one.
+    async fn replace(&self, old: Relay, config: &RelayConfig) -> Relay {
         let new = config.start_with(&[]).await;
+        self.wait_published().await;
         assert_eq!(old.stop().await, Some(0));
         self.wait_published().await;
         new
+    }
+
+    /// Replaces a relay. The first replacement crashes, so the events return to the old configuration, which leaves
+    /// gaps at the broker that only one of the configurations names.
+    async fn roll_out(&self, old: Relay, from: &RelayConfig, to: &RelayConfig) -> Relay {
+        let crashing = self.replace(old, to).await;
+        let old = from.start_with(&[]).await;
+        crashing.kill9().await;
+        self.wait_published().await;
+        self.replace(old, to).await
+    }
+
+    /// Cuts Kafka off. The handler, which reads from RabbitMQ, must keep receiving new events.
+    async fn outlast_kafka(&self) {
+        self.to_kafka.set_mode(Mode::Refuse);
+        for _ in 0..3 {
+            self.wait_handled().await;
+        }
+        assert!(self.source.number(QUEUED).await >= 2 * STAGE);
+        self.to_kafka.set_mode(Mode::Pass);
     }
 
     /// Replaces a consumer, with both running for a while.
@@ -99,8 +120,11 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
     let config = RelayConfig::new(&source.url());
     source.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
     sink.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
-    let system = System { source, sink, rabbitmq, kafka };
-    let System { source, sink, rabbitmq, kafka } = &system;
+    let to_kafka = FaultProxy::start(authority(&kafka.url)).await.unwrap();
+    let gateway = Gateway::start(authority(&kafka.url), &to_kafka.addr().to_string()).await.unwrap();
+    to_kafka.set_upstream(&gateway.address);
+    let system = System { source, sink, rabbitmq, kafka, to_kafka };
+    let System { source, sink, rabbitmq, kafka, .. } = &system;
 
     let (page, directory) = (page("brokers/moving.md"), tempfile::tempdir().unwrap());
     let (_, before) = blocks(&page).next().unwrap();
@@ -124,12 +148,14 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
 
         // Step 1. The consumer is down, so it lacks the events that Kafka lacks until step 2 is complete.
         consumer.kill().await.unwrap();
-        let relay = system.roll_out(relay, &both).await;
+        expect(call(&both, "migrate up"), 0, &[]);
+        let relay = system.roll_out(relay, &before, &both).await;
 
         // Step 2.
         let received = received.replace("billing", "ledger").replace("EVENT_ID", source.psql(MARKER).trim());
         let consumer = system.consumer(rabbitmq);
         until(LIMIT, "the marker is in the inbox", async || sink.number(&received).await == 1).await;
+        system.outlast_kafka().await;
 
         // Step 3, its rollback, and step 3 again.
         let consumer = system.switch(consumer, kafka).await;
@@ -137,7 +163,7 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
         let consumer = system.switch(consumer, kafka).await;
 
         // Step 4.
-        let relay = system.roll_out(relay, &after).await;
+        let relay = system.roll_out(relay, &both, &after).await;
         is_done.store(true, SeqCst);
         (relay, consumer)
     });
@@ -146,6 +172,7 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
     let committed = source.number(COMMITTED).await;
     until(LIMIT, "the outbox is empty", async || source.count("events").await == 0).await;
     until(LIMIT, "every event is handled", async || sink.number(HANDLED).await >= committed).await;
+    until(LIMIT, "the queue is empty", async || source.number(QUEUED).await == 0).await;
     println!("{committed} events");
     assert_eq!((sink.number(HANDLED).await, sink.number(MISPLACED).await), (committed, 0));
     assert_eq!(sink.number("SELECT count(*) FROM consumer_ledger.all_events").await, 0);

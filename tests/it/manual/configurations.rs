@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::relay::binary;
 
-const PAGES: [&str; 12] = [
+const PAGES: [&str; 13] = [
     "brokers/kafka.md",
     "brokers/moving.md",
     "brokers/nats.md",
@@ -17,6 +17,7 @@ const PAGES: [&str; 12] = [
     "concepts/routing.md",
     "guides/capture.md",
     "guides/outboxes.md",
+    "guides/queued-destinations.md",
     "operations/tuning.md",
 ];
 

@@ -2,20 +2,10 @@
 
 use serde_json::{Value, json};
 
+use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
-
-/// Runs a command, and returns its exit code and its stdout followed by its stderr.
-fn call(config: &RelayConfig, arguments: &str) -> (i32, String) {
-    let output = config.call(&arguments.split(' ').collect::<Vec<_>>());
-    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-}
-
-#[track_caller]
-fn expect((code, text): (i32, String), expected: i32, parts: &[&str]) {
-    assert!(code == expected && parts.iter().all(|part| text.contains(part)), "exit code {code}:\n{text}");
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_cover_all_outboxes_or_the_selected_one() {
