@@ -84,6 +84,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, _| Box::pin(everyday::tenants::run(settings)),
     },
     Scenario {
+        name: "queues",
+        about: "latency, PostgreSQL CPU and WAL per queued destination, and while one is down",
+        run: |settings, _| Box::pin(everyday::queues::run(settings)),
+    },
+    Scenario {
         name: "capture",
         about: "change data capture and direct inserts against Debezium; needs a JDK and Maven",
         run: |settings, _| Box::pin(capture::run(settings)),

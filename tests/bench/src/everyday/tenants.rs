@@ -32,15 +32,15 @@ const CONTESTANTS: [Contestant; 4] = [
     Contestant::new("databases", "100 databases at 1 event/s each").against(&[ONE]),
 ];
 
-const CPU: Measure = Measure::new("postgres_percent_of_a_core", "PostgreSQL, % of a core");
-const WAL: Measure = Measure::new("wal_bytes_per_event", "WAL, bytes/event");
+pub(super) const CPU: Measure = Measure::new("postgres_percent_of_a_core", "PostgreSQL, % of a core");
+pub(super) const WAL: Measure = Measure::new("wal_bytes_per_event", "WAL, bytes/event");
 const MEMORY: Measure = Measure::new("peak_mb", "peak memory, MB");
 
 const RATE: i64 = 100;
 const SECONDS: i64 = 20;
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
-const WAL_BYTES: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0')::float8";
+pub(super) const WAL_BYTES: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0')::float8";
 
 pub(crate) async fn run(settings: &Settings) -> Outcome<Report> {
     let mut report = Report::new("Slightly busy tenants", ABOUT);

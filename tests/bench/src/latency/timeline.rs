@@ -34,6 +34,18 @@ impl Timeline {
         Self { origin: Instant::now(), events, arrival: Notify::new() }
     }
 
+    /// Creates a timeline for the arrivals of the same events at another destination.
+    pub(crate) fn sibling(&self) -> Self {
+        Self { origin: self.origin, ..Self::new(self.len()) }
+    }
+
+    /// Takes the events' start times from the timeline of which this is a [`sibling`](Self::sibling).
+    pub(crate) fn copy_starts(&self, from: &Self) {
+        for (own, other) in self.events.iter().zip(&from.events) {
+            own.started.store(other.started.load(Relaxed), Relaxed);
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.events.len()
     }
