@@ -63,6 +63,10 @@ mod observing {}
 mod transforms {}
 
 #[cfg(all(doctest, feature = "manual"))]
+#[doc = include_str!("../../docs/guides/queued-destinations.md")]
+mod queued_destinations {}
+
+#[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/custom-binary.md")]
 mod custom_binary {}
 
