@@ -83,12 +83,16 @@ async fn events_of_a_former_destination_hold_only_a_route_that_could_overtake_th
 
     // A store that does not look for queues stands for a relay of an earlier release.
     let unaware = PgStore::new(&PgConfig::new(db.url()), "older").unwrap();
-    let refusal = unaware.acquire(&Selection::everything("orders"), seconds(3)).await.unwrap_err();
-    assert!(refusal.to_string().contains("relay_must_support_queued_destinations"), "{refusal}");
+    let assert_refused = async || {
+        let refusal = unaware.acquire(&Selection::everything("orders"), seconds(3)).await.unwrap_err();
+        assert!(refusal.to_string().contains("relay_must_support_queued_destinations"), "{refusal}");
+    };
+    assert_refused().await;
 
     load::fill(&db, 10, 2).await;
     expect(call(&renamed, "run --until-idle"), 3, &["waits for 10 events in the queue of `partner`"]);
     assert_eq!((direct.received().len(), partner.received().len()), (10, 0));
+    assert_refused().await;
 
     let relay = removed.start_with(&[]).await;
     until(LIMIT, "the other destination continues", async || direct.received().len() == 20).await;

@@ -1,10 +1,12 @@
 //! Setup, privileges, erasure and retention of a queue.
 
+use std::collections::HashSet;
+
 use super::{LIMIT, QUEUED, endpoint, fan_out};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
-use crate::fixtures::destination::Restartable as _;
+use crate::fixtures::destination::{Destination as _, Restartable as _};
 
 const LOGINS: &str =
     "CREATE ROLE app_relay LOGIN IN ROLE outbox_relay; CREATE ROLE app_operator LOGIN IN ROLE outbox_operator";
@@ -47,10 +49,10 @@ async fn roles_of_the_outbox_can_run_backfill_and_erase_a_queue_that_was_set_up_
     db.psql(ENQUEUE);
     let relay = as_relay.start_with(&[]).await;
     until(LIMIT, "the events are copied", async || db.count("history").await == 3).await;
-    expect(call(&as_operator, "replay --into partner"), 0, &["0 will be sent to partner"]);
+    expect(call(&as_operator, "replay --into partner"), 0, &["will be sent to partner"]);
     expect(call(&as_operator, "replay --into partner --late --aggregate-id 1"), 0, &["1 will be sent to partner"]);
     assert_eq!(relay.stop().await, Some(0));
-    assert_eq!(db.number(QUEUED).await, 4);
+    assert_eq!(db.number(&format!("{QUEUED} WHERE aggregate_id = '1'")).await, 2);
 
     db.psql(BURY);
     let erase = "discard --aggregate-type customer --aggregate-id 1 --reason request";
@@ -62,5 +64,5 @@ async fn roles_of_the_outbox_can_run_backfill_and_erase_a_queue_that_was_set_up_
     partner.restart_server().await;
     expect(call(&config.with("dead_letters.keep", "7d"), "run --until-idle"), 0, &[]);
     assert_eq!(db.number("SELECT count(*) FROM outbox_queue_partner.all_events").await, 0);
-    assert_eq!(partner.received().len(), 2);
+    assert_eq!(HashSet::<_>::from_iter(partner.arrived().await).len(), 2);
 }

@@ -2,8 +2,8 @@
 //!
 //! 1. The names of the queues are part of the route configuration, of which only one is active. Relays that send to a
 //!    destination directly therefore never run beside relays that queue for it.
-//! 2. A copy takes a shared lock and then checks that its queue is active. An acquisition deactivates the queue and takes
-//!    the lock exclusively before it counts, so not even a stale relay adds to a queue that was found empty.
+//! 2. A copy takes a shared lock and then checks that its queue is active. The acquisition that deactivates the queue
+//!    takes the lock exclusively before it counts, so not even a stale relay adds to a queue that was found empty.
 //! 3. While an inactive queue has events, the routes to its destination are *held*: they count as paused.
 
 use std::collections::BTreeSet;
@@ -123,18 +123,15 @@ impl Queues {
     }
 
     /// Records this relay's queues as the active ones, and finds the routes to hold. The transaction must have locked
-    /// `config_in_force`, and found no owner with other routes.
-    pub(crate) async fn activate(&self, tx: &mut PgConnection, fingerprint: &str) -> Result<(), CallError> {
+    /// `config_in_force`, and found no owner with other routes. Returns the fingerprint to store there.
+    pub(crate) async fn activate(&self, tx: &mut PgConnection, fingerprint: &str) -> Result<String, CallError> {
         let Some(stored) = Record::read(tx, &self.outbox).await? else {
             if self.copiers.is_empty() {
-                return Ok(());
+                return Ok(fingerprint.to_owned());
             }
             return Err(StoreError::new(StoreErrorKind::Unprepared, NOT_SET_UP).into());
         };
-        let record = stored.activated(&self.destinations, fingerprint);
-        if record != stored {
-            record.write(tx, &self.outbox, fingerprint).await?;
-        }
+        let mut record = stored.activated(&self.destinations);
         let (earlier, mut leftovers) = (self.leftovers(), Vec::new());
         let inactive = record.names().filter(|name| !record.is_active(name));
         for queue in inactive.filter_map(|name| Queue::new(&self.outbox, name).ok()) {
@@ -151,8 +148,17 @@ impl Queues {
             }
             leftovers.push(Leftover { queue, contents, held_routes });
         }
+        // An older relay with the same routes has the same fingerprint, and must not find it active while a route waits.
+        let is_waiting = leftovers.iter().any(|leftover| !leftover.held_routes.is_empty());
+        let fingerprint = if is_waiting { format!("{fingerprint} waiting") } else { fingerprint.to_owned() };
+        if is_waiting || !self.copiers.is_empty() {
+            record.guard(&fingerprint);
+        }
+        if record != stored {
+            record.write(tx, &self.outbox, &fingerprint).await?;
+        }
         self.replace(leftovers);
-        Ok(())
+        Ok(fingerprint)
     }
 
     /// Leaves the queues to the relays with other routes.

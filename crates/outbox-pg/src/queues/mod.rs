@@ -9,5 +9,5 @@ mod queue;
 mod record;
 
 pub use self::handover::{Leftover, Queues};
-pub use self::queue::{Contents, Queue, RecordedQueue, activated_at, recorded};
+pub use self::queue::{Contents, Queue, RecordedQueue, backfill_end, recorded};
 pub use self::record::Configured;

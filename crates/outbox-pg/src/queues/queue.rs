@@ -1,6 +1,6 @@
 //! One queue's schema: its name, its setup and its contents.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use outbox_core::ConfigError;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
@@ -185,13 +185,16 @@ pub async fn recorded(conn: &mut PgConnection, outbox: &SchemaName) -> Result<Ve
     Ok(found)
 }
 
-/// Returns when the active routes took over. Their queues have a copy of every event that was published since.
+/// Returns the end of the history that a backfill must copy. The active queues have every later event.
+///
+/// That is one `lease` after the active routes took over, because a stale relay may still have moved events to the
+/// history. It is never in the future.
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn activated_at(conn: &mut PgConnection, outbox: &SchemaName) -> Result<SystemTime, sqlx::Error> {
-    let query = sqlx::query(AssertSqlSafe(outbox.sql(include_str!("sql/activated_at.sql"))));
-    let (micros,) = session::fetch_one(conn, query).await?;
+pub async fn backfill_end(conn: &mut PgConnection, outbox: &SchemaName, lease: Duration) -> sqlx::Result<SystemTime> {
+    let query = sqlx::query(AssertSqlSafe(outbox.sql(include_str!("sql/backfill_end.sql"))));
+    let (micros,) = session::fetch_one(conn, query.bind(lease.as_secs_f64())).await?;
     Ok(system_time(micros))
 }
 

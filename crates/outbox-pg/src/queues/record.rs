@@ -15,7 +15,7 @@ pub struct Configured {
     pub route: String,
     /// Its own name, or else its route's.
     pub name: String,
-    /// Its publisher's description.
+    /// Its address, or else its publisher's description.
     pub description: String,
     /// Whether it has a queue.
     pub is_queued: bool,
@@ -24,8 +24,8 @@ pub struct Configured {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
-    /// The active routes' fingerprint, if they have queues. A constraint ties it to the column `fingerprint`, so a relay
-    /// that does not know about queues cannot activate its routes and overtake the queued events.
+    /// The active routes' fingerprint, while they fill a queue or wait for one. A constraint ties it to the column
+    /// `fingerprint`, so a relay that does not know about queues cannot take over and overtake their events.
     fingerprint: Option<String>,
     /// The queues that the active routes fill.
     active: BTreeSet<String>,
@@ -69,7 +69,7 @@ impl Record {
     }
 
     /// Returns the record after routes with these destinations have become active.
-    pub(super) fn activated(&self, destinations: &[Configured], fingerprint: &str) -> Self {
+    pub(super) fn activated(&self, destinations: &[Configured]) -> Self {
         let mut record = Self { known: self.known.clone(), ..Self::default() };
         for queued in destinations.iter().filter(|destination| destination.is_queued) {
             let is_lookalike =
@@ -77,9 +77,13 @@ impl Record {
             let lookalikes = destinations.iter().filter(is_lookalike).map(|other| digest(&other.name)).collect();
             record.known.insert(queued.name.clone(), Known { description: digest(&queued.description), lookalikes });
             record.active.insert(queued.name.clone());
-            record.fingerprint = Some(fingerprint.to_owned());
         }
         record
+    }
+
+    /// Keeps relays that do not know about queues from replacing the routes with this fingerprint.
+    pub(super) fn guard(&mut self, fingerprint: &str) {
+        self.fingerprint = Some(fingerprint.to_owned());
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
@@ -119,7 +123,7 @@ mod tests {
 
     #[test]
     fn only_a_route_to_the_same_destination_can_overtake_a_queue() {
-        let record = Record::default().activated(&destinations("a/kafka=k a/partner=host+ b/twin=host"), "first");
+        let record = Record::default().activated(&destinations("a/kafka=k a/partner=host+ b/twin=host"));
         for (after, expected) in [
             ("a/kafka=k a/partner=host b/twin=host", "a"),
             ("a/kafka=k a/partner=moved", "a"),
@@ -131,14 +135,5 @@ mod tests {
             let routes = Vec::from_iter(record.routes_to("partner", &destinations(after)));
             assert_eq!(routes.join(" "), expected, "{after}");
         }
-    }
-
-    #[test]
-    fn removed_queue_is_remembered_but_no_longer_excludes_older_relays() {
-        let with = Record::default().activated(&destinations("a/partner=host+"), "first");
-        assert!(with.is_active("partner") && with.fingerprint.is_some());
-        let without = with.activated(&destinations("a/a=k"), "second");
-        assert!(!without.is_active("partner") && without.fingerprint.is_none());
-        assert_eq!(Vec::from_iter(without.names()), ["partner"]);
     }
 }

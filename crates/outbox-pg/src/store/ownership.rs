@@ -304,13 +304,14 @@ async fn activate_config(
         queues.into_iter().for_each(Queues::stand_by);
         return Ok(ActiveConfig::Others { in_force: active(), ours });
     }
-    if let Some(queues) = queues {
-        queues.activate(connection, &ours).await?;
-    }
-    if in_force.as_deref() != Some(&ours) {
+    let stored = match queues {
+        Some(queues) => queues.activate(connection, &ours).await?,
+        None => ours.clone(),
+    };
+    if in_force.as_deref() != Some(&stored) {
         let pauses =
             active().map(|old| transferred(&pauses, &old, routes)).transpose().map_err(serialization_failed)?;
-        let put = sqlx::query(AssertSqlSafe(&*sql.activate_config)).persistent(false).bind(&ours).bind(&text);
+        let put = sqlx::query(AssertSqlSafe(&*sql.activate_config)).persistent(false).bind(&stored).bind(&text);
         connection.execute(put.bind(pauses)).await?;
     }
     Ok(ActiveConfig::Ours(ours))

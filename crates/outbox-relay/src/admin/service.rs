@@ -322,8 +322,8 @@ impl AdminService {
         Ok(read!(self.database, queues::recorded))
     }
 
-    pub(crate) async fn routes_activated_at(&mut self) -> Result<SystemTime> {
-        Ok(read!(self.database, queues::activated_at))
+    pub(crate) async fn backfill_end(&mut self, lease: Duration) -> Result<SystemTime> {
+        Ok(read!(self.database, queues::backfill_end, lease))
     }
 
     pub(crate) async fn set_up_queue(&mut self, queue: &Queue) -> Result<()> {

@@ -60,7 +60,7 @@ pub(super) async fn run(
         backfill.ensure_first().await?;
         // A late backfill goes up to the present, so that the destination ends on each aggregate's latest event.
         if !is_late {
-            change.until = Some(rfc3339_micros(outbox.routes_activated_at().await?));
+            change.until = Some(rfc3339_micros(outbox.backfill_end(destination.route.lease).await?));
         }
         execute(outbox, Action::Replay, change, false).await
     };

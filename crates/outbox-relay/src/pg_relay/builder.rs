@@ -87,7 +87,7 @@ impl PgRelayBuilder {
     /// Appends a route. Each event goes to the first route whose filter matches.
     #[must_use]
     pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.route_to(config, Target::Publisher(publisher))
+        self.route_to(config, Target::Publisher { publisher, address: None })
     }
 
     /// Like [`route`](Self::route), with a route's name or its configuration, and any publisher.
@@ -99,10 +99,10 @@ impl PgRelayBuilder {
     /// Appends a route that sends every event to 1 to 16 destinations, like a [`FanOut`](crate::FanOut). Any of them can
     /// be [queued](Destination::queued).
     ///
-    /// A destination that stops being queued should keep its name. The relay then delivers its queue first.
+    /// A destination that stops being queued should stay here, with the same name. The relay then delivers its queue first.
     #[must_use]
     pub fn fan_out(self, route: impl Into<RouteConfig>, to: impl IntoIterator<Item = Destination>) -> Self {
-        self.route_to(route.into(), Target::FanOut(to.into_iter().collect()))
+        self.route_to(route.into(), Target::FanOut { destinations: to.into_iter().collect(), combined: None })
     }
 
     pub(crate) fn route_to(mut self, config: RouteConfig, target: Target) -> Self {

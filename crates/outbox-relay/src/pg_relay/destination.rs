@@ -30,12 +30,14 @@ pub struct Destination {
     pub(super) name: String,
     pub(super) publisher: Arc<dyn Publisher>,
     pub(super) is_queued: bool,
+    /// Identifies the destination better than its description, which leaves out the server.
+    pub(crate) address: Option<String>,
 }
 
 impl Destination {
     /// A destination that the route publishes to directly. While it is down, it holds the route.
     pub fn new(name: impl Into<String>, publisher: impl IntoPublisher) -> Self {
-        Self { name: name.into(), publisher: publisher.into_publisher(), is_queued: false }
+        Self { name: name.into(), publisher: publisher.into_publisher(), is_queued: false, address: None }
     }
 
     /// A destination with its own queue, which delays no other. The relay must run in a [`Service`](crate::Service),
@@ -49,39 +51,51 @@ impl Destination {
 
 #[derive(Debug)]
 pub(crate) enum Target {
-    Publisher(Arc<dyn Publisher>),
-    FanOut(Vec<Destination>),
+    Publisher {
+        publisher: Arc<dyn Publisher>,
+        /// As for a [`Destination`].
+        address: Option<String>,
+    },
+    FanOut {
+        destinations: Vec<Destination>,
+        /// The route's publisher, if the caller has already combined the destinations. None of them is then queued.
+        combined: Option<Arc<dyn Publisher>>,
+    },
 }
 
 impl Target {
     pub(super) fn destinations(&self) -> &[Destination] {
         match self {
-            Self::Publisher(_) => &[],
-            Self::FanOut(destinations) => destinations,
+            Self::Publisher { .. } => &[],
+            Self::FanOut { destinations, .. } => destinations,
         }
     }
 
     pub(super) fn publishers(&self) -> Vec<Arc<dyn Publisher>> {
         match self {
-            Self::Publisher(publisher) => vec![Arc::clone(publisher)],
-            Self::FanOut(all) => all.iter().map(|destination| Arc::clone(&destination.publisher)).collect(),
+            Self::Publisher { publisher, .. } => vec![Arc::clone(publisher)],
+            Self::FanOut { destinations, .. } => destinations.iter().map(|one| Arc::clone(&one.publisher)).collect(),
         }
     }
 
     /// Describes the destinations to the store, which looks for those that had a queue before.
     pub(super) fn configured(&self, route: &str) -> Vec<Configured> {
-        let configured = |name: &str, publisher: &Arc<dyn Publisher>, is_queued| {
-            let description = catch_unwind(AssertUnwindSafe(|| publisher.describe())).unwrap_or_default();
+        let configured = |name: &str, publisher: &Arc<dyn Publisher>, address: &Option<String>, is_queued| {
+            let describe = || catch_unwind(AssertUnwindSafe(|| publisher.describe())).unwrap_or_default();
+            let description = address.clone().unwrap_or_else(describe);
             Configured { route: route.to_owned(), name: name.to_owned(), description, is_queued }
         };
         match self {
-            Self::Publisher(publisher) => {
+            Self::Publisher { publisher, address } => {
                 // The publisher may be a `FanOut`.
                 let inner = publisher.destination_stats();
                 let names = inner.iter().map(|stats| stats.name()).chain([route]);
-                names.map(|name| configured(name, publisher, false)).collect()
+                names.map(|name| configured(name, publisher, address, false)).collect()
             }
-            Self::FanOut(all) => all.iter().map(|one| configured(&one.name, &one.publisher, one.is_queued)).collect(),
+            Self::FanOut { destinations, .. } => destinations
+                .iter()
+                .map(|one| configured(&one.name, &one.publisher, &one.address, one.is_queued))
+                .collect(),
         }
     }
 
@@ -92,8 +106,8 @@ impl Target {
         queues: Option<&Queues>,
     ) -> Result<Arc<dyn Publisher>, ConfigError> {
         let destinations = match self {
-            Self::Publisher(publisher) => return Ok(publisher),
-            Self::FanOut(destinations) => destinations,
+            Self::Publisher { publisher, .. } | Self::FanOut { combined: Some(publisher), .. } => return Ok(publisher),
+            Self::FanOut { destinations, combined: None } => destinations,
         };
         let entry = |Destination { name, publisher, .. }| {
             let publisher = queues.and_then(|queues| queues.copier(&name)).unwrap_or(publisher);

@@ -100,7 +100,10 @@ impl Leftovers {
         };
         let waiting = format!("route `{route}` waits for {} in the queue of `{name}`", events(contents.events));
         if !self.builders.contains_key(name) {
-            return Some(Problem::new(Code::QueueStuck, format!("{waiting}, and no destination has that name")));
+            return Some(Problem::new(
+                Code::QueueStuck,
+                format!("{waiting}, and has no destination of that name to send them to"),
+            ));
         }
         let problems = self.drains().get(name).map(|drain| drain.health.problems()).unwrap_or_default();
         Some(match problems.iter().find(|problem| problem.is_error() || problem.code == Code::RoutePaused) {

@@ -5,7 +5,8 @@ SELECT r.route, r.name, r.version, r.supports_pause, r.condition::text,
        ARRAY(SELECT b.bucket FROM {schema}.buckets AS b WHERE b.route = r.route AND b.owner = r.id),
        (extract(epoch FROM coalesce(r.renewed_at, r.started_at)) * 1000000)::bigint,
        clock_timestamp() - coalesce(r.renewed_at, r.started_at) > 2 * (r.lease_end - clock_timestamp()),
-       NOT EXISTS (SELECT FROM {schema}.config_in_force AS c WHERE c.fingerprint = r.config_fingerprint), r.id
+       NOT EXISTS (SELECT FROM {schema}.config_in_force AS c
+                    WHERE split_part(c.fingerprint, ' ', 1) = r.config_fingerprint), r.id
   FROM {schema}.relays AS r
  WHERE r.lease_end >= clock_timestamp()
  ORDER BY r.route, r.name, r.id

@@ -21,11 +21,11 @@ use std::sync::Arc;
 use outbox_core::Publisher;
 
 pub(crate) use self::transforms::Transforms;
-use crate::Destination;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::{Broker, State};
 use crate::cli::settings::{DestinationSettings, RouteSettings, Settings};
 use crate::pg_relay::destination::Target;
+use crate::{Destination, FanOut};
 
 /// Every broker, in the order of the reference page.
 pub(crate) const ALL: &[Broker] = &[
@@ -70,22 +70,47 @@ pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, Co
 /// As for [`connect`].
 pub(crate) fn connect_routes(
     settings: &Settings,
+    transforms: &Transforms,
     wrap: impl Fn(Arc<dyn Publisher>, &DestinationSettings) -> Arc<dyn Publisher>,
 ) -> Result<Vec<Target>, CommandError> {
-    let mut publishers = connect(settings)?.into_iter();
+    let built = connect(settings)?.into_iter().zip(settings.destinations());
+    let mut publishers = built.map(|(publisher, destination)| wrap(publisher, destination));
     let of_route = |route: &RouteSettings| {
-        let mut destinations = Vec::new();
-        for (destination, publisher) in route.destinations.iter().zip(&mut publishers) {
-            let publisher = wrap(publisher, destination);
-            destinations.push(match &destination.name {
-                None => return Target::Publisher(publisher),
-                Some(name) if destination.is_queued => Destination::queued(name, publisher),
-                Some(name) => Destination::new(name, publisher),
-            });
-        }
-        Target::FanOut(destinations)
+        combine(route, publishers.by_ref().take(route.destinations.len()).collect(), transforms)
     };
-    Ok(settings.routes.iter().map(of_route).collect())
+    settings.routes.iter().map(of_route).collect()
+}
+
+/// Returns the publisher of a route's own broker table, or its named destinations.
+///
+/// A route transforms an event once for all destinations. A queue holds the stored event, so a route with one
+/// transforms it for each destination instead.
+fn combine(
+    route: &RouteSettings,
+    publishers: Vec<Arc<dyn Publisher>>,
+    transforms: &Transforms,
+) -> Result<Target, CommandError> {
+    let transform = |publisher| transforms.apply(&route.config.name, publisher);
+    let (mut destinations, mut untransformed) = (Vec::new(), Vec::new());
+    for (settings, publisher) in route.destinations.iter().zip(publishers) {
+        let address = Some(settings.broker.destination());
+        let Some(name) = &settings.name else {
+            return Ok(Target::Publisher { publisher: transform(publisher), address });
+        };
+        untransformed.push((name, Arc::clone(&publisher)));
+        let mut destination = match settings.is_queued {
+            true => Destination::queued(name, transform(publisher)),
+            false => Destination::new(name, transform(publisher)),
+        };
+        destination.address = address;
+        destinations.push(destination);
+    }
+    if route.destinations.iter().any(|destination| destination.is_queued) {
+        return Ok(Target::FanOut { destinations, combined: None });
+    }
+    let fan_out = FanOut::new(untransformed).map_err(|error| CommandError::failed(&error))?;
+    let combined = transform(Arc::new(fan_out.with_publish_timeout(route.config.publish_timeout)));
+    Ok(Target::FanOut { destinations, combined: Some(combined) })
 }
 
 #[cfg(test)]

@@ -33,7 +33,6 @@ impl Transforms {
         Err(CommandError::Config(vec![problem.remedy(format!("set `name = {name:?}` on a route"))]))
     }
 
-    /// Wraps one destination of a route. A queue holds the stored events, so each destination needs its own wrapper.
     pub(crate) fn apply(&self, route: &str, publisher: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
         let own = self.0.iter().filter(|(name, _)| name == route);
         own.rfold(publisher, |inner, (_, wrap)| Arc::new(wrap(inner)))

@@ -28,7 +28,7 @@ pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<()
         None => None,
     };
     let traces = Tracer::start(settings.traces.as_ref())?;
-    let relay = AnyRelay::build(&settings, targets(&settings, &traces, transforms)?)?;
+    let relay = AnyRelay::build(&settings, targets(&settings, &traces, &transforms)?)?;
     let (name, version) = (&settings.name, env!("CARGO_PKG_VERSION"));
     let listen = server.as_ref().map_or_else(|| "off".to_owned(), |server| server.address.to_string());
     let console = server.as_ref().map(Server::console_url);
@@ -120,10 +120,8 @@ impl AnyRelay {
     }
 }
 
-fn targets(settings: &Settings, traces: &Tracer, transforms: Transforms) -> Result<Vec<Target>, CommandError> {
-    brokers::connect_routes(settings, move |publisher, destination| {
-        transforms.apply(&destination.route.name, traces.wrap(publisher, destination))
-    })
+fn targets(settings: &Settings, traces: &Tracer, transforms: &Transforms) -> Result<Vec<Target>, CommandError> {
+    brokers::connect_routes(settings, transforms, |publisher, destination| traces.wrap(publisher, destination))
 }
 
 fn invalid(errors: Errors<ConfigError>) -> CommandError {

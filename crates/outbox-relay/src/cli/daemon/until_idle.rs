@@ -49,7 +49,7 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
     settings.admin.listen = None;
     let signal = signals::shutdown_token()?;
     let traces = Tracer::start(settings.traces.as_ref())?;
-    let mut builder = relay_builder(&settings, targets(&settings, &traces, transforms)?)?;
+    let mut builder = relay_builder(&settings, targets(&settings, &traces, &transforms)?)?;
     let mut queues = Vec::new();
     for (queue, relay) in builder.queue_relays().map_err(|error| CommandError::failed(&error))? {
         queues.push((relay.build().map_err(invalid)?, queue));

@@ -155,8 +155,11 @@ impl FromRequestParts<Arc<Api>> for Call {
 impl Call {
     /// Returns the admin service. Await its operations through [`Self::run`], which applies the API's limits.
     pub(crate) fn admin(&self) -> AdminService {
-        AdminService::new(Some(self.database.clone()), Limits::HTTP, Arc::clone(&self.api.local))
-            .with_relay(self.relay.clone())
+        let mut queues = self.api.outboxes().into_iter().flat_map(|outboxes| outboxes.health.queues());
+        // The process's routes and history are not those of a queue.
+        let is_queue = queues.any(|queue| self.outbox.as_ref() == Some(&queue.name));
+        let local = if is_queue { Arc::default() } else { Arc::clone(&self.api.local) };
+        AdminService::new(Some(self.database.clone()), Limits::HTTP, local).with_relay(self.relay.clone())
     }
 
     pub(crate) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {
