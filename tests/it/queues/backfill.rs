@@ -59,6 +59,7 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     let copied = format!("{QUEUED} WHERE id <= {PAST_EVENTS}");
     until(LIMIT, "the copy has begun", async || db.number(&copied).await > 0).await;
     interrupted.kill().await.unwrap();
+    expect(call(&after, "routes resume partner"), 2, &["repeat `replay --into`"]);
     assert_eq!(new.output(), "");
     let repeated = backfill().output().await.unwrap();
     assert!(repeated.status.success(), "{repeated:?}");

@@ -55,7 +55,7 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     assert!(status == 503 && body["reason"].as_str().unwrap().contains("route_paused"), "{body}");
     until(LIMIT, "status says why", async || call(&off, "status").1.contains("queue_stuck")).await;
 
-    expect(call(&off, "routes resume partner --outbox partner"), 0, &["resumed"]);
+    expect(call(&off, "routes resume partner"), 0, &["resumed"]);
     until(LIMIT, "the queue is drained", async || db.number(QUEUED).await == 0).await;
     receives_more(&direct, 150).await;
     writer.stop().await;

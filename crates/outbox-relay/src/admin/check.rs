@@ -13,6 +13,9 @@ use super::database::{Database, connect, query};
 use super::error::{AdminError, Result};
 use crate::admin::failure::with_causes;
 
+/// The findings shown for each of several outboxes. A missing role causes about 30.
+const MAX_FINDINGS: usize = 4;
+
 /// What a relay's configuration requires of the database.
 #[derive(Debug)]
 pub(crate) struct Requirements<'a> {
@@ -44,6 +47,16 @@ impl Finding {
 impl From<AdminError> for Finding {
     fn from(error: AdminError) -> Self {
         Self::new("database", "error", error.message)
+    }
+}
+
+/// Replaces all but the first few findings with their number and a hint.
+pub(crate) fn shorten(findings: &mut Vec<Finding>, hint: &str) {
+    if findings.len() > MAX_FINDINGS {
+        // Keep an error in sight, because it decides the exit code.
+        findings.sort_by_key(|finding| finding.severity != "error");
+        let more = findings.split_off(MAX_FINDINGS).len();
+        findings.push(warning(format!("{more} more findings; {hint}")));
     }
 }
 

@@ -30,5 +30,5 @@ pub(crate) use self::request::{
     Action, Change, ERROR_KINDS, EventQuery, Filter, Page, RECOMMENDED_REASON_CHARS, RouteChange,
 };
 #[cfg(feature = "cli")]
-pub(crate) use self::request::{Due, length_warnings};
+pub(crate) use self::request::{BACKFILL_REASON, Due, length_warnings};
 pub(crate) use self::service::AdminService;

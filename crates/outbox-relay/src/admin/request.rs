@@ -15,6 +15,10 @@ use crate::admin::failure::problem::nearest;
 /// The error kinds that can be recorded for an event.
 pub(crate) const ERROR_KINDS: [&str; 5] = ["failed", "rejected", "unconfirmed", "undecodable", "crash"];
 
+/// The reason with which `replay --into` pauses a queue. The pause is recognized by this text.
+pub(crate) const BACKFILL_REASON: &str =
+    "for a backfill, which resumes it; if that was interrupted, repeat `replay --into`";
+
 /// A longer reason or actor is recorded with a warning.
 pub(crate) const RECOMMENDED_REASON_CHARS: usize = 500;
 

@@ -22,7 +22,8 @@ use super::events::{self, EventDetail, EventList};
 use super::job::Job;
 use super::local::LocalConfig;
 use super::request::{
-    Action, Change, Due, EventQuery, Filter, Page, RouteChange, length_warnings, parse_cursor, parse_state,
+    Action, BACKFILL_REASON, Change, Due, EventQuery, Filter, Page, RouteChange, ensure, length_warnings, parse_cursor,
+    parse_state,
 };
 use super::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
@@ -160,6 +161,10 @@ impl AdminService {
         change.validate()?;
         let (routing, route) = (read!(self.database, routes::list), &change.route);
         ensure_known(&routing, &self.local, route)?;
+        // Resuming lets live events through, after which the past ones can no longer come first.
+        let is_backfill = routing.pause_of(route).is_some_and(|pause| pause.reason == BACKFILL_REASON);
+        let advice = "a backfill has paused this queue; repeat `replay --into`, or give a reason to resume without it";
+        ensure(change.paused || change.reason.is_some() || !is_backfill, "reason", advice)?;
         let warnings = length_warnings(change.reason.as_deref(), change.actor.as_deref());
         let mut operator = Operator::default();
         (operator.os_user, operator.reason) = (change.actor, change.reason);

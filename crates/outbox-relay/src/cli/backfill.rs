@@ -12,11 +12,8 @@ use super::change::{execute, os_user};
 use super::output::{Output, print};
 use crate::admin::escape::excerpt;
 use crate::admin::failure::CommandError;
-use crate::admin::{Action, AdminService, Change, RouteChange};
+use crate::admin::{Action, AdminService, BACKFILL_REASON, Change, RouteChange};
 use crate::cli::settings::{Settings, for_admin};
-
-/// The reason of the pause. A repeated command recognizes its own pause by this text.
-const REASON: &str = "backfill in progress; if it was interrupted, repeat `replay --into`";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -64,7 +61,7 @@ pub(super) async fn run(
         }
         execute(outbox, Action::Replay, change, false).await
     };
-    let stays_paused = format!("`{name}` stays paused until you repeat this command or run `routes resume {name}`");
+    let stays_paused = format!("`{name}` stays paused until you repeat this command or resume it");
     let (_, affected) = Box::pin(copy).await.map_err(|error| error.context(&stays_paused))?;
     if is_own_pause {
         backfill.admin.store_route_change(backfill.route_change(false)).await?;
@@ -113,7 +110,7 @@ impl Backfill<'_> {
         self.admin.store_route_change(self.route_change(true)).await?;
         let routes = self.admin.routes().await?.items;
         let own = routes.iter().find(|route| route.name == self.queue.name());
-        Ok(own.and_then(|route| route.pause.as_ref()).is_some_and(|pause| pause.reason == REASON))
+        Ok(own.and_then(|route| route.pause.as_ref()).is_some_and(|pause| pause.reason == BACKFILL_REASON))
     }
 
     /// A relay that missed the pause would not read the queue again from its start.
@@ -125,7 +122,7 @@ impl Backfill<'_> {
     }
 
     fn route_change(&self, paused: bool) -> RouteChange {
-        let reason = if paused { REASON } else { "backfill complete" };
+        let reason = if paused { BACKFILL_REASON } else { "backfill complete" };
         RouteChange { route: self.queue.name().to_owned(), paused, reason: Some(reason.to_owned()), actor: os_user() }
     }
 }

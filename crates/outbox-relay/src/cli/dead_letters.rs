@@ -8,7 +8,7 @@ use super::change::{ChangeArgs, RepublishArgs, apply};
 use super::filter::{FailedFilterArgs, ListArgs};
 use super::list::print_page;
 use super::output::{Output, print};
-use super::queues::mention_copies;
+use super::queues::{mention_copies, mention_queues};
 use crate::admin::escape::{multiline, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter};
@@ -80,6 +80,7 @@ pub(super) async fn run(
     match command {
         DeadLettersCommand::List(args) => {
             let (filter, page) = args.split();
+            mention_queues(settings, output);
             print_page(output, page, &admin.dead_letters(filter, page).await?, describe)
         }
         DeadLettersCommand::Reasons { filter, normalized } => {

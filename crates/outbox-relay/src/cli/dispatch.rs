@@ -81,11 +81,11 @@ pub(super) fn dispatch(
             }
             (Some(name), _) if is_many => outboxes::select(&mut settings, name).await?,
             (Some(name), _) => queues::select(&mut settings, name).await?,
-            // No route has the name of a queued destination, except that of its queue.
-            (None, Command::Routes(RoutesCommand::Pause { name, .. } | RoutesCommand::Resume { name, .. }))
-                if !args.all_outboxes && settings.queues.iter().any(|queue| queue.name() == name) =>
-            {
-                queues::select(&mut settings, name).await?;
+            (None, Command::Routes(RoutesCommand::Pause { name, .. })) if !args.all_outboxes => {
+                queues::select_route(&mut settings, name, false).await?;
+            }
+            (None, Command::Routes(RoutesCommand::Resume { name, .. })) if !args.all_outboxes => {
+                queues::select_route(&mut settings, name, true).await?;
             }
             (None, _) => {}
         }
@@ -119,7 +119,7 @@ pub(super) fn dispatch(
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
             Command::Events(command) => events::run(admin, &settings, command, output).await,
             Command::Handlers(command) => handlers::run(&settings, command, output).await,
-            Command::Routes(command) => routes::run(admin, command, output).await,
+            Command::Routes(command) => routes::run(admin, &settings, command, output).await,
             Command::Audit(command) => audit::run(admin, command, output).await,
             Command::DeadLetters(command) => dead_letters::run(admin, &settings, command, output).await,
             Command::Blocked(command) => blocked::run(admin, command, output).await,

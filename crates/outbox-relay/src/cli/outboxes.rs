@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::output::{Output, print, print_report};
 use super::queues;
-use crate::admin::check::Finding;
+use crate::admin::check::{Finding, shorten};
 use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::failure::problem::nearest;
@@ -26,9 +26,6 @@ use crate::problems::{Code, Problem};
 
 /// How many outboxes a command works on at once, each on one connection. It is below the smallest connection budget.
 const CONCURRENCY: usize = 4;
-
-/// The findings shown for each outbox. A missing role causes about 30.
-const MAX_FINDINGS: usize = 4;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -261,14 +258,10 @@ pub(super) async fn check(settings: &Settings) -> Result<Vec<Finding>, CommandEr
     });
     for Item { outbox, result, error } in items {
         let mut own = result.unwrap_or_default();
-        if own.len() > MAX_FINDINGS {
-            // Keep an error in sight, because it decides the exit code.
-            own.sort_by_key(|finding| finding.severity != "error");
-            let more = own.split_off(MAX_FINDINGS).len();
-            let hint =
-                "`check --connect --outbox NAME` lists them, and `migrate roles --outbox NAME` prints the grants";
-            own.push(Finding::new("database", "warning", format!("{more} more findings; {hint}")));
-        }
+        shorten(
+            &mut own,
+            "`check --connect --outbox NAME` lists them, and `migrate roles --outbox NAME` prints the grants",
+        );
         let own = own.into_iter().chain(error.map(|error| Finding::new("database", "error", error)));
         findings.extend(own.map(|finding| Finding {
             text: one_line(&format!("outbox `{outbox}`: {}", finding.text)),

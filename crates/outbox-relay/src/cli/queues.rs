@@ -3,7 +3,7 @@
 use outbox_pg::queues::{Contents, Queue, RecordedQueue};
 
 use super::output::Output;
-use crate::admin::check::{Finding, Requirements};
+use crate::admin::check::{Finding, Requirements, shorten};
 use crate::admin::escape::excerpt;
 use crate::admin::failure::CommandError;
 use crate::admin::{AdminError, AdminService};
@@ -58,6 +58,25 @@ pub(super) async fn select(settings: &mut Settings, name: &str) -> Result<(), Co
     Ok(())
 }
 
+/// Selects a queue if the command names its route. No other route has the name of a queued destination.
+pub(super) async fn select_route(settings: &mut Settings, name: &str, resumes: bool) -> Result<(), CommandError> {
+    let is_named = |queue: &Queue| queue.name() == name;
+    let mut is_queue = settings.queues.iter().any(is_named);
+    // A former queue may still be paused. Pausing one would not stop its destination, so that stays an error.
+    let is_destination = settings.destinations().any(|destination| destination.name.as_deref() == Some(name));
+    if resumes && !is_queue && is_destination && settings.routes.iter().all(|route| route.config.name != name) {
+        is_queue = all(&mut for_admin::service(settings), settings).await?.iter().any(is_named);
+    }
+    if is_queue { select(settings, name).await } else { Ok(()) }
+}
+
+/// After a list of the outbox alone, says how to see the queues.
+pub(super) fn mention_queues(settings: &Settings, output: Output) {
+    for queue in settings.queues.iter().filter(|_| !settings.is_narrowed && output == Output::Text) {
+        eprintln!("note: the queue of `{0}` has its own; add --outbox {0}", queue.name());
+    }
+}
+
 /// After a deletion from the outbox alone, says where copies may remain.
 pub(super) async fn mention_copies(settings: &Settings, output: Output) {
     // The deletion has succeeded, so a failure to list the queues is not the command's.
@@ -78,6 +97,7 @@ pub(super) async fn check(admin: &mut AdminService, settings: &Settings) -> Vec<
             own =
                 service.check(&Requirements { keeps_history: false, ..for_admin::requirements(settings) }, false).await;
         }
+        shorten(&mut own, "after adding a queue, apply the output of `migrate roles`");
         if own.iter().all(|finding| finding.severity != "error") {
             let is_set_up = service.is_queue_set_up(queue).await;
             let missing =

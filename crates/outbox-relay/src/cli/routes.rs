@@ -4,10 +4,12 @@ use clap::Subcommand;
 
 use super::change::os_user;
 use super::output::{Output, print, print_report};
+use super::queues::mention_queues;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::routes::{Pause, RouteList, UnroutedType};
 use crate::admin::{AdminService, RouteChange};
+use crate::cli::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -41,10 +43,16 @@ pub(crate) enum RoutesCommand {
     },
 }
 
-pub(super) async fn run(mut admin: AdminService, command: RoutesCommand, output: Output) -> Result<(), CommandError> {
+pub(super) async fn run(
+    mut admin: AdminService,
+    settings: &Settings,
+    command: RoutesCommand,
+    output: Output,
+) -> Result<(), CommandError> {
     let (route, paused, reason) = match command {
         RoutesCommand::List => {
             let routes = admin.routes().await?;
+            mention_queues(settings, output);
             return print_report(output, &text(&routes), &routes);
         }
         RoutesCommand::Pause { name, reason } => (name, true, Some(reason)),

@@ -87,7 +87,7 @@ codes! {
     IntakeFailing = "intake_failing", Error, "The consumer is not receiving",
         "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker, and the consumer resumes automatically.";
     QueueStuck(25) = "queue_stuck", Error, "A former queue cannot be delivered",
-        "Fix the cause, or give the destination its former name. To give up the events, run `events discard --outbox NAME --all`.";
+        "Fix the cause, or restore the destination with `queue = true`. To give up the events, run `events discard --all` with the queue's name as `--outbox`.";
     Stalled(8) = "stalled", Error, "Delivery has stalled",
         "Look for a hanging destination or a locked table, and read the relays' logs.";
     Blocked = "blocked", Error, "Blocked events",

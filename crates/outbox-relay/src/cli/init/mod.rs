@@ -29,18 +29,6 @@ signing = "none"
 max_in_flight = 8
 "#;
 
-const SECOND_DESTINATION: &str = r#"
-# To add a third party's endpoint, or to move to another broker, give the route named destinations. The table above
-# becomes the first one. With `queue = true`, a destination that is down delays no other.
-#
-# [[route.destination]]
-# name = "partner"
-# queue = true
-# [route.destination.webhook]
-# url = "https://partner.example.com/hooks"
-# secret_file = "partner.secret"
-"#;
-
 /// `source` is the broker to receive from, and `broker` the destination.
 pub(super) fn init(
     brokers: &[Broker],
@@ -69,9 +57,7 @@ pub(super) fn init(
 }
 
 fn render(brokers: &[Broker], broker: &str, available: &[&str]) -> Result<String, CommandError> {
-    Ok(program::in_examples(include_str!("header.toml")).into_owned()
-        + &table(brokers, broker, available)?
-        + SECOND_DESTINATION)
+    Ok(program::in_examples(include_str!("header.toml")).into_owned() + &table(brokers, broker, available)?)
 }
 
 fn render_source(brokers: &[Broker], source: &str, broker: &str, available: &[&str]) -> Result<String, CommandError> {
