@@ -29,7 +29,7 @@ pub(super) static REQUIRED: &[Part] = &[
 /// The parts that `--full` adds.
 pub(super) static FULL: &[Part] = &[
     ("long-crates", || tests(NEWEST, "--full -E !package(outbox-tests)")),
-    ("long-brokers", || long("brokers|consumers|outboxes")),
+    ("long-brokers", || long("brokers|consumers|outboxes|queues")),
     ("long-database", || long("database|ownership")),
     ("long-delivery", || long("delivery")),
     ("long-failures", || long("failures")),
