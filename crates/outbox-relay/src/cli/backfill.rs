@@ -10,7 +10,7 @@ use outbox_pg::queues::Queue;
 
 use super::change::{execute, os_user};
 use super::output::{Output, print};
-use crate::admin::escape::excerpt;
+use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, BACKFILL_REASON, Change, RouteChange};
 use crate::cli::settings::{Settings, for_admin};
@@ -115,10 +115,11 @@ impl Backfill<'_> {
 
     /// A relay that missed the pause would not read the queue again from its start.
     async fn await_pause(&mut self) -> Result<(), CommandError> {
-        match self.admin.await_pause(self.queue.name()).await?.first() {
-            Some(warning) => Err(CommandError::Failed(warning.clone())),
-            None => Ok(()),
+        while let Some(warning) = self.admin.await_pause(self.queue.name()).await?.first() {
+            eprintln!("waiting for the pause to take effect: {}", one_line(warning));
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
+        Ok(())
     }
 
     fn route_change(&self, paused: bool) -> RouteChange {
