@@ -28,7 +28,7 @@ const PAUSES: &str = "SELECT count(*) FROM outbox_queue_partner.config_in_force 
 async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     let db = Database::shared("queues_backfill").await;
     let mut direct = endpoint().await;
-    let before = fan_out(&db.url(), &[("direct", &direct)]).with("history.keep", "7d").with("relay.lease", "15s");
+    let before = fan_out(&db.url(), &[("direct", &direct)]).with("history.keep", "7d");
     let partner = [("name", "partner"), ("queue", "true"), ("stdout", "{}")];
     let add = |config: RelayConfig, (key, value)| config.with(&format!("route.0.destination.1.{key}"), value);
     let after = partner.into_iter().fold(before.clone(), add);

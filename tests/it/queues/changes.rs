@@ -29,8 +29,8 @@ async fn roll_out(old: Relay, config: &RelayConfig) -> Relay {
 async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     let db = Database::shared("queues_toggle").await;
     let (mut direct, mut partner) = (endpoint().await, endpoint().await);
-    let off = fan_out(&db.url(), &[("direct", &direct), ("partner", &partner)]);
-    let on = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]);
+    let off = fan_out(&db.url(), &[("direct", &direct), ("partner", &partner)]).with_short_lease();
+    let on = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]).with_short_lease();
     load::prepare(&db).await;
     let relay = off.start_with(&[]).await;
     let writer = load::trickle(&db.url(), Duration::from_millis(20), 3);
@@ -51,8 +51,11 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     );
     let relay = roll_out(relay, &off).await;
     reports(&relay, "queue_stuck").await;
-    let (status, body) = relay.probe("/readyz").await;
-    assert!(status == 503 && body["reason"].as_str().unwrap().contains("route_paused"), "{body}");
+    until(LIMIT, "/readyz says why", async || {
+        let (status, body) = relay.probe("/readyz").await;
+        status == 503 && body["reason"].as_str().is_some_and(|reason| reason.contains("route_paused"))
+    })
+    .await;
     until(LIMIT, "status says why", async || call(&off, "status").1.contains("queue_stuck")).await;
 
     expect(call(&off, "routes resume partner"), 0, &["resumed"]);

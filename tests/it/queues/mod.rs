@@ -27,7 +27,7 @@ async fn endpoint() -> WebhookEndpoint {
 
 /// Configures the route `orders` with webhooks. A name that ends with `+` has a queue.
 fn fan_out(url: &str, destinations: &[(&str, &WebhookEndpoint)]) -> RelayConfig {
-    let mut config = RelayConfig::new(url).with_short_lease().with("route.0.name", "orders");
+    let mut config = RelayConfig::new(url).with("route.0.name", "orders");
     for (index, (name, endpoint)) in destinations.iter().enumerate() {
         let key = |key: &str| format!("route.0.destination.{index}.{key}");
         config = config

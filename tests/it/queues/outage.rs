@@ -13,7 +13,8 @@ use crate::fixtures::load;
 async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through_a_kill() {
     let db = Database::shared("queues_outage").await;
     let (mut direct, mut other, mut partner) = (endpoint().await, endpoint().await, endpoint().await);
-    let config = fan_out(&db.url(), &[("direct", &direct), ("other+", &other), ("partner+", &partner)]);
+    let config =
+        fan_out(&db.url(), &[("direct", &direct), ("other+", &other), ("partner+", &partner)]).with_short_lease();
     load::prepare(&db).await;
     expect(call(&config, "migrate up"), 0, &["schema outbox_queue_partner: "]);
     let relay = config.start_with(&[]).await;
@@ -25,7 +26,7 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
     receives_more(&direct, 1_050).await;
     pass(seconds(if is_full() { 60 } else { 0 })).await;
     receives_more(&other, 50).await;
-    assert!(db.number(QUEUED).await > 1_000);
+    until(LIMIT, "the queue has the backlog", async || db.number(QUEUED).await > 1_000).await;
     until(LIMIT, "/readyz names the destination alone", async || {
         let (status, body) = relay.probe("/readyz").await;
         let unready = body["routes"].as_array().unwrap().iter().filter(|route| route["ready"] == false);
