@@ -7,6 +7,7 @@
 //! 3. While an inactive queue has events, the routes to its destination are *held*: they count as paused.
 
 use std::collections::BTreeSet;
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +56,9 @@ pub struct Queues {
     sessions: Arc<Sessions>,
     found: watch::Sender<Found>,
 }
+
+// `PgStore` is unwind safe in released versions. A panic leaves no field here inconsistent.
+impl RefUnwindSafe for Queues {}
 
 impl Queues {
     pub(crate) fn new(outbox: &SchemaName, pool: &Arc<Pool>, all: Vec<Configured>) -> Result<Self, ConfigError> {
