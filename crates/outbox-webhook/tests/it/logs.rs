@@ -29,16 +29,16 @@ async fn neither_payload_nor_secret_is_logged() {
     let writer = log.clone();
     tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_writer(move || writer.clone()).init();
     let receiver = Receiver::start().await;
-    let config = config(receiver.url("/path-7788?query-7788")).with_authorization("token-7788");
+    let config = config(receiver.url("/path-planted?query-planted")).with_authorization("token-planted");
     let publisher = WebhookPublisher::connect(config).unwrap();
     let mut batch = events(2);
-    batch[0].payload = Payload::bytes("payload-7788", "text/plain");
-    batch[0].headers.insert("x".into(), "header-7788".into());
+    batch[0].payload = Payload::bytes("payload-planted", "text/plain");
+    batch[0].headers.insert("x".into(), "header-planted".into());
     for reply in [Reply::status(204), Reply::status(400), Reply::Cut] {
         receiver.respond_to_all(reply);
         publish(&publisher, &batch).await;
     }
     let text = String::from_utf8_lossy(&log.0.lock().unwrap()).into_owned();
     assert!(text.contains("hyper_util"), "expected the HTTP client's log lines: {text}");
-    assert!(!text.contains("7788") && !text.contains(&SECRET[6..]), "{text}");
+    assert!(!text.contains("planted") && !text.contains(&SECRET[6..]), "{text}");
 }

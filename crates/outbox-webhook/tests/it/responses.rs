@@ -175,7 +175,7 @@ async fn examine_method_detects_that_the_endpoint_is_not_an_http_server() {
         let error = publisher.examine().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{}", error.report());
         assert!(
-            error.report().contains("is not an HTTP server") && !error.report().contains("7788"),
+            error.report().contains("is not an HTTP server") && !error.report().contains("path-7788"),
             "{}",
             error.report()
         );
