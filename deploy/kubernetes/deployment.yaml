@@ -45,7 +45,7 @@ spec:
               app.kubernetes.io/component: relay
       containers:
         - name: relay
-          image: "outbox-relay:0.1.4"
+          image: "outbox-relay:0.1.5"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -3,7 +3,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # Jobs are immutable, so the name includes the version.
-  name: outbox-relay-migrate-0.1.4
+  name: outbox-relay-migrate-0.1.5
   labels: &labels
     app.kubernetes.io/name: outbox-relay
     app.kubernetes.io/instance: outbox-relay
@@ -28,7 +28,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: migrate
-          image: "outbox-relay:0.1.4"
+          image: "outbox-relay:0.1.5"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

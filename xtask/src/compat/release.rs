@@ -16,11 +16,12 @@ pub(super) struct Release {
     pub(super) has_consumer: bool,
 }
 
-pub(super) const RELEASES: [Release; 4] = [
+pub(super) const RELEASES: [Release; 5] = [
     Release { version: "0.1.0", commit: "e82dd5c", tests: "test(/::released_relay_shares_/)", has_consumer: false },
     Release { version: "0.1.1", commit: "1d55605", tests: "test(/::released_relay_/)", has_consumer: false },
     Release { version: "0.1.2", commit: "5c12a259", tests: "test(/(^|::)released::/)", has_consumer: true },
     Release { version: "0.1.3", commit: "495ec0b8", tests: "test(/(^|::)released::/)", has_consumer: true },
+    Release { version: "0.1.4", commit: "080a5949", tests: "test(/(^|::)released::/)", has_consumer: true },
 ];
 
 impl Release {
