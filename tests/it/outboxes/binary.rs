@@ -23,6 +23,7 @@ async fn commands_cover_all_outboxes_or_the_selected_one() {
         &["main: up to date", "t_a: 1", "42: 1", "t_clash: error", "1 of 4 outboxes failed"],
     );
     expect(call(&config, "check --connect"), 1, &["ok: outbox `t_a`", "error: outbox `t_clash`"]);
+    expect(call(&config, "status --outbox t_a --exit-code"), 0, &["asleep"]);
     let enqueue = "enqueue --aggregate-type order --aggregate-id 1 --event-type placed --payload {}";
     expect(call(&config, enqueue), 2, &["--outbox NAME is required"]);
     expect(call(&config, &format!("{enqueue} --outbox t_b")), 2, &["there is no outbox `t_b`"]);

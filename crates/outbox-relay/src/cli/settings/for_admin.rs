@@ -17,7 +17,7 @@ pub(crate) fn local_config(settings: &Settings) -> LocalConfig {
     LocalConfig {
         routes: routes.map(|route| (route.name.clone(), route.ordering == Ordering::Aggregate)).collect(),
         keeps_history: settings.history.is_some(),
-        takes_turns: settings.outboxes.is_some(),
+        takes_turns: settings.takes_turns,
     }
 }
 

@@ -85,6 +85,8 @@ pub(crate) struct Settings {
     pub(crate) queues: Vec<Queue>,
     /// Whether `--outbox` has selected one outbox, so that commands leave the others alone.
     pub(crate) is_narrowed: bool,
+    /// Whether an outbox has a relay only while it has work. This stays set when `--outbox` clears `outboxes`.
+    pub(crate) takes_turns: bool,
     /// The broker from which the outbox is filled; `None` if there is no `[source]` section.
     pub(crate) source: Option<Source>,
     /// The relay's label.

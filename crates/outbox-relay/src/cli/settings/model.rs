@@ -50,6 +50,7 @@ impl Reader<'_> {
         let capture = self.capture(wal_url.clone(), problems);
         Some(Settings {
             database: database?,
+            takes_turns: outboxes.is_some(),
             outboxes,
             queues: queues?,
             is_narrowed: false,
