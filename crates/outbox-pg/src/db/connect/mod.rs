@@ -13,6 +13,7 @@ use std::time::Duration;
 use outbox_core::{Redactor, SecretSource, StoreError, StoreErrorKind};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::{ConnectOptions as _, Executor as _, PgConnection, Row as _};
+use tokio::time::Instant;
 
 use self::target::APPLICATION_NAME;
 pub(crate) use self::target::Target;
@@ -23,6 +24,10 @@ use crate::db::sqlstate::LOGIN_REJECTED;
 /// The total timeout for connecting, which is divided among the hosts if `connect_timeout` is not set. It also caps
 /// `connect_timeout`, because store calls have their own deadlines.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a cancelled attempt must have waited to count against its host. This is half of the shortest deadline for
+/// renewing a lease.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
 
 /// A connection, and the options that open another one to the same host.
 type Connected = (PgConnection, PgConnectOptions);
@@ -95,16 +100,14 @@ impl Connector {
         let (source, needs_writable) = (self.password.as_ref().filter(|_| !target.has_password), target.needs_writable);
         let (mut kind, mut failures) = (StoreErrorKind::Unavailable, Vec::new());
         for (index, host) in target.hosts.iter().enumerate().cycle().skip(self.preferred.load(Relaxed)).take(count) {
-            let mut next = PreferOnDrop { preferred: &self.preferred, index: index + 1 };
+            let mut attempt = Attempt::start(&self.preferred, index, count);
             let opened = match source {
                 Some(source) => Box::pin(log_in(limit, host, needs_writable, source, &mut target.redactor)).await,
                 None => Box::pin(open_within(limit, host.clone(), needs_writable)).await,
             };
+            attempt.record(if opened.is_ok() { Outcome::Connected } else { Outcome::Failed });
             let error = match opened {
-                Ok(connected) => {
-                    next.index = index;
-                    return Ok(connected);
-                }
+                Ok(connected) => return Ok(connected),
                 Err(error) => error,
             };
             let text = error.to_string();
@@ -121,16 +124,46 @@ impl Connector {
     }
 }
 
-/// When dropped, this guard stores `index` as the host to try first. The next connection therefore skips
-/// an unresponsive host even if the caller's deadline cancelled the attempt to reach it.
-struct PreferOnDrop<'a> {
+/// An attempt to reach one host. Dropping it updates the host to try first, so the next connection skips an
+/// unresponsive host even if the caller's deadline cancelled the attempt.
+struct Attempt<'a> {
     preferred: &'a AtomicUsize,
     index: usize,
+    host_count: usize,
+    started: Instant,
+    outcome: Outcome,
 }
 
-impl Drop for PreferOnDrop<'_> {
+enum Outcome {
+    Connected,
+    Failed,
+    Cancelled,
+}
+
+impl<'a> Attempt<'a> {
+    fn start(preferred: &'a AtomicUsize, index: usize, host_count: usize) -> Self {
+        Self { preferred, index, host_count, started: Instant::now(), outcome: Outcome::Cancelled }
+    }
+
+    const fn record(&mut self, outcome: Outcome) {
+        self.outcome = outcome;
+    }
+}
+
+impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        self.preferred.store(self.index, Relaxed);
+        match self.outcome {
+            Outcome::Connected => self.preferred.store(self.index, Relaxed),
+            // The host had no time to respond, typically because the previous one used up the caller's deadline.
+            Outcome::Cancelled if self.started.elapsed() < UNRESPONSIVE_AFTER => {}
+            Outcome::Cancelled | Outcome::Failed => {
+                // Keep the choice of a concurrent attempt that has already moved to another host.
+                let current = self.preferred.load(Relaxed);
+                if current % self.host_count == self.index {
+                    let _ = self.preferred.compare_exchange(current, self.index + 1, Relaxed, Relaxed);
+                }
+            }
+        }
     }
 }
 
@@ -219,4 +252,36 @@ fn address(host: &PgConnectOptions) -> String {
 
 fn unavailable(detail: impl Into<String>) -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::db::config::PgConfig;
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_attempt_skips_only_a_host_that_had_time_to_respond() {
+        let silent = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [first, second] = silent.each_ref().map(|host| host.local_addr().unwrap());
+        let config = PgConfig::new(format!("postgres://relay:secret@{first},{second}/app?sslmode=disable"));
+        // Each host has 5 s, which is also the longest deadline for renewing a lease.
+        for (millis, expected) in [(5_000, 1), (5_010, 1), (1_000, 1), (10, 0), (9_000, 0)] {
+            let connector = config.connector();
+            let result = tokio::time::timeout(Duration::from_millis(millis), Box::pin(connector.connect())).await;
+            assert!(result.is_err(), "not cancelled after {millis} ms");
+            assert_eq!(connector.preferred.load(Relaxed) % 2, expected, "cancelled after {millis} ms");
+        }
+    }
+
+    #[test]
+    fn late_failure_keeps_the_host_that_another_attempt_reached() {
+        let preferred = AtomicUsize::new(0);
+        let mut slow = Attempt::start(&preferred, 0, 3);
+        Attempt::start(&preferred, 2, 3).record(Outcome::Connected);
+        slow.record(Outcome::Failed);
+        drop(slow);
+        assert_eq!(preferred.load(Relaxed), 2);
+    }
 }
