@@ -19,7 +19,8 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
     let running = Running::start(directory.path(), &env);
     let api: Value =
         Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
-    // Look up metric names in the documentation. Another test checks that it matches the metrics that the relay serves.
+    // Look up metric names in the documentation. Another test checks that its table matches the metrics that the relay
+    // serves. The metrics of a source are in a list below the table.
     let metrics = include_str!("../../../../../../docs/reference/metrics.md");
     let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {
@@ -31,7 +32,7 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
             !relay(directory.path(), &["check", "--set", &format!("{key}=1")], &[], "").stderr.contains(": unknown ")
         }
         ["route", method, path] => api["paths"][path][method].is_object(),
-        ["metric", name] => metrics.contains(&format!("| `{name}` |")),
+        ["metric", name] => metrics.contains(&format!("| `{name}` |")) || metrics.contains(&format!("- `{name}`:")),
         _ => entry.starts_with('#'),
     };
     let missing: Vec<_> =
