@@ -5,6 +5,7 @@ mod changes;
 mod commands;
 mod library;
 mod outage;
+mod released;
 
 use std::time::Duration;
 

@@ -3,6 +3,7 @@
 mod chaos;
 mod commands;
 mod handlers;
+mod released;
 
 use outbox_core::{Envelope, NewEvent, Payload};
 use outbox_fixtures::subscription::{Connected, Subscription};
@@ -60,14 +61,18 @@ impl Handler {
 
 /// Returns a configuration without routes, after migrating for it.
 fn source(db: &Database, subscription: &Subscription) -> RelayConfig {
+    let config = unmigrated_source(db, subscription);
+    call(&config, &["migrate", "up"], 0);
+    config
+}
+
+fn unmigrated_source(db: &Database, subscription: &Subscription) -> RelayConfig {
     let [_, mut url] = subscription.urls();
     if subscription.broker == "sqs" {
         url.push_str("&access_key_id=demo&secret_access_key=demo");
     }
     let config = RelayConfig::new(&db.url()).with("database.schema", "consumer_billing");
-    let config = config.with("source.name", "billing").with("source.url", &url);
-    call(&config, &["migrate", "up"], 0);
-    config
+    config.with("source.name", "billing").with("source.url", &url)
 }
 
 /// Runs a command that must exit with `code`, and returns its output.
