@@ -35,7 +35,7 @@ use thiserror::Error;
 pub use self::handled::{HandledType, HandledTypes};
 pub use self::pool::{HandlerHost, HandlerPool};
 pub use self::queue::LocalQueue;
-pub use self::replicas::Replicas;
+pub use self::replicas::{Replicas, SchemaClaim};
 use crate::SchemaName;
 use crate::db::sqlstate;
 

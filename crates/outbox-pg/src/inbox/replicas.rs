@@ -1,4 +1,4 @@
-//! The record of which consumer receives from which subscription.
+//! The record of which consumer receives from which subscription, and into which schema.
 
 use std::time::Duration;
 
@@ -17,8 +17,30 @@ use crate::db::session;
 const CLAIM_LIFETIME: Duration = Duration::from_secs(90);
 
 /// A consumer that has been refused waits this long after the other's last renewal. Otherwise it would take the
-/// subscription whenever its owner restarts.
+/// subscription whenever its owner restarts. A claim to a schema always lasts this long.
 const WAIT_AFTER_REFUSAL: Duration = Duration::from_secs(3_600);
+
+/// One replica's claim to the schema of its local queue.
+///
+/// A consumer's *identity* is its name, its subscription and its handler. A deploy may change any of them, so only a
+/// replica that shares none with the schema's recent replicas belongs to another consumer.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct SchemaClaim {
+    id: Uuid,
+    schema: SchemaName,
+    /// Starts with the name.
+    identity: Vec<String>,
+}
+
+impl SchemaClaim {
+    /// The arguments are stored, so they must contain no secrets.
+    #[must_use]
+    pub fn new(schema: SchemaName, name: &str, subscription: &str, handler: Option<&str>) -> Self {
+        let identity = [name, subscription].into_iter().chain(handler).map(str::to_owned).collect();
+        Self { id: Uuid::new_v4(), schema, identity }
+    }
+}
 
 /// One replica's entry in the table `replicas` beside an [`Inbox`]. It is part of the storage of the `outbox-consumer`
 /// crate. Without the table, or the privileges on it, nothing is recorded or checked.
@@ -102,7 +124,53 @@ impl Replicas {
         Ok(if_accessible("recording the subscription", claim.await)?.flatten())
     }
 
-    /// Ends this replica's claim, for any consumer that has not been refused.
+    /// Records or renews `claim`, or returns the name of another consumer that has the schema. The claim outlasts
+    /// [`release`](Self::release), because the consumer's events stay in the schema while it restarts.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn claim_schema(
+        &self,
+        conn: &mut PgConnection,
+        claim: &SchemaClaim,
+    ) -> Result<Option<String>, StoreError> {
+        let record = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_schema_claim.sql"))));
+        let record = record.bind(claim.id).bind(claim.schema.as_str()).bind(claim.identity.as_slice());
+        let attempt = async {
+            let mut tx = lock(conn, &self.schema).await?;
+            let owner = self.read_owner(&mut tx, claim).await?;
+            if owner.is_none() {
+                record.persistent(false).execute(&mut *tx).await?;
+            }
+            tx.commit().await.map(|()| owner)
+        };
+        Ok(if_accessible("claiming the schema", attempt.await)?.flatten())
+    }
+
+    /// Returns what [`claim_schema`](Self::claim_schema) would, without recording anything.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn schema_owner(
+        &self,
+        conn: &mut PgConnection,
+        claim: &SchemaClaim,
+    ) -> Result<Option<String>, StoreError> {
+        let read = async {
+            let mut tx = session::begin_query(conn).await?;
+            let owner = self.read_owner(&mut tx, claim).await?;
+            tx.commit().await.map(|()| owner)
+        };
+        Ok(if_accessible("reading the claims to the schema", read.await)?.flatten())
+    }
+
+    async fn read_owner(&self, conn: &mut PgConnection, claim: &SchemaClaim) -> sqlx::Result<Option<String>> {
+        let query = sqlx::query_scalar(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_schema_owner.sql"))));
+        let query = query.bind(claim.schema.as_str()).bind(claim.identity.as_slice());
+        query.bind(WAIT_AFTER_REFUSAL.as_secs_f64()).persistent(false).fetch_optional(conn).await
+    }
+
+    /// Ends this replica's claim to its subscription, for any consumer that has not been refused.
     ///
     /// # Errors
     /// Returns the database error.

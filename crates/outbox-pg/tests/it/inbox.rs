@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outbox_core::EventId;
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{Arrival, DEFAULT_RETENTION, Inbox, InboxError, MIN_RETENTION};
+use outbox_pg::inbox::{Arrival, DEFAULT_RETENTION, Inbox, InboxError, MIN_RETENTION, Replicas, SchemaClaim};
 use sqlx::{Connection, PgConnection};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
@@ -171,4 +171,40 @@ async fn inbox_purge_deletes_only_expired_ids_and_rejects_short_retention() {
     assert_eq!(inbox.purge(&mut conn, DEFAULT_RETENTION).await.unwrap(), 25_000);
     assert_eq!(number(&mut conn, "SELECT count(*) FROM inbox.processed_events").await, 2);
     assert_eq!(accept(&mut conn, "billing", young).await, Arrival::Duplicate);
+}
+
+/// Claims `schema` for a new replica, and returns the owner if the replica is refused.
+async fn claim_schema(conn: &mut PgConnection, schema: &str, [name, queue, handler]: [&str; 3]) -> Option<String> {
+    let replica = Replicas::new(&Inbox::default());
+    let claim = SchemaClaim::new(SchemaName::new(schema.to_owned()).unwrap(), name, queue, Some(handler));
+    let owner = replica.schema_owner(conn, &claim).await.unwrap();
+    assert_eq!(replica.claim_schema(conn, &claim).await.unwrap(), owner);
+    // Shutdown must not end the claim.
+    replica.release(conn).await.unwrap();
+    owner
+}
+
+#[tokio::test]
+async fn schema_is_refused_only_if_name_subscription_and_handler_all_differ() {
+    let (_database, mut conn) = prepared("inbox_schema_claims").await;
+    let billing = ["billing", r#"queue "a,{b}""#, "/bill"];
+    let shipping = ["shipping", "queue c", "/ship"];
+    assert_eq!(claim_schema(&mut conn, "shared", shipping).await, None, "the table is optional");
+    // A replica of 0.1.4 claims only its subscription.
+    let released = Replicas::new(&Inbox::default());
+    released.create(&mut conn).await.unwrap();
+
+    for kept in 0..3 {
+        assert_eq!(claim_schema(&mut conn, "shared", billing).await, None);
+        assert_eq!(released.claim(&mut conn, "source:shared", billing[1], false).await.unwrap(), None);
+        for _ in 0..2 {
+            assert_eq!(claim_schema(&mut conn, "shared", shipping).await.as_deref(), Some("billing"));
+        }
+        assert_eq!(claim_schema(&mut conn, "own", shipping).await, None);
+        let mut changed = shipping;
+        changed[kept] = billing[kept];
+        assert_eq!(claim_schema(&mut conn, "shared", changed).await, None);
+        run(&mut conn, "UPDATE inbox.replicas SET seen_at = now() - interval '61 minutes'").await.unwrap();
+    }
+    assert_eq!(claim_schema(&mut conn, "shared", ["audit", "queue d", "/audit"]).await, None, "claims expire");
 }

@@ -54,7 +54,7 @@ pub(crate) async fn run(
         }
         if let Some(source) = &settings.source {
             let database = settings.database.pg.as_ref().filter(|_| report.findings.iter().any(is_reachable));
-            report.findings.extend(Box::pin(super::source::check(source, database)).await?);
+            report.findings.extend(Box::pin(super::source::check(source, &settings.routes, database)).await?);
             let warnings = object_warnings(super::source::provision(source, Provision::Inspect).await?);
             report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", "warning", text)));
         }

@@ -64,7 +64,12 @@ pub(super) async fn run(
     admin.connect().await?;
     let capture = for_admin::capture_service(settings)?.status_if_used().await;
     let capture_error = capture.as_ref().err().map(ToString::to_string);
-    let (status, routes) = Box::pin(admin.overview_with(Some(capture))).await?;
+    let (mut status, routes) = Box::pin(admin.overview_with(Some(capture))).await?;
+    if let Some(refusal) = Box::pin(source_refusal(settings)).await {
+        // These are the schema's owners, which the problem does not concern.
+        status.sources.clear();
+        status.problems.insert(0, Problem::new(Code::IntakeFailing, refusal));
+    }
     let mut fan_outs = Vec::new();
     for route in &routes.items {
         let lists = route.destinations.iter().filter_map(|description| description.strip_prefix(DESCRIPTION_PREFIX));
@@ -78,6 +83,14 @@ pub(super) async fn run(
     rules::sort(&mut report.status.problems);
     print_report(output, &text, &report)?;
     Ok(report.status.problems.first().map(|problem| problem.code))
+}
+
+/// Returns why the configured source is refused its schema. Its relay has no lease with which to report that.
+/// A failure to find out must not hide the rest of the status; `check --connect` reports it.
+async fn source_refusal(settings: &Settings) -> Option<String> {
+    let database = settings.database.pg.as_ref()?;
+    let source = super::source::build(settings.source.as_ref()?, &settings.routes, database).ok()?;
+    source.refusal().await.ok().flatten()
 }
 
 /// Reads the queues that are in use, and any other that is not empty.

@@ -98,6 +98,16 @@ impl Service {
         Ok(())
     }
 
+    /// Returns once every source has claimed its schema. The relays of a source's queues do not wait for that themselves.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn prepare_sources(&mut self) {
+        for relay in &mut self.relays {
+            if let Some(source) = relay.source_mut() {
+                Box::pin(source.prepare()).await;
+            }
+        }
+    }
+
     async fn provision(&mut self) -> Result<(), ServiceError> {
         let Some(publishers) = self.to_provision.take() else { return Ok(()) };
         // Publishers go first, because they know the subjects of a NATS stream.

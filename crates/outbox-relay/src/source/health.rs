@@ -20,7 +20,7 @@ pub struct IntakeHealth {
     /// The number of times that the broker had no message.
     empty_batches: watch::Sender<u64>,
     problem: Mutex<Option<String>>,
-    /// Set while another consumer has the subscription.
+    /// Set while another consumer has the subscription or the schema.
     conflict: Mutex<Option<String>>,
 }
 
@@ -50,6 +50,12 @@ impl IntakeHealth {
             (true, None) => tracing::info!(consumer = self.name, "receiving events again"),
             _ => {}
         }
+    }
+
+    /// Records and logs why this process will never take events.
+    pub(super) fn refuse(&self, error: &str) {
+        *lock(&self.problem) = Some(error.to_owned());
+        tracing::error!(consumer = self.name, error, "not receiving or handling events");
     }
 
     pub(super) fn count(&self, counts: Counts) {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use outbox_core::{ConfigError, Publisher, Subscriber, TypeNames};
 use outbox_pg::PgConfig;
-use outbox_pg::inbox::{DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION, Replicas};
+use outbox_pg::inbox::{DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION, Replicas, SchemaClaim};
 use tokio_util::sync::CancellationToken;
 
 use self::admission::Gate;
@@ -46,6 +46,8 @@ pub struct SourceConfig {
     /// Events are deduplicated per this name. Default: `name`.
     pub inbox_name: String,
     pub subscriber: Box<dyn Subscriber>,
+    /// Identifies where the routes deliver, without secrets. `None` if the handlers are in this process.
+    pub handler: Option<String>,
     pub mapping: Option<Mapping>,
     /// Without one, events of every type are stored.
     pub admission: Option<Arc<dyn Admission>>,
@@ -64,6 +66,7 @@ impl SourceConfig {
             inbox_name: name.clone(),
             name,
             subscriber,
+            handler: None,
             mapping: None,
             admission: None,
             inbox: Inbox::default(),
@@ -123,6 +126,9 @@ impl Source {
         let health = Arc::new(IntakeHealth::new(&config.name));
         let store = Store::new(Arc::clone(&pool), queue.clone());
         let subscription = config.subscriber.subscription();
+        let schema_claim = subscription.as_deref().map(|subscription| {
+            SchemaClaim::new(database.schema.clone(), &config.name, subscription, config.handler.as_deref())
+        });
         let intake = Intake::new(config.subscriber, Arc::clone(&gate), config.max_backlog, store, Arc::clone(&health));
         let upkeep = Upkeep {
             name: config.inbox_name,
@@ -131,6 +137,7 @@ impl Source {
             admission: config.admission,
             replicas: Replicas::new(&config.inbox),
             subscription,
+            schema_claim,
             inbox: config.inbox,
             migrates: config.migrates,
             retention: config.retention,
@@ -177,7 +184,14 @@ impl Source {
         })
     }
 
-    /// Returns once the tables exist, retrying through outages.
+    /// Returns why this source would be refused its schema if it started now.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn refusal(&self) -> Result<Option<String>, String> {
+        Box::pin(self.upkeep.refusal()).await
+    }
+
+    /// Returns once the tables exist and the schema is claimed, retrying through outages. Never returns if the schema
+    /// belongs to another consumer, so no route may start before it does.
     pub(crate) async fn prepare(&self) {
         self.upkeep.prepare().await;
     }

@@ -1,11 +1,11 @@
-//! Creates the consumer's tables, keeps its subscription and handled types recorded, and deletes old entries from its inbox.
+//! Creates the consumer's tables, keeps its claims and handled types recorded, and deletes old entries from its inbox.
 
 use std::convert::Infallible;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_pg::inbox::{HandlerPool, Inbox, Replicas};
+use outbox_pg::inbox::{HandlerPool, Inbox, Replicas, SchemaClaim};
 use outbox_pg::{SchemaName, migrate};
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
@@ -36,6 +36,7 @@ pub(super) struct Upkeep {
     pub(super) inbox: Inbox,
     pub(super) replicas: Replicas,
     pub(super) subscription: Option<String>,
+    pub(super) schema_claim: Option<SchemaClaim>,
     pub(super) migrates: bool,
     pub(super) retention: Option<Duration>,
     pub(super) health: Arc<IntakeHealth>,
@@ -43,6 +44,9 @@ pub(super) struct Upkeep {
 
 impl Upkeep {
     /// Returns once the tables exist and the handled types are recorded, retrying through outages.
+    ///
+    /// Never returns if the schema belongs to another consumer. Trying again would take that consumer's waiting events
+    /// after a long outage.
     pub(super) async fn prepare(&self) {
         let prepare = || async {
             let mut connection = self.pool.connect().await?;
@@ -54,13 +58,24 @@ impl Upkeep {
                 self.inbox.create(&mut connection).await?;
                 self.replicas.create(&mut connection).await?;
             }
-            self.record(&mut connection, self.migrates).await?;
-            Ok(connection.close().await?)
+            let refusal = self.claim_schema(&mut connection).await?;
+            if refusal.is_none() {
+                self.record(&mut connection, self.migrates).await?;
+            }
+            connection.close().await?;
+            Ok(refusal)
         };
-        while let Err(error) = attempt(prepare()).await {
-            let step = if self.migrates { "creating the consumer's tables" } else { "connecting" };
-            self.health.report(Some(format!("{step}: {error}")));
+        let step = if self.migrates { "creating the consumer's tables" } else { "connecting" };
+        let refusal: Option<String> = loop {
+            match attempt(prepare()).await {
+                Ok(refusal) => break refusal,
+                Err(error) => self.health.report(Some(format!("{step}: {error}"))),
+            }
             sleep(RETRY_DELAY).await;
+        };
+        if let Some(refusal) = refusal {
+            self.health.refuse(&refusal);
+            std::future::pending::<()>().await;
         }
     }
 
@@ -72,13 +87,37 @@ impl Upkeep {
             sleep(interval).await;
             let announce = async {
                 let mut connection = self.pool.connect().await?;
-                self.record(&mut connection, false).await?;
+                let refusal = self.claim_schema(&mut connection).await?;
+                match refusal {
+                    Some(_) => self.health.set_conflict(refusal),
+                    None => self.record(&mut connection, false).await?,
+                }
                 Ok(connection.close().await?)
             };
             if let Err(error) = attempt(announce).await {
                 tracing::warn!(error, "failed to record the subscription and the handled types; retrying");
             }
         }
+    }
+
+    /// Claims the schema, or returns why this replica must not use it.
+    async fn claim_schema(&self, connection: &mut PgConnection) -> Result<Option<String>, UpkeepError> {
+        let Some(claim) = &self.schema_claim else { return Ok(None) };
+        let owner = self.replicas.claim_schema(connection, claim).await?;
+        Ok(owner.map(|owner| schema_conflict(&owner, &self.schema)))
+    }
+
+    /// Returns what [`claim_schema`](Self::claim_schema) would, without claiming anything.
+    #[cfg(feature = "cli")]
+    pub(super) async fn refusal(&self) -> Result<Option<String>, String> {
+        let Some(claim) = &self.schema_claim else { return Ok(None) };
+        let read = async {
+            let mut connection = self.pool.connect().await?;
+            let owner = self.replicas.schema_owner(&mut connection, claim).await?;
+            connection.close().await?;
+            Ok(owner.map(|owner| schema_conflict(&owner, &self.schema)))
+        };
+        attempt(read).await
     }
 
     async fn record(&self, connection: &mut PgConnection, may_create: bool) -> Result<(), UpkeepError> {
@@ -129,6 +168,15 @@ pub(super) fn conflict(other: &str, subscription: &str) -> String {
     format!(
         "consumer `{other}` receives from the same {subscription}, so each would miss the other's events; give each \
          consumer its own subscription, or put all handlers in one consumer"
+    )
+}
+
+fn schema_conflict(owner: &str, schema: &SchemaName) -> String {
+    format!(
+        "schema {} belongs to consumer `{owner}`, which has another subscription and handler, so each handler would \
+         miss events; give each source its own `database.schema` and restart; if this one replaces `{owner}`, deploy \
+         it under that name first",
+        schema.as_str()
     )
 }
 

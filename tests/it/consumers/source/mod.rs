@@ -4,6 +4,7 @@ mod chaos;
 mod commands;
 mod handlers;
 mod released;
+mod schemas;
 
 use outbox_core::{Envelope, NewEvent, Payload};
 use outbox_fixtures::subscription::{Connected, Subscription};

@@ -1,7 +1,7 @@
 -- Called by: Replicas::claim, after queue_lock.sql on the inbox's schema. $1 the replica, $2 its consumer, $3 its
 -- subscription, $4 the seconds for which a silent replica counts, $5 those after which its row is deleted. Returns
 -- another consumer that has the subscription, and otherwise records the replica.
--- Index: none; the table has one row per recent replica. Locks: the changed rows.
+-- Index: none; the table has two rows per recent replica. Locks: the changed rows.
 WITH other AS (
   SELECT consumer FROM {schema}.replicas
    WHERE subscription = $3 AND consumer <> $2 AND seen_at >= now() - make_interval(secs => $4)

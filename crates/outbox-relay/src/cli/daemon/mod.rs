@@ -109,7 +109,10 @@ impl AnyRelay {
     async fn run(self, shutdown: CancellationToken) -> Result<(), String> {
         match self {
             Self::One(relay) => relay.run(shutdown.cancelled()).await.map_err(|error| with_causes(&error)),
-            Self::WithQueues(service) => {
+            Self::WithQueues(mut service) => {
+                if shutdown.run_until_cancelled(Box::pin(service.prepare_sources())).await.is_none() {
+                    return Ok(());
+                }
                 Box::pin(service.run(shutdown.cancelled())).await.map_err(|error| with_causes(&error))
             }
             Self::Many(relay) => {
@@ -149,7 +152,7 @@ fn relay_builder(settings: &Settings, targets: Vec<Target>) -> Result<PgRelayBui
         relay = relay.with_dead_letter_retention(keep);
     }
     if let Some(source) = &settings.source {
-        relay = relay.with_source(super::source::build(source, &database)?);
+        relay = relay.with_source(super::source::build(source, &settings.routes, &database)?);
     }
     if let Some(capture) = &settings.capture {
         relay = relay.with_capture(capture.clone());

@@ -1,4 +1,4 @@
-//! The parts of `run`, `migrate` and `check` that concern `[source]`.
+//! The parts of `run`, `migrate`, `check` and `status` that concern `[source]`.
 
 mod reloading;
 
@@ -9,8 +9,8 @@ use outbox_pg::{PgConfig, Role, SchemaName};
 use self::reloading::Reloading;
 use crate::admin::check::Finding;
 use crate::admin::failure::{CommandError, with_causes};
-use crate::cli::settings::{self, InvalidInput};
-use crate::source::{Source, SourceConfig};
+use crate::cli::settings::{self, InvalidInput, RouteSettings};
+use crate::source::{Source, SourceConfig, derived_id};
 
 fn subscriber(settings: &settings::Source) -> Result<Reloading, CommandError> {
     Reloading::new(settings.url.clone()).map_err(|errors| {
@@ -20,11 +20,24 @@ fn subscriber(settings: &settings::Source) -> Result<Reloading, CommandError> {
     })
 }
 
-pub(super) fn build(settings: &settings::Source, database: &PgConfig) -> Result<Source, CommandError> {
+/// Identifies the routes' destinations. It is a hash, because the path of a URL may contain a secret.
+fn handler(routes: &[RouteSettings]) -> String {
+    let mut destinations: Vec<String> = routes.iter().map(RouteSettings::destination).collect();
+    destinations.sort_unstable();
+    destinations.dedup();
+    derived_id("handler", &destinations.join("\n")).to_string()
+}
+
+pub(super) fn build(
+    settings: &settings::Source,
+    routes: &[RouteSettings],
+    database: &PgConfig,
+) -> Result<Source, CommandError> {
     let mut config = SourceConfig::new(settings.name.clone(), Box::new(subscriber(settings)?));
     // A handler records event IDs too, perhaps in the same table and under the source's name. It would then take every
     // event for a duplicate.
     config.inbox_name = format!("source:{}", database.schema.as_str());
+    config.handler = Some(handler(routes));
     config.max_backlog = settings.max_backlog;
     config.retention = settings.inbox_retention;
     config.migrates = false;
@@ -60,14 +73,20 @@ pub(super) async fn provision(
     Ok(result)
 }
 
-/// Checks the inbox, if there is a database to check, and the subscription.
+/// Checks the inbox and the schema's owner, if there is a database to check, and the subscription.
 pub(super) async fn check(
     settings: &settings::Source,
+    routes: &[RouteSettings],
     database: Option<&PgConfig>,
 ) -> Result<Vec<Finding>, CommandError> {
     let mut findings = Vec::new();
     if let Some(database) = database {
         findings.extend(check_inbox(database).await.err().map(|text| Finding::new("database", "error", text)));
+        let source = build(settings, routes, database)?;
+        match source.refusal().await {
+            Ok(refusal) => findings.extend(refusal.map(|text| Finding::new("source", "error", text))),
+            Err(text) => findings.push(Finding::new("database", "error", text)),
+        }
     }
     let mut subscriber = subscriber(settings)?;
     let subscription = subscriber.subscription().unwrap_or_default();
