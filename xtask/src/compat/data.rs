@@ -10,25 +10,38 @@ use crate::cargo::execute;
 /// A program that is built as an example of the released `outbox-consumer`.
 const CONSUMER: &str = include_str!("../../../crates/outbox-consumer/tests/released/consumer.rs");
 
+/// The brokers with which the end-to-end tests run a released relay.
+const END_TO_END_FEATURES: &str = "--features=outbox-relay/nats,outbox-relay/webhook";
+
+const END_TO_END_TESTS: &str = "package(outbox-tests) & test(/released::released_/)";
+
 pub(super) fn check() -> Outcome {
     for release in &RELEASES {
         println!("== data of release {}", release.version);
-        let inputs = if release.has_consumer { CONSUMER } else { "" };
-        let programs = release.cached(inputs, |checkout, programs| build(release, checkout, programs))?;
+        let consumer = if release.has_consumer { CONSUMER } else { "" };
+        let features = if release.runs_end_to_end { END_TO_END_FEATURES } else { "" };
+        let inputs = format!("{consumer}{features}");
+        let programs = release.cached(&inputs, |checkout, programs| build(release, checkout, programs))?;
         let path = |name: &str| programs.join(name).display().to_string();
         // Select the same packages for every release, so that the tests are built once.
         crate::test::run_with(
-            &["--ignored", "-p", "outbox-relay", "-p", "outbox-consumer", "-E", release.tests],
+            &["--ignored", "-p", "outbox-relay", "-p", "outbox-consumer", "-p", "outbox-tests", "-E", &filter(release)],
             &[("OUTBOX_RELEASED_BIN", path("outbox-relay")), ("OUTBOX_RELEASED_CONSUMER", path("consumer"))],
         )?;
     }
     Ok(())
 }
 
+fn filter(release: &Release) -> String {
+    let in_crates = format!("({}) - package(outbox-tests)", release.tests);
+    if release.runs_end_to_end { format!("({in_crates}) | ({END_TO_END_TESTS})") } else { in_crates }
+}
+
 fn build(release: &Release, checkout: &Path, programs: &Path) -> Outcome {
     let target = work_dir().join("data");
     let arguments = ["build", "--package=outbox-relay", "--features=outbox-relay/cli", "--bin=outbox-relay"];
     let mut command = build_command(&arguments, checkout, &target);
+    command.args(release.runs_end_to_end.then_some(END_TO_END_FEATURES));
     if release.has_consumer {
         let examples = checkout.join("crates/outbox-consumer/examples");
         recreate_dir(&examples)?;

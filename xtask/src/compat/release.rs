@@ -11,17 +11,49 @@ use crate::cargo::{bin_dir, cargo, execute, root};
 pub(super) struct Release {
     pub(super) version: &'static str,
     commit: &'static str,
-    /// A filter for the tests that run this release's programs.
+    /// A filter for the tests in `crates` that run this release's programs.
     pub(super) tests: &'static str,
     pub(super) has_consumer: bool,
+    /// Whether the end-to-end tests run this release too. They need queued destinations and `[source]`.
+    pub(super) runs_end_to_end: bool,
 }
 
 pub(super) const RELEASES: [Release; 5] = [
-    Release { version: "0.1.0", commit: "e82dd5c", tests: "test(/::released_relay_shares_/)", has_consumer: false },
-    Release { version: "0.1.1", commit: "1d55605", tests: "test(/::released_relay_/)", has_consumer: false },
-    Release { version: "0.1.2", commit: "5c12a259", tests: "test(/(^|::)released::/)", has_consumer: true },
-    Release { version: "0.1.3", commit: "495ec0b8", tests: "test(/(^|::)released::/)", has_consumer: true },
-    Release { version: "0.1.4", commit: "080a5949", tests: "test(/(^|::)released::/)", has_consumer: true },
+    Release {
+        version: "0.1.0",
+        commit: "e82dd5c",
+        tests: "test(/::released_relay_shares_/)",
+        has_consumer: false,
+        runs_end_to_end: false,
+    },
+    Release {
+        version: "0.1.1",
+        commit: "1d55605",
+        tests: "test(/::released_relay_/)",
+        has_consumer: false,
+        runs_end_to_end: false,
+    },
+    Release {
+        version: "0.1.2",
+        commit: "5c12a259",
+        tests: "test(/(^|::)released::/)",
+        has_consumer: true,
+        runs_end_to_end: false,
+    },
+    Release {
+        version: "0.1.3",
+        commit: "495ec0b8",
+        tests: "test(/(^|::)released::/)",
+        has_consumer: true,
+        runs_end_to_end: false,
+    },
+    Release {
+        version: "0.1.4",
+        commit: "080a5949",
+        tests: "test(/(^|::)released::/)",
+        has_consumer: true,
+        runs_end_to_end: true,
+    },
 ];
 
 impl Release {
