@@ -73,11 +73,14 @@ impl Layers {
         own.map(|((_, name), origin)| (name.as_str(), origin))
     }
 
-    /// The settings of a route before any key is applied. They depend on its broker.
+    /// The settings of a route before any key is applied. They depend on its brokers.
+    ///
+    /// All destinations and their queues share these settings, so Kafka's apply only if there is no other broker.
     pub(crate) fn route_defaults(&self, route: Option<usize>, name: String) -> RouteConfig {
-        let has_kafka = |route| self.brokers_of(Scope::of_route(route)).any(|(broker, _)| broker == "kafka");
+        let mut brokers = self.brokers.keys().filter(|(scope, _)| Some(scope.route) == route).peekable();
+        let has_only_kafka = brokers.peek().is_some() && brokers.all(|(_, broker)| broker == "kafka");
         let config = RouteConfig::new(name);
-        if route.is_some_and(has_kafka) { config.with_large_batches() } else { config }
+        if has_only_kafka { config.with_large_batches() } else { config }
     }
 
     /// Parses a configuration file. Errors never quote its text, which may contain secrets.

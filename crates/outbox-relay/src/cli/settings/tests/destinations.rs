@@ -139,3 +139,25 @@ fn queue_is_refused_where_it_cannot_work() {
         assert!(matches!(&found[..], [only] if only.contains(expected)), "{text}: {found:?}");
     }
 }
+
+#[test]
+fn route_has_larger_defaults_if_all_destinations_are_kafka() {
+    let kafka = |name: &str, is_queued: bool| {
+        let broker = format!("[route.destination.kafka]\nbrokers = '{name}:9092'\n");
+        format!("[[route.destination]]\nname = '{name}'\nqueue = {is_queued}\n{broker}")
+    };
+    let direct = kafka("direct", false);
+    let queued = kafka("queued", true);
+    for (text, window, line) in [
+        (format!("{ROUTE}{direct}"), 6_000, Some("6000")),
+        (format!("{ROUTE}{queued}"), 6_000, Some("6000")),
+        (format!("{ROUTE}{direct}{queued}"), 6_000, Some("6000")),
+        (format!("{ROUTE}window = 10\n{direct}"), 10, Some("10")),
+        (format!("{ROUTE}{direct}{NEW}"), 2_000, None),
+        (format!("{ROUTE}{NEW}{queued}"), 2_000, None),
+    ] {
+        let settings = load_text_for(&text, &[], &[], &["stdout", "kafka"]).unwrap();
+        assert_eq!(settings.routes[0].config.window, window, "{text}");
+        assert_eq!(shown(&settings, "route[0].window"), line, "{text}");
+    }
+}
