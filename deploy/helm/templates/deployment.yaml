@@ -70,6 +70,14 @@ spec:
             - { name: secrets, mountPath: /run/secrets/outbox, readOnly: true }
       volumes:
         - name: config
+          {{- if .Values.config }}
+          # Both have the same content. The next rollout deletes the first, and --no-hooks omits the second.
+          projected:
+            sources:
+              - configMap: { name: {{ include "outbox-relay.configMap" . }}, optional: true }
+              - configMap: { name: {{ include "outbox-relay.configMap" . }}-copy, optional: true }
+          {{- else }}
           configMap: { name: {{ include "outbox-relay.configMap" . }} }
+          {{- end }}
         - name: secrets
           secret: { secretName: {{ .Values.secret }}, defaultMode: 0440 }

@@ -69,17 +69,23 @@ impl Release {
 
     /// Returns the data of each `ConfigMap` or `Secret` that a volume mounts, in order.
     fn sources(&self, volume: &Value, workload: &Value) -> Vec<&Value> {
+        if volume["projected"].is_object() {
+            return items(&volume["projected"]["sources"]).flat_map(|source| self.sources(source, workload)).collect();
+        }
         if let Some(name) = volume["configMap"]["name"].as_str() {
             let is_mounted =
                 |manifest: &&Value| manifest["kind"] == "ConfigMap" && manifest["metadata"]["name"] == name;
-            let config_map = self.manifests.iter().find(is_mounted).unwrap();
+            let Some(config_map) = self.manifests.iter().find(is_mounted) else {
+                assert_eq!(volume["configMap"]["optional"].as_bool(), Some(true), "{name} does not exist");
+                return Vec::new();
+            };
             if let Some(weight) = hook_weight(workload) {
                 assert!(hook_weight(config_map).is_some_and(|earlier| earlier < weight), "{name} does not exist yet");
             }
             return vec![&config_map["data"]];
         }
-        let projected = items(&volume["projected"]["sources"]).map(|source| string(&source["secret"]["name"]));
-        projected.chain(volume["secret"]["secretName"].as_str()).map(|name| &self.secrets[name]).collect()
+        let secret = &volume["secret"];
+        vec![&self.secrets[string(secret.get("secretName").unwrap_or(&secret["name"]))]]
     }
 }
 
@@ -136,6 +142,33 @@ fn relay_listens_on_the_address_that_kubernetes_probes_use() {
         let shown = pod.exec(&["check", "--show"]).stdout;
         let port = &pod.container["ports"][0]["containerPort"];
         assert!(shown.contains(&format!("admin.listen = {host}:{port} ")), "{shown}");
+    }
+}
+
+#[test]
+fn old_pod_starts_with_its_own_configuration_during_a_halted_rollout() {
+    let [mut old, mut new] = ["before", "after"].map(|schema| {
+        let config =
+            format!("[database]\nurl = 'postgres://127.0.0.1:1/app'\nschema = '{schema}'\n[[route]]\n[route.stdout]\n");
+        Release::render(&json!({ "config": config }), json!({ "outbox-relay": {} }))
+    });
+    let rollout = &new.manifests.iter().find(|manifest| manifest["kind"] == "Deployment").unwrap()["spec"];
+    assert_eq!(rollout["strategy"]["rollingUpdate"]["maxUnavailable"], 0);
+    // A relay whose webhook answers 401 is ready until it has tried an event.
+    assert!(rollout["minReadySeconds"].as_u64().unwrap() >= 20);
+
+    // The upgrade leaves only the old pod template and the hooks that it neither deletes nor replaces.
+    old.manifests.retain(|manifest| {
+        let metadata = &manifest["metadata"];
+        let is_kept = metadata["annotations"]["helm.sh/hook-delete-policy"] == "before-hook-creation";
+        let is_replaced = new.manifests.iter().any(|other| other["metadata"]["name"] == metadata["name"]);
+        manifest["kind"] == "Deployment" || (is_kept && !is_replaced)
+    });
+    // A new pod must also start after `helm upgrade --no-hooks`.
+    new.manifests.retain(|manifest| hook_weight(manifest).is_none());
+    for (release, schema) in [(old, "before"), (new, "after")] {
+        let shown = release.pod("Deployment").exec(&["check", "--show"]).stdout;
+        assert!(shown.contains(&format!("database.schema = {schema} ")), "{shown}");
     }
 }
 

@@ -48,7 +48,7 @@ fn chart_renders_the_plain_manifests_and_passes_schema_validation() {
     let kept = full.lines().find_map(|line| line.strip_prefix("  outbox.toml: ")).unwrap();
     assert_eq!(serde_json::from_str::<String>(kept).unwrap(), text("kubernetes/outbox.toml"));
     let (_, mounted) = full.split_once("configMap: { name: ").unwrap();
-    let mounted = mounted.split(' ').next().unwrap();
+    let mounted = mounted.split(',').next().unwrap();
     assert!(mounted.starts_with("orders-") && full.contains(&format!("  name: {mounted}\n")), "{full}");
 
     let directory = tempfile::tempdir().unwrap();
