@@ -1,6 +1,6 @@
 //! Restores a dump into a new cluster, over a live outbox and as a staging clone, with the commands in `docs/operations/backup.md`.
 
-use outbox_pg::{SchemaName, check, migrate};
+use outbox_pg::{SchemaName, check, migrate, queues};
 use outbox_testkit::services::postgres::{Options, Postgres};
 use tokio::task::block_in_place;
 
@@ -185,8 +185,23 @@ async fn staging_clone_publishes_no_event_of_production_to_nats() {
     load::fill(&production, 30, 3).await;
     production.psql(&format!("{OTHER_STATES}; UPDATE outbox.scheduled SET due_at = now(); {SCHEDULE}"));
 
+    let queue = queues::Queue::new(&SchemaName::default(), "partner-EU").unwrap();
+    let source = SchemaName::new("consumer_billing").unwrap();
+    let mut conn = production.connect().await;
+    for schema in [queue.schema(), &source] {
+        migrate::up(&mut conn, schema).await.unwrap();
+        production.psql(&format!("SELECT {}.enqueue('order', '1', 'order.placed', '1')", schema.quoted()));
+    }
+    queue.set_up(&mut conn).await.unwrap();
+    production.psql("CREATE TABLE public.events AS SELECT 'business data' AS name");
+
     let staging = restored(&mut production);
-    assert_eq!(staging.psql(&format!("{clean} SELECT count(*) FROM outbox.all_events")).unwrap(), "0");
+    staging.psql(clean).unwrap();
+    for schema in [&SchemaName::default(), queue.schema(), &source] {
+        let left = staging.psql(&format!("SELECT count(*) FROM {}.all_events", schema.quoted())).unwrap();
+        assert_eq!(left, "0", "{schema}");
+    }
+    assert_eq!(staging.psql("SELECT name FROM public.events").unwrap(), "business data");
     staging.psql("SELECT outbox.enqueue('order', '1', 'order.tested', '{}')").unwrap();
     assert_eq!(publish(&staging.url(), &mut stream).await, 1);
     assert_eq!(publish(&production.url(), &mut stream).await, 1 + 30 + 1 + 20);
