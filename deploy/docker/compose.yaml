@@ -40,7 +40,8 @@ services:
 
   migrate:
     <<: *relay
-    command: [migrate, up]
+    # After a rollback, `migrate up` rejects the newer schema. The relay may start if no migration is pending.
+    entrypoint: [sh, -c, "outbox-relay migrate up || outbox-relay migrate status"]
     restart: "no"
     depends_on:
       postgres: { condition: service_healthy }
