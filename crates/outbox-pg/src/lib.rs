@@ -15,7 +15,7 @@
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let mut conn = PgConnection::connect("postgres://app@localhost/shop").await?;
 //!     // Creates or upgrades the tables in the `outbox` schema.
-//!     migrate::up(&mut conn, &SchemaName::default()).await?;
+//!     migrate::ensure(&mut conn, &SchemaName::default()).await?;
 //!     let outbox = Outbox::default();
 //!
 //!     let mut tx = conn.begin().await?;

@@ -19,7 +19,7 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let database = PgConfig::new("postgres://localhost/app");
-//!     migrate::up(&mut database.connect().await?, &database.schema).await?;
+//!     migrate::ensure(&mut database.connect().await?, &database.schema).await?;
 //!
 //!     // A route selects events, all of them by default, and sends them to one publisher.
 //!     let relay = PgRelay::builder(database).publish("events", StdoutPublisher::new()?).build()?;

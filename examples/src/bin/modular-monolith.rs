@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let pool = PgPoolOptions::new().acquire_timeout(Duration::from_secs(5)).connect(&database).await?;
     let (outbox, inbox) = (Outbox::default(), Inbox::default());
     let mut conn = pool.acquire().await?;
-    migrate::up(&mut conn, &SchemaName::default()).await?;
+    migrate::ensure(&mut conn, &SchemaName::default()).await?;
     inbox.create(&mut conn).await?;
     orders::create_table(&mut conn).await?;
     let invoices = "CREATE TABLE IF NOT EXISTS invoices

@@ -18,7 +18,7 @@ async fn builder_enables_notifications_scheduling_history_and_health() {
     let db = require_database("pg_relay");
     let database = PgConfig::new(&db.url);
     let mut conn = database.connect().await.unwrap();
-    migrate::up(&mut conn, &database.schema).await.unwrap();
+    migrate::ensure(&mut conn, &database.schema).await.unwrap();
     let (sender, mut delivered) = tokio::sync::mpsc::unbounded_channel();
     let publisher = HandlerPublisher::new(move |event: Envelope| {
         std::future::ready(sender.send(event.event_id).map_err(Into::into))

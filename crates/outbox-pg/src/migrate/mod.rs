@@ -151,7 +151,34 @@ pub enum MigrateError {
     },
 }
 
+/// Runs [`up`] unless the schema has every migration of this release. Returns the versions that it applied.
+///
+/// Call this when a program starts. It accepts a schema that a newer release has migrated, so the program also starts
+/// during a rolling upgrade and after a rollback. If nothing is pending, it only reads the [`status`] and verifies no
+/// checksums.
+///
+/// # Errors
+/// As [`up`], but never [`MigrateError::Unknown`].
+///
+/// # Cancel safety
+/// See [`up`].
+pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
+    if conn.is_in_transaction() {
+        return Err(MigrateError::InTransaction);
+    }
+    if status(conn, schema).await?.is_current() {
+        return Ok(Vec::new());
+    }
+    match up(conn, schema).await {
+        // A newer release took the migration lock first, and has applied this release's migrations too.
+        Err(MigrateError::Unknown { .. }) => Ok(Vec::new()),
+        done => done,
+    }
+}
+
 /// Applies all pending migrations, creating the schema if it is missing. Returns the versions that it applied.
+///
+/// Rejects a schema that a newer release has migrated. A program that migrates when it starts should call [`ensure`].
 ///
 /// If the tables exist without their migration records, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the
 /// schema and restores the records. On a logical subscriber it creates the missing objects but writes no records,

@@ -1,5 +1,7 @@
 //! Tests of applying, reverting and repeating migrations, including concurrent runs.
 
+use std::time::Duration;
+
 use outbox_pg::migrate::{self, MigrateError};
 use outbox_pg::{EnqueueError, Outbox, SchemaName};
 use sqlx::Connection;
@@ -77,6 +79,40 @@ async fn sql_script_is_equivalent_to_migrate_up() {
     let again = run(&mut database.connect().await, &migrate::sql(&schema)).await.unwrap_err();
     assert_eq!(code(&again), "42P07");
     migrate::down(&mut conn, &schema, 0).await.unwrap();
+}
+
+#[tokio::test]
+async fn ensure_accepts_the_schema_during_and_after_the_migration_of_a_newer_release() {
+    const HIDE_RECORDS: &str =
+        "CREATE TEMP TABLE records AS TABLE outbox._sqlx_migrations; DELETE FROM outbox._sqlx_migrations";
+    const MIGRATE: &str = "
+        INSERT INTO outbox._sqlx_migrations TABLE records;
+        INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
+    const WAITING: &str =
+        "SELECT count(*) FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+    let database = Database::migrated("migrations_ensure").await;
+    let schema = SchemaName::default();
+    let (mut older, mut newer) = (database.connect().await, database.connect().await);
+    let reverted = migrate::down(&mut older, &schema, 0).await.unwrap();
+    assert_eq!(migrate::ensure(&mut older, &schema).await.unwrap().len(), reverted.len());
+
+    // The older release sees pending migrations, and then waits for the newer release's lock.
+    run(&mut newer, HIDE_RECORDS).await.unwrap();
+    let mut tx = newer.begin().await.unwrap();
+    let lock = sqlx::query(include_str!("../../src/migrate/sql/migrate_lock.sql"));
+    lock.bind(schema.as_str()).execute(&mut *tx).await.unwrap();
+    run(&mut tx, MIGRATE).await.unwrap();
+    let commit = tokio::time::timeout(Duration::from_secs(30), async move {
+        while number(&mut tx, WAITING).await == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        tx.commit().await.unwrap();
+    });
+    let (applied, committed) = tokio::join!(migrate::ensure(&mut older, &schema), commit);
+    committed.unwrap();
+    assert!(applied.unwrap().is_empty());
+
+    assert!(migrate::ensure(&mut older, &schema).await.unwrap().is_empty());
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A [`Relay`] for PostgreSQL, with wake-up on commit, scheduled events, retention, metrics and health checks.
 ///
-/// The schema must be created separately, with [`outbox_pg::migrate::up`] or `outbox-relay migrate up`.
+/// The schema must be created separately, with [`outbox_pg::migrate::ensure`] or `outbox-relay migrate up`.
 ///
 /// ```no_run
 /// use outbox_relay::{PgRelay, StdoutPublisher, postgres::PgConfig};

@@ -74,7 +74,7 @@ impl Service {
         observer
     }
 
-    /// Creates or upgrades the outbox and the queues of each relay, like `outbox-relay migrate up`. Consumers migrate
+    /// Creates or upgrades the outbox and the queues of each relay, with [`migrate::ensure`]. Consumers migrate
     /// their own tables when they start.
     ///
     /// # Errors
@@ -83,10 +83,7 @@ impl Service {
         for member in self.health.members().iter().filter(|member| !member.is_consumer()) {
             let migrate = async {
                 let (mut connection, schema) = (member.database.connect().await?, &member.database.schema);
-                // A newer replica may have migrated already, which `up` would refuse.
-                if !migrate::status(&mut connection, schema).await?.is_current() {
-                    migrate::up(&mut connection, schema).await?;
-                }
+                migrate::ensure(&mut connection, schema).await?;
                 if let Some(queue) = &member.queue {
                     queue.set_up(&mut connection).await?;
                 }
