@@ -51,10 +51,7 @@ impl Upkeep {
         let prepare = || async {
             let mut connection = self.pool.connect().await?;
             if self.migrates {
-                // A newer replica may have migrated already, which `up` would refuse.
-                if !migrate::status(&mut connection, &self.schema).await?.is_current() {
-                    migrate::up(&mut connection, &self.schema).await?;
-                }
+                migrate::ensure(&mut connection, &self.schema).await?;
                 self.inbox.create(&mut connection).await?;
                 self.replicas.create(&mut connection).await?;
             }
