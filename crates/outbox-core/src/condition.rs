@@ -113,6 +113,18 @@ pub struct RouteReport {
     /// Each destination of a route that fans out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub destinations: Vec<DestinationReport>,
+    /// Whether the relay has reached its destination and has no fault. `None` for releases before 0.1.5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub can_deliver: Option<bool>,
+    /// Why this relay delivers nothing, if another relay might do better.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+    /// The relay leaves the route's buckets to other relays, because of its fault.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_yielded: bool,
+    /// The relay also leaves the buckets of its other routes, so that one with different routes can take over.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_yielded_all_routes: bool,
 }
 
 /// One of the destinations in a [`RouteReport`].
@@ -151,7 +163,8 @@ impl RouteReport {
         let mut short = self.clone();
         short.paused_topics.truncate(Self::MAX_TOPICS);
         let causes = short.problems.iter_mut().map(|problem| &mut problem.cause);
-        for text in short.paused_topics.iter_mut().chain([&mut short.destination]).chain(causes) {
+        for text in short.paused_topics.iter_mut().chain([&mut short.destination]).chain(causes).chain(&mut short.fault)
+        {
             *text = sanitize(std::mem::take(text), MAX_TEXT_BYTES);
         }
         ascii_json(&short)

@@ -86,6 +86,7 @@ mod event;
 mod headers;
 mod lane;
 mod ownership;
+mod peers;
 mod percent;
 mod provision;
 mod publisher;
@@ -133,6 +134,7 @@ pub use lane::{Claimed, Lane, ReadBatch, ReadRequest, ReadScope, Retrying, Sweep
 #[cfg(feature = "derive")]
 pub use outbox_derive::Event;
 pub use ownership::{Acquisition, Ownership, Renewal, Standing};
+pub use peers::Peers;
 pub use percent::is_percent_encoded;
 pub use provision::{BrokerObject, ObjectState, Provision, ProvisionError};
 pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishReport, Publisher, Receipt};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::{
-    Acquisition, Buckets, Condition, EventId, Lane, Ownership, Renewal, Retrying, RouteReport, Routes, Selection,
-    StoreError,
+    Acquisition, Buckets, Condition, EventId, Lane, Ownership, Peers, Renewal, Retrying, RouteReport, Routes,
+    Selection, StoreError,
 };
 
 /// An event that the broker has confirmed.
@@ -227,6 +227,15 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Sets the report that the route's next [`renew`](Self::renew) stores for operators. Does no I/O. The default
     /// implementation discards it.
     fn set_report(&self, _route: &str, _report: RouteReport) {}
+
+    /// Returns what the route's last [`renew`](Self::renew) read about the other relays. Does no I/O. Unless the report
+    /// had a [fault](RouteReport::fault), only [`Peers::any_fails`] is needed.
+    ///
+    /// A store that implements this must give no share of the buckets to a relay whose report says that it
+    /// [has yielded](RouteReport::has_yielded). With the default implementation, a relay keeps its share.
+    fn peers(&self, _route: &str) -> Peers {
+        Peers::default()
+    }
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator, system_time};
 use crate::admin::status::COUNT_LIMIT;
+use crate::db::row::route_report;
 use crate::db::session;
 
 /// The number of pages of `events` that [`estimate_backlog`] samples, which hold at most about 15,000 events.
@@ -128,12 +129,6 @@ type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64, b
 
 type SampledRow = (Vec<u8>, Vec<u8>, i64, i64, bool);
 
-/// The `report` field of the condition JSON that a relay stores with each lease renewal.
-#[derive(serde::Deserialize)]
-struct Reported {
-    report: RouteReport,
-}
-
 /// Returns the active routes, their pauses and their relays.
 ///
 /// # Errors
@@ -153,8 +148,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
     let pause = |(route, reason, actor, since)| Pause { route, reason, actor, since: system_time(since) };
     let member =
         |(route, name, version, supports_pause, condition, buckets, renewed, is_late, is_standby, id): MemberRow| {
-            let report = condition.as_deref().and_then(|json| serde_json::from_str(json).ok());
-            let report = report.map(|Reported { report }| report);
+            let report = condition.as_deref().and_then(route_report);
             let condition = condition.as_deref().and_then(Condition::from_json).unwrap_or_default();
             let is_standby = is_standby && buckets.is_empty();
             let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();

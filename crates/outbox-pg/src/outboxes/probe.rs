@@ -42,6 +42,8 @@ pub(super) struct Probe {
     pub(super) backlog: Backlog,
     /// A live relay owns some of its buckets.
     pub(super) is_leased: bool,
+    /// A live relay cannot deliver, and has not yielded.
+    pub(super) has_failing_owner: bool,
     /// The time until the next retry or scheduled event that is not due yet.
     pub(super) due_in: Option<Duration>,
     /// Summarizes the pending and due events; `None` if there are none. It changes when they do.
@@ -171,6 +173,7 @@ fn decode(row: &PgRow, doorbell: Option<i64>) -> sqlx::Result<Probe> {
             dead_letters: count("dead_letters")?,
         },
         is_leased: row.try_get("is_leased")?,
+        has_failing_owner: row.try_get("has_failing_owner")?,
         due_in: duration("due_ms")?.map(|due_in| due_in.min(MAX_DUE_IN)),
         work: row.try_get("work")?,
         is_guess: false,

@@ -99,28 +99,26 @@ impl Copier {
         self.sessions.within("checking the copies in a queue", DEADLINE, work).await
     }
 
-    async fn copy(&self, rows: &[Row]) -> Result<(), PublishError> {
+    /// Returns `false`, and copies nothing, if the queue is inactive.
+    pub(super) async fn copy(&self, events: &[Envelope]) -> Result<bool, PublishError> {
+        let rows: Vec<Row> = events.iter().map(|event| (event.id, event.event_id.as_uuid())).collect();
         let work = async {
             let mut session = self.sessions.open().await?;
             let is_active = loop {
                 let expected = self.recent().server;
-                let (is_active, server) = self.execute(&mut session, rows, expected).await?;
+                let (is_active, server) = self.execute(&mut session, &rows, expected).await?;
                 if server != expected {
                     self.follow(&mut session, server).await?;
-                } else if !is_active || self.recent().add(rows, server) {
+                } else if !is_active || self.recent().add(&rows, server) {
                     break is_active;
                 }
             };
             session.keep();
             Ok(is_active)
         };
-        let cause = match self.sessions.within("copying events into the queue", DEADLINE, work).await {
-            Ok(true) => return Ok(()),
-            Ok(false) => "relays with other queued destinations have taken over".to_owned(),
-            Err(error) => error.to_string(),
-        };
+        let copied = self.sessions.within("copying events into the queue", DEADLINE, work).await;
         // No failure is the fault of an event, and a copy that did commit is only a duplicate.
-        Err(PublishError::new(ErrorKind::Unavailable, cause))
+        copied.map_err(|error| PublishError::new(ErrorKind::Unavailable, error.to_string()))
     }
 
     /// If `server` is new, repeats the recent copies whose originals are still in the outbox.
@@ -178,15 +176,26 @@ impl Publisher for Copier {
         if events.is_empty() {
             return PublishReport::unfilled(0);
         }
-        let rows: Vec<Row> = events.iter().map(|event| (event.id, event.event_id.as_uuid())).collect();
-        let outcome = Box::pin(self.copy(&rows)).await.map(|()| Receipt::confirmed());
-        std::iter::repeat_n(outcome, events.len()).collect()
+        report(Box::pin(self.copy(events)).await, events.len())
     }
 
+    /// The queue need not be active, because a standby checks it too.
     async fn check(&self) -> Result<(), PublishError> {
-        Box::pin(self.copy(&[])).await
+        Box::pin(self.copy(&[])).await.map(drop)
     }
 
     /// The connections belong to the store, which closes them.
     async fn close(&self) {}
+}
+
+/// Turns the result of a copy into the outcomes of its events.
+pub(super) fn report(copied: Result<bool, PublishError>, events: usize) -> PublishReport {
+    let outcome = match copied {
+        Ok(true) => Ok(Receipt::confirmed()),
+        Ok(false) => {
+            Err(PublishError::new(ErrorKind::Unavailable, "relays with other queued destinations have taken over"))
+        }
+        Err(error) => Err(error),
+    };
+    std::iter::repeat_n(outcome, events).collect()
 }

@@ -28,15 +28,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Acquisition, Buckets, Condition, ConfigError, Confirmed, EventId, Lane, Ownership, Promotion, Renewal, RetryState,
-    RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
+    Acquisition, Buckets, Condition, ConfigError, Confirmed, EventId, Lane, Ownership, Peers, Promotion, Renewal,
+    RetryState, RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };
 use sqlx::AssertSqlSafe;
 use uuid::Uuid;
 
 use self::destination::Destination;
 use self::liveness::{CrashDetector, Liveness};
-use self::ownership::{JoiningRelay, OwnershipSql};
+use self::ownership::{HIDDEN_ROWS, OwnershipSql, ThisRelay};
 use self::pauses::Pauses;
 use self::promote::PromoteSql;
 use self::reports::Reports;
@@ -51,9 +51,6 @@ use crate::reader::statements::ReadSql;
 
 /// The timeout for the checks that precede opening a lane.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
-
-const HIDDEN_ROWS: &str = "row-level security hides events from the relay's role, so it would lose them; give the role \
-                           BYPASSRLS or disable row-level security on the table events";
 
 const CACHED_IDS: &str = "the sequence events_id_seq must allocate ids one at a time, or late commits would be \
                           skipped; run ALTER SEQUENCE … CACHE 1 INCREMENT 1 NO CYCLE";
@@ -189,6 +186,11 @@ impl PgStore {
         routes.entry(route.to_owned()).or_insert_with(|| (Sessions::of_route(&self.pool), Uuid::new_v4())).clone()
     }
 
+    fn this_relay(&self, standby: Uuid) -> ThisRelay<'_> {
+        let Self { relay_name, pauses, reports, detector, .. } = self;
+        ThisRelay { name: relay_name, standby, pauses, reports, detector: detector.as_ref() }
+    }
+
     /// Checks that `max_connections` is enough for these routes. The first successful call also makes the unreserved
     /// connections available to all routes.
     fn allocate_connections(&self, routes: &Routes) -> Result<(), StoreError> {
@@ -240,8 +242,7 @@ impl Store for PgStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.allocate_connections(route.routes())?;
         let (sessions, standby) = self.route(route.name());
-        let relay =
-            JoiningRelay { name: &self.relay_name, standby, pauses: &self.pauses, detector: self.detector.as_ref() };
+        let relay = self.this_relay(standby);
         ownership::acquire(&sessions, &self.ownership, self.queues.as_deref(), relay, route, lease).await
     }
 
@@ -256,16 +257,13 @@ impl Store for PgStore {
 
     async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
         let route = ownership.route();
-        ownership::renew(
-            &self.sessions(route),
-            &self.ownership,
-            ownership,
-            self.reports.with_condition(route, condition),
-            self.destinations.get(route),
-            &self.pauses,
-            self.detector.as_ref(),
-        )
-        .await
+        let (sessions, standby) = self.route(route);
+        let destination = self.destinations.get(route);
+        ownership::renew(&sessions, &self.ownership, ownership, condition, destination, self.this_relay(standby)).await
+    }
+
+    fn peers(&self, route: &str) -> Peers {
+        self.reports.peers(route)
     }
 
     fn is_paused(&self, route: &str) -> bool {

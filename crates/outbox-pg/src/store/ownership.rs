@@ -10,6 +10,7 @@
 //! The rows of a route are its members, whether or not they own buckets. The number of active members determines each
 //! one's share, and a member with more than its share releases buckets. A member is not active while it is new or
 //! overdue with its renewal. Otherwise a crash-looping relay would take buckets from healthy ones and not publish them.
+//! A member that has yielded, because it cannot deliver, is not active either and acquires nothing.
 //!
 //! # Route configuration
 //! An event's route depends on the whole ordered list of routes, so relays with different lists could publish the same
@@ -39,6 +40,7 @@ use crate::store::destination::Destination;
 use crate::store::liveness::CrashDetector;
 use crate::store::pause_transfer::{self, StoredPauses};
 use crate::store::pauses::Pauses;
+use crate::store::reports::{OtherRelay, Reports};
 
 /// The timeout for an ownership call, which touches few rows. A renewal is also limited to a third of its lease.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -48,6 +50,12 @@ const DEADLINE: Duration = Duration::from_secs(5);
 // tidy: this text is a fix shown to the operator, not an executed statement
 const MISSING_CONFIG_ROW: &str = "the table config_in_force has lost its one row, without which ownership can't be \
     decided; give it back with INSERT INTO config_in_force DEFAULT VALUES, in the outbox's schema";
+
+pub(super) const HIDDEN_ROWS: &str = "row-level security hides events from the relay's role, so it would lose them; give \
+    the role BYPASSRLS or disable row-level security on the table events";
+
+const MISSING_PRIVILEGES: &str = "permission denied: the relay's role must read the tables events and retries, and delete \
+    from events; `outbox-relay check --connect` has the GRANT";
 
 #[derive(Debug)]
 pub(crate) struct OwnershipSql {
@@ -65,6 +73,8 @@ pub(crate) struct OwnershipSql {
     take: Arc<str>,
     renew: Arc<str>,
     standing: Arc<str>,
+    peers: Arc<str>,
+    may_deliver: Arc<str>,
     give_back: Arc<str>,
     release: Arc<str>,
     forget_deaths: Arc<str>,
@@ -87,6 +97,8 @@ impl OwnershipSql {
             take: schema.sql(include_str!("sql/take_buckets.sql")),
             renew: schema.sql(include_str!("sql/renew.sql")),
             standing: schema.sql(include_str!("sql/standing.sql")),
+            peers: schema.sql(include_str!("sql/peers.sql")),
+            may_deliver: schema.sql(include_str!("sql/may_deliver.sql")),
             give_back: schema.sql(include_str!("sql/give_back.sql")),
             release: schema.sql(include_str!("sql/release.sql")),
             forget_deaths: schema.sql(include_str!("sql/forget_deaths.sql")),
@@ -94,9 +106,9 @@ impl OwnershipSql {
     }
 }
 
-/// A relay that wants to join a route.
+/// This relay, as it joins a route or renews its lease.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct JoiningRelay<'a> {
+pub(crate) struct ThisRelay<'a> {
     /// The relay's name, for display only.
     pub(crate) name: &'a str,
     /// The ID of the relay's row while it is on standby. It gets a new ID when it becomes a member.
@@ -104,12 +116,13 @@ pub(crate) struct JoiningRelay<'a> {
     /// Receives the route's pause state, so that a restarted relay does not publish on a paused route before its first
     /// renewal.
     pub(crate) pauses: &'a Pauses,
+    pub(super) reports: &'a Reports,
     /// The crash detector, if enabled. It also runs on each attempt to join, because a standby relay has no lease
     /// renewals during which to check for crashed relays.
     pub(super) detector: Option<&'a CrashDetector>,
 }
 
-impl JoiningRelay<'_> {
+impl ThisRelay<'_> {
     /// Binds $1 to $6, which `register_relay.sql` and `stand_by.sql` have in common.
     fn row(
         self,
@@ -134,7 +147,7 @@ pub(crate) async fn acquire(
     sessions: &Sessions,
     sql: &OwnershipSql,
     queues: Option<&Queues>,
-    relay: JoiningRelay<'_>,
+    relay: ThisRelay<'_>,
     selection: &Selection,
     lease: Duration,
 ) -> Result<Acquisition, StoreError> {
@@ -173,12 +186,15 @@ async fn take(
     sql: &OwnershipSql,
     queues: Option<&Queues>,
     mut ownership: Ownership,
-    joining: Option<JoiningRelay<'_>>,
+    joining: Option<ThisRelay<'_>>,
 ) -> Result<Acquisition, CallError> {
     let (route, owner) = (ownership.route().to_owned(), ownership.owner);
     session.begin(&sql.begin, DEADLINE).await?;
     if let Some(detector) = joining.and_then(|relay| relay.detector) {
         detector.check(&mut session, &sql.begin, DEADLINE).await?;
+    }
+    if joining.is_some() {
+        check_role(session.connection(), sql).await?;
     }
     session.connection().execute(sqlx::query(AssertSqlSafe(&*sql.expire)).persistent(false)).await?;
     session.connection().execute(sqlx::raw_sql("COMMIT")).await?;
@@ -186,13 +202,14 @@ async fn take(
     let connection = session.connection();
     let fingerprint = match activate_config(connection, sql, queues, ownership.selection.routes()).await? {
         ActiveConfig::Ours(fingerprint) => fingerprint,
-        ActiveConfig::Others { in_force, ours } => {
+        ActiveConfig::Others { in_force, ours, pauses } => {
             if let Some(relay) = joining {
                 let routes = ownership.selection.routes();
                 let difference = in_force.as_ref().map(|in_force| routes.difference(in_force));
                 let condition = Condition { difference, ..Condition::default() };
                 let stand_by = relay.row(&sql.stand_by, relay.standby, &ownership, &ours);
-                connection.execute(stand_by.bind(condition.to_json())).await?;
+                connection.execute(stand_by.bind(relay.reports.with_condition(&route, &condition))).await?;
+                relay.pauses.set(&route, pauses.contains_key(&route));
             }
             session.commit().await?;
             return Ok(Acquisition::OtherRoutes { in_force });
@@ -218,7 +235,8 @@ async fn take(
     let owned = ownership.tokens.len();
     // A running member learns that its route is held only at its next renewal, and would publish until then.
     let is_held = joining.is_none() && queues.is_some_and(|queues| queues.holds(&route));
-    let share = if is_held { owned } else { fair_share(count(sharing), before.map(count), owned) };
+    let has_yielded = joining.is_some_and(|relay| relay.reports.has_yielded(&route));
+    let share = if is_held || has_yielded { owned } else { fair_share(count(sharing), before.map(count), owned) };
     let missing = share.saturating_sub(owned);
     let taken: Vec<(i16, i64, i32)> = sqlx::query_as(AssertSqlSafe(&*sql.take))
         .persistent(false)
@@ -238,6 +256,17 @@ async fn take(
         }
     }
     Ok(Acquisition::Owned(ownership))
+}
+
+/// Fails if the role could hold a lease but not deliver. Such a relay would seem ready until it had replaced the others.
+async fn check_role(connection: &mut PgConnection, sql: &OwnershipSql) -> Result<(), CallError> {
+    let query = sqlx::query_as(AssertSqlSafe(&*sql.may_deliver)).persistent(false);
+    let (has_privileges, has_hidden_rows): (bool, bool) = query.fetch_one(connection).await?;
+    if has_privileges && !has_hidden_rows {
+        return Ok(());
+    }
+    let cause = if has_privileges { HIDDEN_ROWS } else { MISSING_PRIVILEGES };
+    Err(StoreError::new(StoreErrorKind::Unprepared, cause).into())
 }
 
 /// Creates the route's 64 bucket rows if they are missing. The caller holds the `config_in_force` lock, so no other
@@ -271,6 +300,7 @@ enum ActiveConfig {
         in_force: Option<Routes>,
         /// The fingerprint of this relay's routes.
         ours: String,
+        pauses: StoredPauses,
     },
 }
 
@@ -302,7 +332,8 @@ async fn activate_config(
     let active = || active_json.and_then(|text| serde_json::from_str::<Routes>(&text).ok());
     if others {
         queues.into_iter().for_each(Queues::stand_by);
-        return Ok(ActiveConfig::Others { in_force: active(), ours });
+        let pauses = serde_json::from_str(&pauses).unwrap_or_default();
+        return Ok(ActiveConfig::Others { in_force: active(), ours, pauses });
     }
     let stored = match queues {
         Some(queues) => queues.activate(connection, &ours).await?,
@@ -330,11 +361,12 @@ pub(super) async fn renew(
     sessions: &Sessions,
     sql: &OwnershipSql,
     ownership: &Ownership,
-    mut condition: String,
+    condition: &Condition,
     destination: Option<&Destination>,
-    pauses: &Pauses,
-    detector: Option<&CrashDetector>,
+    ThisRelay { pauses, reports, detector, .. }: ThisRelay<'_>,
 ) -> Result<Renewal, StoreError> {
+    let mut condition = reports.with_condition(ownership.route(), condition);
+    let has_yielded = reports.has_yielded(ownership.route());
     if let Some(detector) = detector {
         detector.started().await;
     }
@@ -361,23 +393,35 @@ pub(super) async fn renew(
             .bind(ownership.owner)
             .bind(ownership.lease.as_secs_f64())
             .bind(condition)
+            .bind(has_yielded)
             .fetch_optional(session.connection())
             .await?;
         let Some((is_shared, paused)) = renewed else { return session.commit().await.map(|()| Renewal::Lost) };
         // A route's only owner has nothing to rebalance, and planning that query costs more than the renewal.
         let (mut standing, mut differs) = (Standing { relays: 1, share: Buckets::COUNT, free: 0 }, false);
+        let mut any_fails = false;
         if is_shared || ownership.tokens.len() < Buckets::COUNT {
-            let query = sqlx::query_as(AssertSqlSafe(&*sql.standing))
+            let query = sqlx::query(AssertSqlSafe(&*sql.standing))
                 .persistent(is_prepared)
                 .bind(ownership.owner)
                 .bind(bucket_numbers(ownership))
                 .bind(destination.map(|destination| &destination.digest));
-            let (relays, sharing, before, free, has_other): (i64, i64, Option<i64>, i64, bool) =
-                query.fetch_one(session.connection()).await?;
-            let share = fair_share(count(sharing), before.map(count), ownership.tokens.len());
-            (standing, differs) = (Standing { relays: count(relays), share, free: count(free) }, has_other);
+            let row = query.fetch_one(session.connection()).await?;
+            let before: Option<i64> = row.try_get(2)?;
+            let share = fair_share(count(row.try_get(1)?), before.map(count), ownership.tokens.len());
+            standing = Standing { relays: count(row.try_get(0)?), share, free: count(row.try_get(3)?) };
+            differs = row.try_get(4)?;
+            any_fails = row.try_get(5)?;
+        }
+        if has_yielded {
+            standing.share = 0;
+        }
+        let mut others = Vec::new();
+        if reports.has_fault() {
+            others = other_relays(session.connection(), sql, ownership.owner).await?;
         }
         session.commit().await?;
+        reports.set_peers(ownership.route(), any_fails, others);
         pauses.set(ownership.route(), paused);
         if let Some(destination) = destination {
             destination.report_mismatch(ownership.route(), differs);
@@ -385,6 +429,12 @@ pub(super) async fn renew(
         Ok(Renewal::Held(standing))
     };
     sessions.within("renewing the lease", deadline, renewal).await
+}
+
+async fn other_relays(connection: &mut PgConnection, sql: &OwnershipSql, own: Uuid) -> sqlx::Result<Vec<OtherRelay>> {
+    let rows = sqlx::query_as(AssertSqlSafe(&*sql.peers)).persistent(false).bind(own).fetch_all(connection).await?;
+    let relay = |(other_routes, owns_buckets, condition)| OtherRelay { other_routes, owns_buckets, condition };
+    Ok(rows.into_iter().map(relay).collect())
 }
 
 pub(crate) async fn give_back(

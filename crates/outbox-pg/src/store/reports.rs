@@ -1,25 +1,81 @@
-//! Keeps each route's latest `RouteReport`, its settings and speed for operator tools. A lease renewal stores the
-//! report together with the route's condition.
+//! The reports that relays exchange through their leases: this relay's own, and what the others have stored.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use outbox_core::{Condition, RouteReport};
+use outbox_core::{Condition, Peers, RouteReport};
 
+use crate::db::row::route_report;
+
+/// A row of `peers.sql`.
+#[derive(Debug)]
+pub(super) struct OtherRelay {
+    /// Identifies a relay with a different route configuration. `None` for a peer.
+    pub(super) other_routes: Option<String>,
+    pub(super) owns_buckets: bool,
+    pub(super) condition: Option<String>,
+}
+
+/// Each route's latest report, and its peers as of the last renewal.
 #[derive(Debug, Default)]
-pub(crate) struct Reports(Mutex<HashMap<String, RouteReport>>);
+pub(crate) struct Reports {
+    own: Mutex<HashMap<String, RouteReport>>,
+    peers: Mutex<HashMap<String, Peers>>,
+}
 
 impl Reports {
-    pub(crate) fn set(&self, route: &str, report: RouteReport) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(route.to_owned(), report);
+    pub(super) fn set(&self, route: &str, report: RouteReport) {
+        lock(&self.own).insert(route.to_owned(), report);
     }
 
     /// Serializes the condition as JSON and adds the route's report in the field `report`, which older releases ignore.
-    pub(crate) fn with_condition(&self, route: &str, condition: &Condition) -> String {
+    pub(super) fn with_condition(&self, route: &str, condition: &Condition) -> String {
         let condition = condition.to_json();
-        match self.0.lock().unwrap_or_else(PoisonError::into_inner).get(route) {
+        match lock(&self.own).get(route) {
             Some(report) => condition.replacen('{', &format!("{{\"report\":{},", report.to_json()), 1),
             None => condition,
         }
     }
+
+    /// Whether this relay leaves the route's buckets to others.
+    pub(super) fn has_yielded(&self, route: &str) -> bool {
+        lock(&self.own)
+            .iter()
+            .any(|(name, report)| report.has_yielded_all_routes || name == route && report.has_yielded)
+    }
+
+    /// Whether any route of this relay has a fault.
+    pub(super) fn has_fault(&self) -> bool {
+        lock(&self.own).values().any(|report| report.fault.is_some())
+    }
+
+    pub(super) fn peers(&self, route: &str) -> Peers {
+        lock(&self.peers).get(route).cloned().unwrap_or_default()
+    }
+
+    /// Records what a renewal has read. It reads the `others` only while this relay has a fault.
+    pub(super) fn set_peers(&self, route: &str, any_fails: bool, others: Vec<OtherRelay>) {
+        let mut peers = Peers::default();
+        peers.any_fails = any_fails;
+        let mut with_other_routes: HashMap<String, Vec<_>> = HashMap::new();
+        for other in others {
+            let json = other.condition.unwrap_or_default();
+            let condition = Condition::from_json(&json).unwrap_or_default();
+            let report = route_report(&json).unwrap_or_default();
+            match other.other_routes {
+                None => peers.add(&condition, &report),
+                Some(relay) => {
+                    peers.other_routes_are_active |= other.owns_buckets;
+                    with_other_routes.entry(relay).or_default().push((condition, report));
+                }
+            }
+        }
+        with_other_routes.values().for_each(|routes| peers.add_other(routes));
+        lock(&self.peers).insert(route.to_owned(), peers);
+    }
+}
+
+fn lock<T>(map: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Each update is one insertion, so poisoning can be ignored.
+    map.lock().unwrap_or_else(PoisonError::into_inner)
 }

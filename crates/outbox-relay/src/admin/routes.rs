@@ -144,7 +144,9 @@ impl Route {
             pending,
             relays: members().count(),
             events_per_second: reports().map(|report| report.published_per_minute as f64 / 60.0).reduce(|a, b| a + b),
-            destinations: distinct(reports().map(|report| &report.destination).collect()),
+            destinations: distinct(
+                reports().filter(|report| !report.has_yielded).map(|report| &report.destination).collect(),
+            ),
             fan_out: Destination::of(routing, name),
             ordered: reports().map(|report| report.is_ordered).max(),
             keeps_history: reports().map(|report| report.keeps_history).min(),
@@ -159,7 +161,9 @@ impl Route {
 impl Destination {
     fn of(routing: &Routing, route: &str) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
-        for report in reports(routing, route).flat_map(|report| &report.destinations) {
+        for report in
+            reports(routing, route).filter(|report| !report.has_yielded).flat_map(|report| &report.destinations)
+        {
             let (up, events_per_second) = (report.is_up, report.acknowledged_per_minute as f64 / 60.0);
             match all.iter_mut().find(|known| known.name == report.name) {
                 Some(known) => {

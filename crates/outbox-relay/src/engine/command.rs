@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use outbox_core::{
-    Acquisition, Buckets, Condition, Confirmed, Lane, Outcome, Ownership, PublishError, ReadBatch, ReadRequest,
+    Acquisition, Buckets, Condition, Confirmed, Lane, Outcome, Ownership, Peers, PublishError, ReadBatch, ReadRequest,
     Renewal, RetryState, StoreError, SweepPage, WriteBack, WriteBackStatus,
 };
 use tokio::sync::OwnedMutexGuard;
@@ -40,7 +40,7 @@ pub(super) enum Command {
 
 #[derive(Debug)]
 pub(super) enum Response {
-    Renewed { sent: Instant, paused: bool, result: StoreResult<Renewal> },
+    Renewed { sent: Instant, paused: bool, peers: Peers, result: StoreResult<Renewal> },
     TookMore(StoreResult<Acquisition>),
     GaveBack(StoreResult<()>),
     CrashesReset(Buckets, StoreResult<()>),
@@ -141,6 +141,8 @@ pub(super) enum Stop {
     /// An operator resumed the route. Rows may have been deleted during the pause, so queued events must be read from
     /// the database again.
     Resumed,
+    /// This relay cannot deliver, and another one can.
+    Yielded,
 }
 
 /// What the lease currently allows the other stages to do.

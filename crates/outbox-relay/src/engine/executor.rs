@@ -43,7 +43,7 @@ impl Executor {
         match command {
             Command::Renew(ownership, condition) => {
                 let result = store.renew(&ownership, &condition).await;
-                Response::Renewed { sent: started, paused: store.is_paused(route), result }
+                Response::Renewed { sent: started, paused: store.is_paused(route), peers: store.peers(route), result }
             }
             Command::TakeMore(ownership) => Response::TookMore(store.take_more(&ownership).await),
             Command::GiveBack(part) => Response::GaveBack(store.give_back(&part, part.buckets()).await),
@@ -78,10 +78,7 @@ impl Executor {
                 self.counters.recorded.publishes.observe(started.elapsed());
                 Response::Published(batch, purpose, result)
             }
-            Command::Probe => Response::Probed(match &self.outbox {
-                Some((_, shared)) => shared.probe(self.probe()).await,
-                None => self.probe().await,
-            }),
+            Command::Probe => Response::Probed(self.probe().await),
             Command::Lock => Response::Locked(Arc::clone(&self.isolation_lock).lock_owned().await),
             Command::Settle(events, history) => {
                 let row = |acked: &Acked| Confirmed { locked: acked.locked_since.is_some(), ..acked.event };
@@ -128,7 +125,14 @@ impl Executor {
         result
     }
 
-    async fn probe(&self) -> Result<(), PublishError> {
+    pub(super) async fn probe(&self) -> Result<(), PublishError> {
+        match &self.outbox {
+            Some((_, shared)) => shared.probe(self.check()).await,
+            None => self.check().await,
+        }
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
         let limit = self.config.publish_timeout.min(MAX_PROBE_TIMEOUT);
         let detail = match timeout(limit, AssertUnwindSafe(self.publisher.check()).catch_unwind()).await {
             Ok(Ok(result)) => return result,

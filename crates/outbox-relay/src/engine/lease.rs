@@ -17,6 +17,9 @@ use crate::telemetry::StoreCall;
 
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The shortest interval between renewals that report a change.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
 #[derive(Debug)]
 pub(super) struct Lease {
     ownership: Arc<Ownership>,
@@ -112,6 +115,11 @@ impl Lease {
 
     pub(super) fn deadlines(&self, cx: &Context<'_>) -> [Option<Instant>; 2] {
         [Some(self.next_renewal), cx.recovery.is_active().then_some(self.next_prune)]
+    }
+
+    /// Brings the next renewal forward, so that the other relays learn of a change.
+    pub(super) fn renew_soon(&mut self) {
+        self.next_renewal = self.next_renewal.min(self.renewed + REPORT_INTERVAL);
     }
 
     /// Returns the ownership if it is due for renewal.

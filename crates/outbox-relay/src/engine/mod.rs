@@ -25,6 +25,7 @@ mod shared;
 mod suspicion;
 mod task;
 mod window;
+mod yielding;
 
 pub(crate) use self::executor::MAX_PROBE_TIMEOUT;
 pub use self::idle::Rest;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    Acquisition, Activity, Buckets, ConfigError, Errors, InvalidRoutes, Lane, Ownership, Publisher, Routes, Selection,
-    Store, StoreErrorKind, Wakeup,
+    Acquisition, Activity, Buckets, Condition, ConfigError, Errors, InvalidRoutes, Lane, Ownership, Publisher,
+    RouteReport, Routes, Selection, Store, StoreErrorKind, Wakeup,
 };
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -23,6 +23,7 @@ use super::pipeline::Pipeline;
 use super::report::{ProblemSource, Reports};
 use super::shared::{Share, SharedRoute};
 use super::task::{RunError, pause, until};
+use super::yielding::Yielding;
 use crate::telemetry::{LogLimit, Reporter, RouteHealth, StoreCall};
 use crate::{PollWakeup, RouteConfig};
 
@@ -44,6 +45,7 @@ pub struct Route {
     executor: Arc<Executor>,
     selection: Selection,
     wakeup: Box<dyn Wakeup>,
+    yielding: Yielding,
     pub(super) reporter: Reporter,
     /// Set by [`Relay::run_until_idle`](crate::Relay::run_until_idle).
     pub(super) idle: Option<IdleTracker>,
@@ -85,7 +87,16 @@ impl Route {
         counters.recorded.watch_destinations(&publisher.destination_stats());
         let closes_publisher = outbox.is_none();
         let executor = Executor { config, store, publisher, counters, isolation_lock, outbox };
-        Self { executor: Arc::new(executor), selection, wakeup, reporter, idle: None, problems: None, closes_publisher }
+        Self {
+            executor: Arc::new(executor),
+            selection,
+            wakeup,
+            yielding: Yielding::new(),
+            reporter,
+            idle: None,
+            problems: None,
+            closes_publisher,
+        }
     }
 
     /// Replaces polling with a custom wake-up source.
@@ -132,8 +143,8 @@ impl Route {
     async fn run_leases(&mut self, shutdown: &CancellationToken) -> Result<(), RunError> {
         // The circuit breaker is created outside the loop, so that it keeps its state when a lease is lost.
         let mut destination = Destination::new(&self.executor.config, &self.reporter.counters, Instant::now());
-        self.executor.outbox.iter().for_each(|(_, shared)| destination.share_log(shared));
-        while let Some((ownership, acquired)) = self.acquire(shutdown).await {
+        self.executor.outbox.iter().for_each(|(_, shared)| destination.share(shared));
+        while let Some((ownership, acquired)) = self.acquire(&mut destination, shutdown).await {
             let stop = match self.open_lane(&ownership, shutdown).await {
                 Some(lane) => Box::pin(self.drive(&ownership, acquired, lane, &mut destination, shutdown)).await,
                 None => Ok(Stop::Shutdown),
@@ -145,7 +156,7 @@ impl Route {
             match stop? {
                 Stop::LeaseLost => {}
                 Stop::Shutdown | Stop::OtherRoutes | Stop::Resumed => self.release(&ownership).await,
-                Stop::Restarted => self.release_after_restart(&ownership, shutdown).await,
+                Stop::Restarted | Stop::Yielded => self.release_with_retries(&ownership, shutdown).await,
             }
         }
         Ok(())
@@ -160,13 +171,13 @@ impl Route {
         destination: &mut Destination,
         shutdown: &CancellationToken,
     ) -> Result<Stop, RunError> {
-        let Self { executor, wakeup, reporter, idle, problems, .. } = self;
+        let Self { executor, wakeup, yielding, reporter, idle, problems, .. } = self;
         let Executor { config, store, publisher, counters, .. } = &**executor;
         let mut cx = Context::new(config, reporter, Instant::now(), fastrand::u64(..));
         cx.share = Share::of(executor.outbox.as_ref().map(|(_, shared)| Arc::clone(shared)));
         let lease = Lease::new(&mut cx, ownership.clone(), acquired, store.is_paused(&config.name));
         let dispatch = Dispatch::new(&cx, publisher.as_ref(), destination);
-        let mut pipeline = Pipeline::new(cx, lease, lane, dispatch);
+        let mut pipeline = Pipeline::new(cx, lease, lane, dispatch, yielding);
         let mut reports = Reports::new(config, publisher.as_ref(), counters, Instant::now());
         let (mut tasks, mut commands, mut was_reading) = (JoinSet::new(), Vec::new(), true);
         let stop = loop {
@@ -247,11 +258,20 @@ impl Route {
 
     /// Registers this relay for the route and acquires buckets, retrying until shutdown. Also returns when the
     /// successful request was sent, from which the lease is measured.
-    async fn acquire(&mut self, shutdown: &CancellationToken) -> Option<(Ownership, Instant)> {
+    ///
+    /// A standby checks its destination meanwhile, because a rollout stops the active relays once it is ready.
+    async fn acquire(
+        &mut self,
+        destination: &mut Destination,
+        shutdown: &CancellationToken,
+    ) -> Option<(Ownership, Instant)> {
         let Executor { config, store, .. } = &*self.executor;
         let mut standby_log = LogLimit::once_per(Duration::from_secs(60));
+        let mut probes = JoinSet::new();
+        destination.pipeline_started(Instant::now());
         while !shutdown.is_cancelled() {
             let sent = Instant::now();
+            store.set_report(&config.name, self.report_without_lease(destination, sent));
             self.reporter.turn(sent);
             self.reporter.awaits_store(true);
             let mut acquiring = store.acquire(&self.selection, config.lease);
@@ -282,14 +302,38 @@ impl Route {
                         );
                     }
                     self.reporter.standby(Some(difference));
+                    self.reporter.paused(store.is_paused(&config.name));
+                    if destination.begin_probe(true, Instant::now()) {
+                        let executor = Arc::clone(&self.executor);
+                        probes.spawn(async move { executor.probe().await }.in_current_span());
+                    }
+                    let ability = destination.ability(Instant::now());
+                    self.yielding.stand_by(&ability, Instant::now());
+                    self.yielding.report(&ability, &self.reporter);
+                    self.reporter.destination(destination.state());
                 }
                 Ok(Acquisition::Lost) => {}
                 Err(error) => self.reporter.store_failed(StoreCall::Own, &error),
             }
             self.reporter.awaits_store(false);
-            pause((config.lease / 10).min(MAX_ACQUIRE_INTERVAL).mul_f64(0.5 + 0.5 * fastrand::f64()), shutdown).await;
+            let interval = (config.lease / 10).min(MAX_ACQUIRE_INTERVAL).mul_f64(0.5 + 0.5 * fastrand::f64());
+            tokio::select! {
+                () = pause(interval, shutdown) => {}
+                Some(Ok(result)) = probes.join_next() => destination.probed(result, Instant::now(), fastrand::f64()),
+            }
         }
         None
+    }
+
+    fn report_without_lease(&self, destination: &Destination, now: Instant) -> RouteReport {
+        let Executor { config, publisher, counters, .. } = &*self.executor;
+        let mut reports = Reports::new(config, publisher.as_ref(), counters, now);
+        let mut report = reports.complete(RouteReport::default(), &Condition::default(), now);
+        self.yielding.describe(&destination.ability(now), &mut report);
+        if let Some(source) = &self.problems {
+            source.complete(&mut report);
+        }
+        report
     }
 
     async fn open_lane(&mut self, ownership: &Ownership, shutdown: &CancellationToken) -> Option<Box<dyn Lane>> {
@@ -310,9 +354,9 @@ impl Route {
         None
     }
 
-    /// Releases the lease after a database restart, which may have lost recent ownership changes. Releasing before
-    /// acquiring again gives the next lease newer fencing tokens.
-    async fn release_after_restart(&mut self, ownership: &Ownership, shutdown: &CancellationToken) {
+    /// Releases the lease, retrying through an outage. After yielding, the other relays wait for that. A database restart
+    /// may have lost recent ownership changes, and releasing first gives the next lease newer fencing tokens.
+    async fn release_with_retries(&mut self, ownership: &Ownership, shutdown: &CancellationToken) {
         while !shutdown.is_cancelled() {
             self.reporter.turn(Instant::now());
             let Err(error) = self.executor.store.release(ownership).await else { return };

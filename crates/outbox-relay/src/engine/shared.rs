@@ -28,6 +28,8 @@ pub(crate) struct SharedRoute {
     requests: AtomicUsize,
     acks: Arc<Acks>,
     pub(super) outage_log: OnceLock<Arc<Mutex<OutageLog>>>,
+    /// The topic of the latest acknowledgement.
+    pub(super) last_topic: Arc<Mutex<Option<String>>>,
     /// When the last probe started, and its result.
     probed: tokio::sync::Mutex<Option<(Instant, Result<(), PublishError>)>>,
 }

@@ -24,6 +24,9 @@ const STARTING: usize = 4;
 const TICK: Duration = Duration::from_secs(1);
 const STARTING_TICK: Duration = Duration::from_millis(5);
 
+/// How long a process that cannot deliver lets the others take an outbox first.
+const HEAD_START: Duration = Duration::from_secs(1);
+
 /// How long a relay stays after it has learned that it gets no buckets.
 const LEAVE_AFTER: Duration = Duration::from_millis(2_500);
 
@@ -76,6 +79,7 @@ impl Relays {
         name: &Arc<str>,
         (database, schema): (&Database, &SchemaName),
         bell: &Bell,
+        can_deliver: bool,
         stop: CancellationToken,
     ) -> Result<(RelayHealth, impl Future<Output = End> + use<>), String> {
         let store = database.shared_store(schema, &self.name);
@@ -89,16 +93,26 @@ impl Relays {
         let relay = relay.build_for_outbox(name, &self.isolation_lock, &shared, bell.scheduled());
         let relay = relay.map_err(|errors| errors.to_string())?;
         let (health, span) = (relay.health(), tracing::error_span!("outbox", outbox = &**name));
-        Ok((health, run(relay, Arc::clone(&self.starting), self.sleep_after, stop).instrument(span)))
+        let task = run(relay, Arc::clone(&self.starting), self.sleep_after, can_deliver, stop);
+        Ok((health, task.instrument(span)))
     }
 }
 
-async fn run(relay: Relay, starting: Arc<Semaphore>, sleep_after: Duration, stop: CancellationToken) -> End {
+async fn run(
+    relay: Relay,
+    starting: Arc<Semaphore>,
+    sleep_after: Duration,
+    can_deliver: bool,
+    stop: CancellationToken,
+) -> End {
+    if !can_deliver {
+        stop.run_until_cancelled(sleep(HEAD_START)).await;
+    }
     let Some(permit) = stop.run_until_cancelled(starting.acquire()).await else { return End::Left };
     let (health, mut end) = (relay.health(), None);
     let watch = async {
         let owns = async {
-            while !is_owner(&health) {
+            while !is_owner(&health) && !health.routes().iter().any(has_failing_peer) {
                 sleep(STARTING_TICK).await;
             }
         };
@@ -119,14 +133,21 @@ async fn run(relay: Relay, starting: Arc<Semaphore>, sleep_after: Duration, stop
 /// No event depends on this being exact, because the watcher probes the outbox afterwards.
 async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
     let (mut seen, mut quiet_since, mut unowned_since) = (0, Instant::now(), Instant::now());
+    let mut had_yielded = false;
     loop {
+        let has_yielded = health.routes().iter().any(|route| route.status().yielded.is_some());
+        // The other process has let the outbox sleep. If this one kept it, the next event would wait.
+        if had_yielded && !has_yielded && health.routes().iter().any(fails_alone) {
+            return End::Left;
+        }
+        had_yielded = has_yielded;
         if is_owner(health) || health.routes().iter().any(may_get_buckets) {
             unowned_since = Instant::now();
         } else if unowned_since.elapsed() >= LEAVE_AFTER {
             return End::Left;
         }
         let outcomes = health.routes().iter().map(outcomes).sum();
-        let is_busy = health.routes().iter().any(is_busy) || problem(health).is_some();
+        let is_busy = health.routes().iter().any(is_busy) || has_yielded || problem(health).is_some();
         if std::mem::replace(&mut seen, outcomes) != outcomes || is_busy {
             quiet_since = Instant::now();
         } else if quiet_since.elapsed() >= sleep_after.max(TICK) {
@@ -136,10 +157,24 @@ async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
     }
 }
 
-/// Whether the route has yet to learn if it gets buckets. It may only be waiting for a connection.
+/// Whether the route has yet to learn if it gets buckets. It may be waiting for a connection, for a failing relay to
+/// yield, or for its own recovery.
 fn may_get_buckets(route: &RouteHealth) -> bool {
     let status = route.status();
-    status.store_error.is_some() || status.standby.is_none() && route.gauges().awaits_store.load(Relaxed)
+    let is_waiting = route.gauges().awaits_store.load(Relaxed) || has_failing_peer(route) && !has_fault(route);
+    status.store_error.is_some() || status.standby.is_none() && (is_waiting || status.yielded.is_some())
+}
+
+pub(super) fn has_fault(route: &RouteHealth) -> bool {
+    route.gauges().has_fault.load(Relaxed)
+}
+
+fn has_failing_peer(route: &RouteHealth) -> bool {
+    route.gauges().has_failing_peer.load(Relaxed)
+}
+
+fn fails_alone(route: &RouteHealth) -> bool {
+    has_fault(route) && !has_failing_peer(route)
 }
 
 /// Whether the route has events in flight, waits for a read, or has yet to read and to check its destination.
@@ -161,13 +196,14 @@ pub(super) fn is_owner(relay: &RelayHealth) -> bool {
     relay.routes().iter().any(|route| route.status().owner)
 }
 
-/// Returns why a relay cannot deliver some of its events. Having just started is not a problem.
+/// Returns why a relay cannot deliver some of its events. Having just started or yielded is not a problem.
 pub(super) fn problem(relay: &RelayHealth) -> Option<String> {
     let of_route = |route: &RouteHealth| {
         let status = route.status();
         let standby =
             status.standby.as_ref().map(|difference| format!("other relays have different routes: {difference}"));
-        let failure = status.first_error().filter(|problem| !problem.is_start_up() && !status.ended);
+        let failure =
+            status.first_error().filter(|problem| problem.is_error() && !problem.is_start_up() && !status.ended);
         let reason = standby.or_else(|| Some(status.reason(&failure?)))?;
         Some(format!("route `{}`: {reason}", route.name()))
     };

@@ -62,6 +62,8 @@ pub(super) struct Supervisor {
     watchers: JoinSet<()>,
     tasks: JoinSet<End>,
     running: HashMap<Id, (task::Id, CancellationToken)>,
+    /// Whether no route of this process is known to fail. Only then does it compete for outboxes.
+    can_deliver: bool,
 }
 
 /// Omits the databases' keys, which contain passwords.
@@ -90,6 +92,7 @@ impl Supervisor {
             watchers: JoinSet::new(),
             tasks: JoinSet::new(),
             running: HashMap::new(),
+            can_deliver: true,
         }
     }
 
@@ -110,6 +113,7 @@ impl Supervisor {
             self.health.board().beat();
             self.health.board().observe_budget(self.health.budget(), self.sites.len());
             self.health.budget().expire_idle();
+            self.check_routes();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -131,6 +135,14 @@ impl Supervisor {
         self.sites.clear();
         // The server releases the locks of a connection that does not close in time when the process exits.
         let _ = timeout(CLOSE_TIMEOUT, async { while self.watchers.join_next().await.is_some() {} }).await;
+    }
+
+    fn check_routes(&mut self) {
+        let can_deliver = self.health.board().can_deliver();
+        if self.can_deliver != can_deliver {
+            self.can_deliver = can_deliver;
+            self.sites.values().for_each(|site| site.watcher.replace_failing_owners(can_deliver));
+        }
     }
 
     fn handle(&mut self, message: Message) {
@@ -194,6 +206,7 @@ impl Supervisor {
                 // Sending fails only after shutdown.
                 let notify = move |schema, notice| drop(sender.send(Message::Notice(site_id, schema, notice)));
                 let (watcher, task) = Watcher::new(database.clone(), self.options, notify);
+                watcher.replace_failing_owners(self.can_deliver);
                 self.watchers.spawn(task.instrument(tracing::error_span!("database", of_outbox = &*name)));
                 vacant.insert(Site { key, database, watcher, members: HashMap::new() })
             }
@@ -219,12 +232,19 @@ impl Supervisor {
     }
 
     fn wake(&mut self, id: Id) {
+        self.check_routes();
         let Member { name, site, schema } = &self.members[&id];
         let (Site { database, watcher, .. }, stop) = (&self.sites[site], CancellationToken::new());
         if self.running.contains_key(&id) {
             return;
         }
-        match self.relays.start(name, (database, schema), &watcher.attach(schema.clone()), stop.clone()) {
+        match self.relays.start(
+            name,
+            (database, schema),
+            &watcher.attach(schema.clone()),
+            self.can_deliver,
+            stop.clone(),
+        ) {
             Ok((health, task)) => {
                 self.health.board().on_started(id, health);
                 self.running.insert(id, (self.tasks.spawn(task).id(), stop));

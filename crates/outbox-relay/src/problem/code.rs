@@ -85,7 +85,7 @@ codes! {
     CaptureStopped = "capture_stopped", Error, "Capture not running",
         "Start a relay with `[capture]`, or fix the cause. Capture resumes automatically.";
     IntakeFailing = "intake_failing", Error, "The consumer is not receiving",
-        "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker, and the consumer resumes automatically.";
+        "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker meanwhile.";
     QueueStuck(25) = "queue_stuck", Error, "A former queue cannot be delivered",
         "Fix the cause, or restore the destination with `queue = true`. To give up the events, run `events discard --all` with the queue's name as `--outbox`.";
     Stalled(8) = "stalled", Error, "Delivery has stalled",
@@ -96,7 +96,9 @@ codes! {
         "If this persists, run `outbox-relay check --connect`.";
     DiscoveryEmpty = "discovery_empty", Warning, "A source lists no outboxes",
         "Check the patterns, query or list in `[outboxes]`.";
-    RelayLate = "relay_late", Warning, "A relay is late",
+    RelayYielded(28) = "relay_yielded", Warning, "A relay has yielded",
+        "It cannot deliver, so it leaves its buckets to the other relays. Fix its configuration or network, or roll back. It returns automatically.";
+    RelayLate(12) = "relay_late", Warning, "A relay is late",
         "It has missed a lease renewal. If it has crashed, another relay takes over when the lease expires.";
     RowsLocked = "rows_locked", Warning, "Sent rows are locked",
         "End the transaction that locks them, or look for a rejected deletion in the relay's log.";

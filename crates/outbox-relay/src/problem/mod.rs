@@ -63,7 +63,12 @@ impl Problem {
         Self::new(code, if count > 1 { format!("{first} (one of {count} paused topics)") } else { first.to_owned() })
     }
 
-    /// The rule for readiness: a process is ready unless it has such a problem of its own.
+    /// The rule for readiness: a process is ready unless it has such a problem of its own. Yielding is only a warning
+    /// for the outbox, but that relay must not replace the others.
+    pub(crate) fn prevents_readiness(&self) -> bool {
+        self.is_error() || self.code == Code::RelayYielded
+    }
+
     pub(crate) fn is_error(&self) -> bool {
         self.code.severity() == Severity::Error
     }

@@ -188,28 +188,33 @@ const fn holds_events(code: Code) -> bool {
 /// Returns the problems that a relay has stored with its lease.
 pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
     let Member { route, name, condition, .. } = member;
-    if member.is_standby {
-        return vec![standby(name, condition.difference.as_deref().unwrap_or_default())];
-    }
     let report = member.report.clone().unwrap_or_default();
     let ago = |seconds: u64| member.renewed.checked_sub(Duration::from_secs(seconds));
     let is_paused = member.supports_pause && routing.pause_of(route).is_some();
     // A paused route does not probe its topics, so their errors may be out of date.
     let topic = condition.paused_topic.as_ref().filter(|_| !is_paused);
+    let yielded = report.fault.as_ref().filter(|_| report.has_yielded);
+    let outage = condition.destination_error.as_ref().filter(|_| yielded.is_none());
     let problems = [
-        condition.destination_error.as_ref().map(|error| Problem::new(Code::BrokerUnavailable, error)),
+        outage.map(|error| Problem::new(Code::BrokerUnavailable, error)),
         condition.database_error.as_ref().map(|error| Problem::new(Code::DatabaseError, error)),
+        yielded.map(|cause| Problem::new(Code::RelayYielded, cause)),
         topic.map(|first| Problem::of_paused_topics(condition.paused_topics, first)),
         of_locks(name, report.locked),
     ];
     let mut problems: Vec<_> =
         problems.into_iter().flatten().map(|problem| problem.on_route(route).on_relay(name)).collect();
     for problem in &mut problems {
-        let is_broker = problem.code == Code::BrokerUnavailable;
-        problem.since =
-            if is_broker { ago(condition.destination_seconds) } else { report.failing_seconds.and_then(ago) };
+        problem.since = match problem.code {
+            Code::BrokerUnavailable | Code::RelayYielded => {
+                ago(condition.destination_seconds).filter(|_| condition.destination_error.is_some())
+            }
+            _ => report.failing_seconds.and_then(ago),
+        };
     }
-    if member.is_late {
+    if member.is_standby {
+        problems.push(standby(name, condition.difference.as_deref().unwrap_or_default()));
+    } else if member.is_late {
         let late = Problem::new(Code::RelayLate, format!("relay {name} has missed a lease renewal"));
         problems.push(late.on_route(route).on_relay(name).starting(ago(0)));
     }

@@ -31,13 +31,17 @@ impl Member {
         false
     }
 
-    /// Returns why the outbox keeps its process from being ready. The destination of a queue does not, or a third
-    /// party's outage would stop deploys and take the application out of service.
+    /// Returns why the outbox keeps its process from being ready. The destination of a queue does so only if another
+    /// replica can deliver to it. Otherwise a third party's outage would stop deploys and take the application out of
+    /// service.
     pub(crate) fn not_ready(&self) -> Option<String> {
         if self.queue.is_none() {
             return self.health.not_ready();
         }
-        self.health.relay().routes().iter().find_map(|route| route.status().store_error)
+        self.health.relay().routes().iter().find_map(|route| {
+            let status = route.status();
+            if status.is_replaced && status.standby.is_none() { status.not_ready() } else { status.store_error }
+        })
     }
 
     fn status(&self) -> OutboxStatus {

@@ -30,15 +30,15 @@ pub enum DestinationState {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RouteStatus {
-    /// Whether this relay owns any of the route's buckets. A relay that is waiting for buckets is still ready.
+    /// Whether this relay owns any of the route's buckets. A relay that is waiting for buckets can be ready.
     pub owner: bool,
     /// How many of the route's 64 buckets this relay owns.
     pub buckets: usize,
     /// Whether this relay owns the route's first bucket. That relay runs the tasks that must run on only one relay.
     #[doc(alias = "is_leader")]
     pub leads: bool,
-    /// How this relay's routes differ from the active ones. A standby relay is still ready, so a rolling update can
-    /// proceed.
+    /// How this relay's routes differ from the active ones. A standby relay is ready once it has reached its
+    /// destination, so a rolling update can proceed.
     pub standby: Option<String>,
     /// The current database error, if any.
     pub store_error: Option<String>,
@@ -51,6 +51,10 @@ pub struct RouteStatus {
     pub paused: bool,
     /// The route has stopped.
     pub ended: bool,
+    /// Why this relay cannot deliver, if it leaves its buckets to other relays for that reason. It is then not ready.
+    pub yielded: Option<String>,
+    /// It has yielded, and another relay can deliver.
+    pub(crate) is_replaced: bool,
 }
 
 impl RouteStatus {
@@ -67,21 +71,23 @@ impl RouteStatus {
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
         let database = self.store_error.as_ref().map(|error| Problem::new(Code::DatabaseError, error));
         let destination = match &self.destination {
-            _ if !self.owner => None, // another relay owns the route, and this one is ready to take over
             DestinationState::Up => None,
             DestinationState::Unknown => Some(Problem::new(Code::BrokerUnavailable, NOT_CHECKED)),
             DestinationState::Paused(reason) => Some(Problem::new(Code::BrokerUnavailable, reason)),
             // A paused route does not probe its topics, so their errors may be out of date.
-            DestinationState::TopicsPaused(..) if self.paused => None,
+            DestinationState::TopicsPaused(..) if self.paused || !self.owner => None,
             DestinationState::TopicsPaused(count, first) => Some(Problem::of_paused_topics(*count as u64, first)),
         };
-        database.into_iter().chain(destination)
+        let yielded = self.yielded.as_ref().map(|cause| Problem::new(Code::RelayYielded, cause));
+        database.into_iter().chain(yielded.or(destination))
     }
 
     /// Returns the problem that makes the route unready. An operator's pause excuses the destination, whose error may
     /// not clear until publishing resumes.
     pub(crate) fn first_error(&self) -> Option<Problem> {
-        self.problems().filter(Problem::is_error).find(|problem| !self.paused || problem.code == Code::DatabaseError)
+        self.problems()
+            .filter(Problem::prevents_readiness)
+            .find(|problem| !self.paused || problem.code == Code::DatabaseError)
     }
 
     /// Words one of the route's problems for `/readyz`.
@@ -222,6 +228,10 @@ pub struct Gauges {
     pub breaker: AtomicU64,
     /// The route waits for the store to grant its lease, to open its reader or to answer a read.
     pub(crate) awaits_store: AtomicBool,
+    /// This relay cannot deliver, as of its last lease renewal.
+    pub(crate) has_fault: AtomicBool,
+    /// The same for any other relay of the route.
+    pub(crate) has_failing_peer: AtomicBool,
 }
 
 impl Gauges {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::{Buckets, StoreError, StoreErrorKind};
@@ -135,6 +136,29 @@ impl Reporter {
         self.update(|status| status.standby = difference);
     }
 
+    /// Sets why this relay leaves its buckets to others, and logs the start and the end of that.
+    pub(crate) fn yielded(&self, cause: Option<&str>, has_substitute: bool) {
+        let route = &self.route;
+        let had_yielded = self.status.borrow().yielded.is_some();
+        match (had_yielded, cause) {
+            _ if self.is_one_of_many => {}
+            (false, Some(error)) => {
+                tracing::warn!(route, error, "cannot deliver; yielding the buckets to other relays")
+            }
+            (true, None) => tracing::info!(route, "no longer yielding the buckets"),
+            _ => {}
+        }
+        self.update(|status| {
+            status.yielded = cause.map(str::to_owned);
+            status.is_replaced = cause.is_some() && has_substitute;
+        });
+    }
+
+    pub(crate) fn faults(&self, has_fault: bool, has_failing_peer: bool) {
+        self.gauges.has_fault.store(has_fault, Relaxed);
+        self.gauges.has_failing_peer.store(has_failing_peer, Relaxed);
+    }
+
     /// Records whether an operator has paused the route, and returns the previous value.
     pub(crate) fn paused(&self, mut paused: bool) -> bool {
         self.update(|status| std::mem::swap(&mut status.paused, &mut paused));
@@ -166,7 +190,7 @@ impl Reporter {
     }
 
     pub(crate) fn awaits_store(&self, is_waiting: bool) {
-        self.gauges.awaits_store.store(is_waiting, std::sync::atomic::Ordering::Relaxed);
+        self.gauges.awaits_store.store(is_waiting, Relaxed);
     }
 
     /// Reports an overdue read as an outage that began with the read. `started` is `None` if no read is in flight.

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outbox_core::{Acquisition, Buckets, Ownership, Renewal, Routes, Selection, Standing, fair_share};
+use outbox_core::{
+    Acquisition, Buckets, Condition, Ownership, Peers, Renewal, RouteReport, Routes, Selection, Standing, fair_share,
+};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -34,6 +36,9 @@ struct Member {
     shares_until: Option<Instant>,
     /// The relay's complete route configuration.
     routes: Routes,
+    /// What the relay stored when it joined or last renewed its lease.
+    condition: Condition,
+    report: RouteReport,
 }
 
 impl Route {
@@ -56,7 +61,9 @@ impl Route {
         let own = self.members.get(&ownership.owner).filter(|member| member.shares_until.is_some());
         let before = own.map(|own| sharing.iter().filter(|joined| **joined < own.joined).count());
         let free = self.free(ownership, now).count();
-        Standing { relays, share: fair_share(sharing.len(), before, ownership.tokens.len()), free }
+        let has_yielded = self.members.get(&ownership.owner).is_some_and(|member| member.report.has_yielded);
+        let share = if has_yielded { 0 } else { fair_share(sharing.len(), before, ownership.tokens.len()) };
+        Standing { relays, share, free }
     }
 
     fn free<'a>(&'a self, ownership: &'a Ownership, now: Instant) -> impl Iterator<Item = u16> + 'a {
@@ -129,7 +136,14 @@ impl Owners {
     }
 
     /// Joins the route and takes free buckets. If the relay is already a member, it is treated as restarted.
-    pub(super) fn acquire(&mut self, selection: &Selection, owner: Uuid, lease: Duration, now: Instant) -> Acquisition {
+    pub(super) fn acquire(
+        &mut self,
+        selection: &Selection,
+        owner: Uuid,
+        lease: Duration,
+        report: RouteReport,
+        now: Instant,
+    ) -> Acquisition {
         if let Some(in_force) = self.conflicting_routes(selection.routes(), now) {
             return Acquisition::OtherRoutes { in_force: Some(in_force) };
         }
@@ -140,7 +154,15 @@ impl Owners {
         }
         route.free_after_restart(owner);
         let (joined, routes) = (self.joined, selection.routes().clone());
-        let member = Member { lease_end: now + lease, joined, started_at: now, shares_until: None, routes };
+        let member = Member {
+            lease_end: now + lease,
+            joined,
+            started_at: now,
+            shares_until: None,
+            routes,
+            condition: Condition::default(),
+            report,
+        };
         route.members.insert(owner, member);
         let joining =
             Ownership { selection: selection.clone(), owner, lease, tokens: BTreeMap::new(), deaths: BTreeMap::new() };
@@ -167,15 +189,36 @@ impl Owners {
         is_member.then_some(route)
     }
 
-    pub(super) fn renew(&mut self, ownership: &Ownership, now: Instant) -> Renewal {
+    pub(super) fn renew(
+        &mut self,
+        ownership: &Ownership,
+        condition: &Condition,
+        report: RouteReport,
+        now: Instant,
+    ) -> Renewal {
         let Some(route) = self.member(ownership) else { return Renewal::Lost };
         if let Some(member) = route.members.get_mut(&ownership.owner) {
             member.lease_end = now + ownership.lease;
-            if member.shares_until.is_some() || now >= member.started_at + ownership.lease / 3 {
+            member.condition = condition.clone();
+            member.report = report;
+            if member.report.has_yielded {
+                member.shares_until = None;
+            } else if member.shares_until.is_some() || now >= member.started_at + ownership.lease / 3 {
                 member.shares_until = Some(now + ownership.lease / 2);
             }
         }
         Renewal::Held(route.standing(ownership, now))
+    }
+
+    /// Standby relays are not recorded, so the result covers only relays with the same routes.
+    pub(super) fn peers(&self, route: &str, own: Uuid, now: Instant) -> Peers {
+        let mut peers = Peers::default();
+        for (id, member) in self.routes.get(route).into_iter().flat_map(|route| &route.members) {
+            if *id != own && member.lease_end > now {
+                peers.add(&member.condition, &member.report);
+            }
+        }
+        peers
     }
 
     pub(super) fn give_back(&mut self, ownership: &Ownership, buckets: Buckets) {

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use outbox_core::{
-    Acquisition, Buckets, Condition, Confirmed, Event, EventId, Lane, Ownership, Promotion, Renewal, RetryState,
-    Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
+    Acquisition, Buckets, Condition, Confirmed, Event, EventId, Lane, Ownership, Peers, Promotion, Renewal, RetryState,
+    RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -234,19 +234,29 @@ impl Default for MemoryStore {
 impl Store for MemoryStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         let owner = self.connection.owner;
-        self.connection.call(Call::Acquire, |tables, now| tables.owners.acquire(route, owner, lease, now)).await
+        let report = self.connection.report(route.name());
+        self.connection.call(Call::Acquire, |tables, now| tables.owners.acquire(route, owner, lease, report, now)).await
     }
 
     fn is_paused(&self, route: &str) -> bool {
         self.connection.database.is_paused(route)
     }
 
+    fn set_report(&self, route: &str, report: RouteReport) {
+        self.connection.set_report(route, report);
+    }
+
+    fn peers(&self, route: &str) -> Peers {
+        self.connection.database.query(|tables, now| tables.owners.peers(route, self.connection.owner, now))
+    }
+
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {
         self.connection.call(Call::TakeMore, |tables, now| tables.owners.take_more(ownership, now)).await
     }
 
-    async fn renew(&self, ownership: &Ownership, _: &Condition) -> Result<Renewal, StoreError> {
-        self.connection.call(Call::Renew, |tables, now| tables.owners.renew(ownership, now)).await
+    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
+        let report = self.connection.report(ownership.route());
+        self.connection.call(Call::Renew, |tables, now| tables.owners.renew(ownership, condition, report, now)).await
     }
 
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError> {

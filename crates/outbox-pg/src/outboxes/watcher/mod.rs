@@ -50,6 +50,7 @@ enum Command {
     Remove(SchemaName),
     Attach(SchemaName, Bell),
     Resume(SchemaName, bool, Instant),
+    ReplaceFailingOwners(bool),
 }
 
 /// A handle to the task that watches one database. The task closes its connections and ends when this is dropped.
@@ -104,6 +105,12 @@ impl Watcher {
     /// published everything that it could, so the remaining events need no relay until something changes.
     pub fn resume(&self, schema: SchemaName, is_complete: bool, delay: Duration) {
         self.send(Command::Resume(schema, is_complete, Instant::now() + delay));
+    }
+
+    /// Sets whether an outbox is also reported as ready while its owner in another process cannot deliver.
+    #[doc(hidden)]
+    pub fn replace_failing_owners(&self, replaces: bool) {
+        self.send(Command::ReplaceFailingOwners(replaces));
     }
 
     fn send(&self, command: Command) {
@@ -178,6 +185,7 @@ impl Task {
             Command::Remove(schema) => self.sleepers.remove(&schema),
             Command::Attach(schema, bell) => self.sleepers.attach(&schema, bell),
             Command::Resume(schema, is_complete, at) => self.sleepers.resume(&schema, is_complete, at),
+            Command::ReplaceFailingOwners(replaces) => self.sleepers.replaces_failing_owners = replaces,
         }
     }
 

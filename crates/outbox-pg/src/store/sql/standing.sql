@@ -7,8 +7,9 @@
 -- 3. The number of active members older than this relay, or NULL while this relay is new.
 -- 4. The number of buckets that this relay could acquire, selected as in take_buckets.sql.
 -- 5. Whether a live relay has a different destination.
+-- 6. Whether a live relay reports a fault.
 --
--- The digest is matched as text, because JSON operators fail on escapes that the database encoding cannot represent.
+-- The condition is matched as text, because JSON operators fail on escapes that the database encoding cannot represent.
 --
 -- Index: relays_pkey, buckets_pkey (64 rows). Locks: AccessShareLock.
 WITH own AS (
@@ -16,7 +17,8 @@ WITH own AS (
 ), others AS (
   SELECT other.shares_until >= clock_timestamp() AS shares,
          (other.started_at, other.id) < (own.started_at, own.id) AS is_before,
-         substring(other.condition::text FROM '^."destination":"([0-9a-f]+)"') <> $3::text AS differs
+         substring(other.condition::text FROM '^."destination":"([0-9a-f]+)"') <> $3::text AS differs,
+         strpos(other.condition::text, '"fault":"') > 0 AS fails
     FROM own JOIN {schema}.relays AS other
       ON other.route = own.route AND other.config_fingerprint = own.config_fingerprint AND other.id <> own.id
    WHERE other.lease_end >= clock_timestamp()
@@ -30,5 +32,6 @@ SELECT (SELECT count(*) + 1 FROM others),
                WHEN true THEN b.bucket <> ALL ($2::smallint[])
                ELSE NOT EXISTS (SELECT FROM {schema}.relays AS r
                                  WHERE r.id = b.owner AND r.lease_end >= clock_timestamp()) END),
-       EXISTS (SELECT FROM others WHERE differs)
+       EXISTS (SELECT FROM others WHERE differs),
+       EXISTS (SELECT FROM others WHERE fails)
   FROM own

@@ -19,7 +19,7 @@ use crate::admin::{AdminError, AdminService};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::{Settings, for_admin, format_duration};
 use crate::problem::UNREACHED;
-use crate::problems::{Code, Problem, Severity};
+use crate::problems::{Code, Problem};
 use crate::{PgRelay, PgRelayHealth, Rest};
 
 /// The delay before asking capture for its position again after an outage.
@@ -168,9 +168,8 @@ async fn catch_up(settings: &Settings) -> Result<(), String> {
 /// Lists the problems that keep a running relay from becoming idle.
 fn obstacles(health: &PgRelayHealth) -> Vec<String> {
     let problems = health.problems();
-    let is_obstacle = |problem: &&Problem| {
-        problem.code.severity() == Severity::Error || matches!(problem.code, Code::Standby | Code::RowsLocked)
-    };
+    let is_obstacle =
+        |problem: &&Problem| problem.prevents_readiness() || matches!(problem.code, Code::Standby | Code::RowsLocked);
     let mut reasons: Vec<String> = problems.iter().filter(is_obstacle).map(Problem::to_string).collect();
     if reasons.is_empty() {
         reasons.extend(health.capture_problem().map(|problem| format!("capture: {problem}")));

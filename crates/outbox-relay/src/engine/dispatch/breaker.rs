@@ -85,13 +85,6 @@ impl Breaker {
         self.streak = 0;
     }
 
-    /// Schedules a new probe at once if one was in flight when the previous pipeline stopped, since its result is lost.
-    pub(super) fn probe_lost(&mut self, now: Instant) {
-        if self.state == State::HalfOpen {
-            self.state = State::Open { until: now };
-        }
-    }
-
     /// Opens the breaker for 50% to 100% of the backoff, so a long outage causes about one probe per `probe_max`.
     fn pause(&mut self, now: Instant, random: f64) {
         self.streak = self.streak.saturating_add(1);
@@ -129,18 +122,6 @@ mod tests {
         breaker.confirmed();
         breaker.trip(now, 1.0);
         assert_eq!(breaker.probe_due(), Some(now + INITIAL_PAUSE));
-    }
-
-    #[test]
-    fn probe_that_ends_without_a_result_is_repeated() {
-        let now = Instant::now();
-        let mut breaker = Breaker::new(MAX);
-        breaker.probe_lost(now);
-        assert!(breaker.is_closed());
-        breaker.probe_first(now);
-        assert!(breaker.begin_probe(now));
-        breaker.probe_lost(now);
-        assert_eq!(breaker.probe_due(), Some(now));
     }
 
     proptest! {

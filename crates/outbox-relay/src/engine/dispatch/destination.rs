@@ -3,14 +3,19 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use outbox_core::{ErrorKind, PublishError};
+use outbox_core::{BreakerState, ErrorKind, PublishError};
 use tokio::time::Instant;
 
 use super::breaker::Breaker;
+use super::streak::Streak;
 use crate::RouteConfig;
 use crate::engine::shared::SharedRoute;
-use crate::telemetry::Counters;
-use crate::telemetry::OutageLog;
+use crate::engine::yielding::{Ability, Fault};
+use crate::telemetry::{Counters, DestinationState, OutageLog};
+
+/// A destination that has been silent for this long may be probed although its breaker is closed. A probe that takes
+/// this long is a fault, because an address that drops packets gives no error until a timeout.
+pub(super) const SILENCE: Duration = Duration::from_secs(2);
 
 /// Holds the circuit breaker and reports the destination's status.
 ///
@@ -21,6 +26,7 @@ use crate::telemetry::OutageLog;
 #[derive(Debug)]
 pub(crate) struct Destination {
     pub(super) breaker: Breaker,
+    pub(super) streak: Streak,
     log: Arc<Mutex<OutageLog>>,
     counters: Arc<Counters>,
     /// The error that pauses the whole destination.
@@ -34,6 +40,13 @@ pub(crate) struct Destination {
     /// A probe ended the last outage, but no event has been acknowledged since. If publishing fails now, a probe is not
     /// enough to end the new outage.
     unproven: bool,
+    is_probing: bool,
+    /// The latest probe failed, and not because of backpressure.
+    has_failed_probe: bool,
+    /// When the latest acknowledgement or probe result arrived.
+    answered_at: Instant,
+    /// When the first probe after that started.
+    asked_at: Option<Instant>,
 }
 
 impl Destination {
@@ -49,12 +62,18 @@ impl Destination {
             known: false,
             probe_tells: true,
             unproven: false,
+            streak: Streak::default(),
+            is_probing: false,
+            has_failed_probe: false,
+            answered_at: now,
+            asked_at: None,
         }
     }
 
-    /// Logs an outage once for all outboxes of the route, instead of once for each.
-    pub(crate) fn share_log(&mut self, route: &SharedRoute) {
+    /// Logs an outage once for all outboxes of the route, instead of once for each, and shares their evidence.
+    pub(crate) fn share(&mut self, route: &SharedRoute) {
         self.log = Arc::clone(route.outage_log.get_or_init(|| Arc::clone(&self.log)));
+        self.streak.share(route);
     }
 
     fn log(&self) -> MutexGuard<'_, OutageLog> {
@@ -74,10 +93,56 @@ impl Destination {
         self.known
     }
 
-    /// Prepares for a new pipeline. During an outage, the next successful probe counts as recovery, because the new
+    /// Returns the state of the destination as a whole.
+    pub(crate) fn state(&self) -> DestinationState {
+        match &self.error {
+            Some(error) => DestinationState::Paused(error.report()),
+            None if self.known => DestinationState::Up,
+            None => DestinationState::Unknown,
+        }
+    }
+
+    /// Returns what the destination as a whole shows about this relay.
+    pub(in crate::engine) fn ability(&self, now: Instant) -> Ability {
+        let is_silent = self.asked_at.is_some_and(|at| now - at >= SILENCE);
+        let passes_checks = !self.has_failed_probe && !is_silent;
+        let cause = match &self.error {
+            Some(error) if !passes_checks || self.streak.is_conclusive() => Some(error.report()),
+            _ => is_silent.then(|| format!("the destination did not respond within {SILENCE:?}")),
+        };
+        Ability {
+            fault: cause.map(|cause| Fault { cause, passes_checks }),
+            is_known: self.known,
+            deliveries: self.streak.deliveries(),
+            has_ever_delivered: self.streak.has_ever_delivered(),
+        }
+    }
+
+    /// Returns whether to send a probe now. With `is_doubted`, a silent destination gets one even without a failure.
+    pub(crate) fn begin_probe(&mut self, is_doubted: bool, now: Instant) -> bool {
+        if self.is_probing {
+            return false;
+        }
+        self.is_probing = self.breaker.begin_probe(now)
+            || is_doubted && self.breaker.is_closed() && now - self.answered_at >= SILENCE;
+        if self.is_probing {
+            self.asked_at.get_or_insert(now);
+        }
+        self.is_probing
+    }
+
+    /// Returns when the probe in flight becomes a fault, or else when the breaker needs the next one.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        if self.is_probing { self.asked_at.map(|at| at + SILENCE) } else { self.breaker.probe_due() }
+    }
+
+    /// Prepares for a new pipeline or standby. During an outage, the next successful probe counts as recovery, because the new
     /// pipeline may have no event to prove that the destination works.
-    pub(super) fn pipeline_started(&mut self, now: Instant) {
-        self.breaker.probe_lost(now);
+    pub(crate) fn pipeline_started(&mut self, now: Instant) {
+        // The result of a probe in flight is lost.
+        if std::mem::take(&mut self.is_probing) {
+            self.breaker.probe_first(now);
+        }
         if self.error.is_some() {
             (self.probe_tells, self.unproven) = (true, false);
             if self.breaker.is_closed() {
@@ -95,9 +160,23 @@ impl Destination {
         self.breaker.trip(now, random);
     }
 
+    /// Whether the probe in flight decides if publishing resumes.
+    pub(super) fn awaits_probe(&self) -> bool {
+        self.breaker.state() == BreakerState::HalfOpen
+    }
+
     /// Records a probe result.
-    pub(super) fn probed(&mut self, result: Result<(), PublishError>, now: Instant, random: f64) {
+    pub(crate) fn probed(&mut self, result: Result<(), PublishError>, now: Instant, random: f64) {
         self.known = true;
+        self.is_probing = false;
+        self.answered_at = now;
+        let was_silent = self.asked_at.take().is_some();
+        let has_failed = result.as_ref().is_err_and(|error| error.kind() != ErrorKind::Throttled);
+        // A probe that the breaker did not ask for can only reveal an outage. An acknowledgement meanwhile refutes it.
+        if !(self.awaits_probe() || has_failed && was_silent) {
+            return;
+        }
+        self.has_failed_probe = has_failed;
         match result {
             Ok(()) => {
                 self.breaker.probe_succeeded();
@@ -116,6 +195,8 @@ impl Destination {
     /// Records an acknowledgement, which ends an outage. It is ignored while the breaker is open, because the event may
     /// have been sent before the failure that opened it.
     pub(super) fn confirmed(&mut self, now: Instant) {
+        self.answered_at = now;
+        self.asked_at = None;
         self.known = true;
         if self.breaker.is_closed() {
             self.unproven = false;
@@ -164,10 +245,31 @@ mod tests {
     }
 
     #[test]
+    fn probe_that_ends_without_a_result_is_repeated() {
+        let (mut destination, now) = destination();
+        destination.pipeline_started(now);
+        assert!(!destination.begin_probe(false, now + SILENCE));
+        assert!(destination.begin_probe(true, now + SILENCE));
+        destination.pipeline_started(now + SILENCE);
+        assert!(destination.begin_probe(false, now + SILENCE));
+    }
+
+    #[test]
+    fn acknowledgement_refutes_a_probe_that_hangs_and_fails() {
+        let (mut destination, now) = destination();
+        assert!(destination.begin_probe(true, now + SILENCE));
+        let later = now + 2 * SILENCE;
+        assert!(destination.ability(later).fault.is_some());
+        destination.confirmed(later);
+        destination.probed(Err(PublishError::new(ErrorKind::Unavailable, "no")), later, 0.5);
+        assert!(destination.ability(later).fault.is_none() && destination.breaker.is_closed());
+    }
+
+    #[test]
     fn outage_is_logged_for_only_one_outbox() {
         let (route, (mut first, now), (mut second, _)) = (SharedRoute::default(), destination(), destination());
-        first.share_log(&route);
-        second.share_log(&route);
+        first.share(&route);
+        second.share(&route);
         assert_eq!([first, second].map(|outbox| outbox.log().failed(now, "unavailable", "no")), [true, false]);
     }
 

@@ -7,6 +7,7 @@
 //! | [`destination`], [`breaker`] | Whether the destination is available, and when to check it |
 //! | [`topics`] | Which topics are paused, and when to probe them |
 //! | [`slots`] | How many requests each topic may have in flight |
+//! | [`streak`] | Whether failures could be the fault of this relay |
 //! | [`isolation`] | When an event is published alone, because it may break the connection or crash the relay |
 
 mod action;
@@ -15,6 +16,7 @@ mod destination;
 mod evidence;
 mod isolation;
 mod slots;
+mod streak;
 mod topics;
 mod trace;
 
@@ -32,6 +34,7 @@ use tokio::time::Instant;
 
 use self::action::{Action, Remedy, classify, unpublishable};
 pub(super) use self::destination::Destination;
+use self::destination::SILENCE;
 use self::evidence::{Evidence, Verdict};
 use self::isolation::{Candidate, Isolation, Step};
 use self::slots::Slots;
@@ -43,6 +46,7 @@ use super::event::{Event, Pending};
 use super::queue::{Hold, Room};
 use super::task::panic_text;
 use super::window::InFlight;
+use super::yielding::{Ability, Fault};
 use crate::telemetry::{Counters, DestinationState, Gauges, Lines};
 
 /// Concurrent publish calls: enough to keep a broker busy while acknowledgements are in transit.
@@ -82,6 +86,8 @@ pub(super) struct Dispatch<'a> {
     slots: Option<Slots>,
     isolation: Isolation,
     publishing: usize,
+    /// When a publish call last started while none was in flight.
+    publishing_since: Instant,
     /// The last batch was full and held several events per aggregate, so splitting the next one still gives large
     /// batches.
     has_full_runs: bool,
@@ -102,6 +108,7 @@ impl<'a> Dispatch<'a> {
             slots: capabilities.max_requests.and(capabilities.max_requests_per_topic).map(Slots::new),
             isolation: Isolation::new(cx.config.window),
             publishing: 0,
+            publishing_since: cx.now,
             has_full_runs: false,
             commands: Vec::new(),
             records: Vec::new(),
@@ -139,17 +146,37 @@ impl<'a> Dispatch<'a> {
 
     pub(super) fn deadlines(&self, now: Instant) -> [Option<Instant>; 4] {
         let stall = self.slots.as_ref().and_then(|slots| slots.next_stall(now));
-        [self.destination.breaker.probe_due(), self.topics.next_due(now), self.isolation.next_due(), stall]
+        [self.destination.deadline(), self.topics.next_due(now), self.isolation.next_due(), stall]
     }
 
-    /// Starts the probes and publish calls that are possible now. `is_settled` means that all acknowledged events have
+    /// Starts a probe if the breaker needs one. Also probes a silent destination if other relays need to know its state,
+    /// or if a publish hangs while another relay could take over.
+    pub(super) fn poll_probe(&mut self, now: Instant, needs_checks: bool, may_have_peers: bool) {
+        let is_doubted = if self.publishing == 0 {
+            needs_checks
+        } else {
+            // Handlers and webhooks may be slow, and a probe would wait behind their requests.
+            may_have_peers && self.capabilities.max_requests.is_none() && now - self.publishing_since >= SILENCE
+        };
+        if self.destination.begin_probe(is_doubted, now) {
+            self.commands.push(Command::Probe);
+        }
+    }
+
+    /// Returns whether this relay can deliver. Paused topics are a fault only if no topic is known to work.
+    pub(super) fn ability(&self, now: Instant) -> Ability {
+        let mut ability = self.destination.ability(now);
+        let streak = &self.destination.streak;
+        if ability.fault.is_none() && streak.is_conclusive() && !streak.has_working_topic(&self.topics) {
+            ability.fault = self.topics.reasons().next().map(|cause| Fault { cause, passes_checks: true });
+        }
+        ability
+    }
+
+    /// Starts the publish calls that are possible now. `is_settled` means that all acknowledged events have
     /// been deleted. Crash isolation waits for that, because an undeleted event may still have a crash counted in
     /// advance, and one crash must count against only one event.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: Grant, is_settled: bool) {
-        let owns_buckets = !grant.buckets.is_empty() || grant.draining;
-        if owns_buckets && self.destination.breaker.begin_probe(cx.now) {
-            self.commands.push(Command::Probe);
-        }
         while self.may_publish(grant)
             && self.has_free_request(cx)
             && !self.isolation.is_exclusive()
@@ -292,6 +319,9 @@ impl<'a> Dispatch<'a> {
                     topic_of(self.publisher, &event.envelope).ok().map(|topic| slots.take(&topic, cx.now));
             }
         }
+        if self.publishing == 0 {
+            self.publishing_since = cx.now;
+        }
         self.publishing += 1;
         self.commands.push(Command::Publish(batch, purpose, grant.expires));
     }
@@ -395,12 +425,18 @@ impl<'a> Dispatch<'a> {
                     is_available |= remedy == Remedy::Retry;
                     throttled |= error.kind() == ErrorKind::Throttled && error.topic().is_none();
                     failed_topics.extend(error.topic().filter(|_| remedy != Remedy::Compare).map(str::to_owned));
+                    if !matches!(remedy, Remedy::Retry | Remedy::GiveUp) {
+                        self.destination.streak.failed(flight.event.id(), &error);
+                    }
                     ambiguous.extend(self.on_failure(cx, flight, purpose, remedy, error));
                 }
             }
         }
         // Handle acknowledgements after the unambiguous failures, so that they cannot end an outage that the same batch
         // revealed.
+        if let Some((flight, _)) = acks.first() {
+            self.destination.streak.delivered(&topic_of(self.publisher, &flight.event.envelope).unwrap_or_default());
+        }
         for (flight, receipt) in acks {
             self.on_ack(cx, flight, &receipt, &failed_topics);
         }
@@ -594,7 +630,11 @@ impl<'a> Dispatch<'a> {
 
     pub(super) fn on_probed(&mut self, cx: &mut Context<'_>, result: Result<(), PublishError>) {
         let is_healthy = result.is_ok();
+        let was_awaited = self.destination.awaits_probe();
         self.destination.probed(result, cx.now, cx.rng.f64());
+        if !was_awaited {
+            return;
+        }
         let Some(flight) = self.isolation.take_awaiting_verdict() else { return };
         if !is_healthy {
             return self.requeue(cx, flight);
@@ -669,10 +709,8 @@ impl<'a> Dispatch<'a> {
             self.destination.cleared(cx.now);
         }
         cx.reporter.destination(match (self.destination.error(), self.topics.summary()) {
-            (Some(error), _) => DestinationState::Paused(error.report()),
             (None, Some((count, reason))) => DestinationState::TopicsPaused(count, reason),
-            (None, None) if self.destination.is_known() => DestinationState::Up,
-            (None, None) => DestinationState::Unknown,
+            _ => self.destination.state(),
         });
         Gauges::set(&cx.reporter.gauges.paused_topics, self.topics.len());
         Gauges::set(&cx.reporter.gauges.breaker, self.destination.breaker.state() as usize);

@@ -1,8 +1,9 @@
 //! Connects the stages of one route for the lifetime of one lease. Time is an input and I/O is returned as commands.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use outbox_core::{Buckets, Lane, Ownership, RouteReport, WriteBack};
+use outbox_core::{Buckets, Lane, Ownership, Peers, RouteReport, WriteBack};
 use tokio::time::Instant;
 
 use super::command::{Command, Grant, Record, Response, Stop};
@@ -11,7 +12,11 @@ use super::context::Context;
 use super::dispatch::Dispatch;
 use super::fetch::{Fetch, Refresh};
 use super::lease::Lease;
+use super::yielding::Yielding;
 use crate::telemetry::{Counters, Gauges};
+
+/// How long a relay that yields waits for its calls. Publishes that hang may still arrive, as after an expired lease.
+const YIELD_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Pipeline<'a> {
@@ -21,15 +26,35 @@ pub(super) struct Pipeline<'a> {
     refresh: Refresh,
     dispatch: Dispatch<'a>,
     completion: Completion,
+    yielding: &'a mut Yielding,
+    /// Whether the relay had a fault at the last poll.
+    had_fault: bool,
     stop: Option<Stop>,
     grace_ends: Option<Instant>,
 }
 
 impl<'a> Pipeline<'a> {
-    pub(super) fn new(cx: Context<'a>, lease: Lease, lane: Box<dyn Lane>, dispatch: Dispatch<'a>) -> Self {
+    pub(super) fn new(
+        cx: Context<'a>,
+        lease: Lease,
+        lane: Box<dyn Lane>,
+        dispatch: Dispatch<'a>,
+        yielding: &'a mut Yielding,
+    ) -> Self {
         let fetch = Fetch::new(&cx, lane, lease.grant(&cx, false));
         let (refresh, completion) = (Refresh::new(cx.now), Completion::new());
-        Self { cx, lease, fetch, refresh, dispatch, completion, stop: None, grace_ends: None }
+        Self {
+            cx,
+            lease,
+            fetch,
+            refresh,
+            dispatch,
+            completion,
+            yielding,
+            had_fault: false,
+            stop: None,
+            grace_ends: None,
+        }
     }
 
     fn grant(&self) -> Grant {
@@ -39,7 +64,12 @@ impl<'a> Pipeline<'a> {
     /// Appends the commands that can start now. Returns the reason for stopping once the pipeline has drained.
     pub(super) fn poll(&mut self, now: Instant, commands: &mut Vec<Command>) -> Option<Stop> {
         self.cx.now = now;
-        let Self { cx, lease, fetch, refresh, dispatch, completion, stop, .. } = self;
+        let has_fault = self.dispatch.ability(now).fault.is_some();
+        if has_fault && !self.had_fault {
+            self.lease.renew_soon();
+        }
+        self.had_fault = has_fault;
+        let Self { cx, lease, fetch, refresh, dispatch, completion, yielding, stop, .. } = self;
         cx.resize(fetch.has_backlog());
         completion.set_pipelines(lease.relays() * lease.ownership().selection.routes().len());
         let is_store_ready = now >= cx.store_ready_at();
@@ -65,6 +95,7 @@ impl<'a> Pipeline<'a> {
         let grant = lease.grant(cx, stop.is_some());
         if stop.is_none() {
             cx.queue.advance(now);
+            dispatch.poll_probe(now, yielding.needs_checks(), lease.relays() > 1 || cx.reporter.is_one_of_many);
             dispatch.poll(cx, grant, completion.is_settled());
             dispatch.records().for_each(|(flight, record)| completion.record(cx, flight, record));
         }
@@ -121,7 +152,13 @@ impl<'a> Pipeline<'a> {
         let mut grant = self.grant();
         let Self { cx, lease, fetch, refresh, dispatch, completion, .. } = self;
         match response {
-            Response::Renewed { sent, paused, result } => lease.on_renewed(cx, sent, paused, result)?,
+            Response::Renewed { sent, paused, peers, result } => {
+                let is_renewed = result.is_ok();
+                lease.on_renewed(cx, sent, paused, result)?;
+                if is_renewed && self.stop.is_none() {
+                    self.on_peers(&peers)?;
+                }
+            }
             Response::TookMore(result) => fetch.gain(lease.on_took_more(cx, result)?),
             Response::GaveBack(result) => lease.on_gave_back(cx, result),
             Response::CrashesReset(buckets, result) => lease.on_crashes_reset(cx, buckets, result),
@@ -150,6 +187,26 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
+    /// Yields the buckets, or returns to take a share, now that the state of the other relays is known.
+    fn on_peers(&mut self, peers: &Peers) -> Result<(), Stop> {
+        let owns_buckets = !self.lease.ownership().tokens.is_empty();
+        if peers.other_routes_are_active && !owns_buckets {
+            return Err(Stop::OtherRoutes);
+        }
+        let had_yielded = self.yielding.has_yielded();
+        let ability = self.dispatch.ability(self.cx.now);
+        self.yielding.update(&ability, peers, owns_buckets, self.cx.now);
+        self.yielding.report(&ability, self.cx.reporter);
+        if self.yielding.has_yielded() && !had_yielded {
+            self.grace_ends = Some(self.cx.now + YIELD_GRACE);
+            return Err(Stop::Yielded);
+        }
+        if had_yielded && !self.yielding.has_yielded() {
+            self.lease.renew_soon();
+        }
+        Ok(())
+    }
+
     /// Stops reading and publishing, and drains for at most `shutdown_grace`.
     pub(super) fn shut_down(&mut self, now: Instant) {
         self.stop = Some(Stop::Shutdown);
@@ -167,11 +224,12 @@ impl<'a> Pipeline<'a> {
         self.grant().buckets
     }
 
-    /// Returns a report with the number of locked events and the paused topics. The caller fills in the other fields.
+    /// Returns a report with the locked events, the paused topics and the fault. The caller fills in the other fields.
     pub(super) fn route_report(&self) -> RouteReport {
         let mut report = RouteReport::default();
         report.locked = self.cx.reporter.locked_events() as u64;
         report.paused_topics = self.dispatch.paused_topics().take(RouteReport::MAX_TOPICS).collect();
+        self.yielding.describe(&self.dispatch.ability(self.cx.now), &mut report);
         report
     }
 

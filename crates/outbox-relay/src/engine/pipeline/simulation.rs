@@ -6,6 +6,7 @@
 //! The seed decides the configuration, the order in which commands execute and responses arrive, and every fault. Replay
 //! one with `OUTBOX_SEED=N cargo xtask test --unit simulation`.
 
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -18,8 +19,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures_util::FutureExt as _;
 use outbox_core::{
-    Acquisition, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError, Selection, Store,
-    StoreErrorKind,
+    Acquisition, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError, PublishReport, Publisher,
+    Selection, Store, StoreErrorKind,
 };
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, MemoryTransaction, Scripted};
 
@@ -79,6 +80,70 @@ impl Broker {
         };
         *faults += 1;
         own
+    }
+}
+
+/// One relay's network path to the destination.
+#[derive(Debug)]
+struct Link {
+    destination: Arc<MemoryPublisher>,
+    state: Mutex<LinkState>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LinkState {
+    Up,
+    Refusing,
+    /// Events arrive, but no response returns.
+    Silent,
+}
+
+#[async_trait::async_trait]
+impl Publisher for Link {
+    fn capabilities(&self) -> Capabilities {
+        self.destination.capabilities()
+    }
+
+    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
+        self.destination.topic(event)
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        let sent = self.pass(self.destination.publish(events)).await;
+        sent.unwrap_or_else(|error| PublishReport::all_failed(events.len(), &error))
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        let sent = self.pass(self.destination.publish_in_order(events)).await;
+        sent.unwrap_or_else(|error| PublishReport::all_failed(events.len(), &error))
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        self.pass(self.destination.check()).await?
+    }
+
+    async fn close(&self) {}
+}
+
+impl Link {
+    fn new(destination: &Arc<MemoryPublisher>) -> Arc<Self> {
+        Arc::new(Self { destination: Arc::clone(destination), state: Mutex::new(LinkState::Up) })
+    }
+
+    fn set(&self, state: LinkState) {
+        *self.state.lock().unwrap() = state;
+    }
+
+    async fn pass<T>(&self, call: impl Future<Output = T>) -> Result<T, PublishError> {
+        let state = *self.state.lock().unwrap();
+        match state {
+            LinkState::Up => Ok(call.await),
+            LinkState::Refusing => Err(PublishError::new(ErrorKind::Unavailable, "injected")),
+            LinkState::Silent => {
+                call.await;
+                std::future::pending().await
+            }
+        }
     }
 }
 
@@ -208,26 +273,30 @@ fn unconfirmed(response: &Response) -> usize {
 
 /// Simulates one relay process. Each poll of the future runs one step, so not polling it simulates a frozen process and
 /// dropping it simulates a crash.
-async fn relay(world: Rc<World>) {
+async fn relay(world: Rc<World>, link: Arc<Link>) {
     let (config, store) = (&world.config, world.store.another_relay());
     let mut reporter = Reporter::new(&config.name);
     let mut destination = Destination::new(config, &reporter.counters, Instant::now());
+    let mut yielding = Yielding::new();
     let executor = Arc::new(Executor {
         outbox: None,
         config: config.clone(),
         store: Arc::new(store.clone()),
-        publisher: Arc::clone(&world.publisher) as _,
+        publisher: link,
         counters: Arc::clone(&reporter.counters),
         isolation_lock: Arc::default(),
     });
     loop {
+        let mut report = RouteReport::default();
+        yielding.describe(&destination.ability(Instant::now()), &mut report);
+        store.set_report(&config.name, report);
         let acquired = store.acquire(&Selection::everything(&config.name), config.lease).await;
         let Ok(Acquisition::Owned(ownership)) = acquired else { panic!("{acquired:?}") };
         let lane = store.open_lane(&ownership).await.unwrap();
         let mut cx = Context::new(config, &mut reporter, Instant::now(), world.below(1 << 30) as u64);
         let lease = Lease::new(&mut cx, ownership.clone(), Instant::now(), false);
         let dispatch = Dispatch::new(&cx, world.publisher.as_ref(), &mut destination);
-        let mut pipeline = Pipeline::new(cx, lease, lane, dispatch);
+        let mut pipeline = Pipeline::new(cx, lease, lane, dispatch, &mut yielding);
         let (mut commands, mut responses, mut next_poll) = (Vec::new(), Vec::new(), Instant::now());
         let (mut calls, mut is_paused) = (Vec::new(), false);
         let step = |_: &mut std::task::Context<'_>| {
@@ -275,6 +344,9 @@ async fn relay(world: Rc<World>) {
             world.allow_duplicates(locked - pipeline.cx.window.locked());
             if world.is_replay {
                 commands[issued..].iter().for_each(|command| println!("{command:?}"));
+            }
+            if commands[issued..].iter().any(|command| matches!(command, Command::Renew(..))) {
+                store.set_report(&config.name, pipeline.route_report());
             }
             let publishes = commands[issued..].iter().any(|command| matches!(command, Command::Publish(..)));
             assert!(!(is_paused && publishes), "published on a paused route");
@@ -372,8 +444,11 @@ impl Workload {
 /// Injects faults, then lets the relays drain. Returns the deliveries and the simulated time.
 async fn simulate(seed: u64) -> (Vec<i64>, Duration) {
     let (world, mut workload, started) = (Rc::new(World::new(seed)), Workload::default(), Instant::now());
-    let start = || (Box::pin(relay(Rc::clone(&world))) as Pin<Box<dyn Future<Output = ()>>>, started);
-    let mut relays: Vec<_> = (0..=world.below(5) / 2).map(|_| start()).collect();
+    let start = |link: &Arc<Link>| {
+        (Box::pin(relay(Rc::clone(&world), Arc::clone(link))) as Pin<Box<dyn Future<Output = ()>>>, started)
+    };
+    let links: Vec<_> = (0..=world.below(5) / 2).map(|_| Link::new(&world.publisher)).collect();
+    let mut relays: Vec<_> = links.iter().map(start).collect();
     for step in 0..MAX_STEPS {
         let now = Instant::now();
         world.is_faulty.set(step < FAULTY_STEPS);
@@ -400,9 +475,16 @@ async fn simulate(seed: u64) -> (Vec<i64>, Duration) {
         }
         world.next_work.set(now + Duration::from_secs(1));
         world.permits.set(0);
-        for relay in &mut relays {
+        // The second relay may be cut off for good, so the outbox drains only if it yields. The third one flaps.
+        if let Some(link) = links.get(1).filter(|_| world.fault(100)) {
+            link.set([LinkState::Refusing, LinkState::Silent][world.below(2)]);
+        }
+        if let Some(link) = links.get(2).filter(|_| world.below(25) == 0) {
+            link.set([LinkState::Up, LinkState::Refusing][world.below(2)]);
+        }
+        for (relay, link) in relays.iter_mut().zip(&links) {
             if world.fault(150) {
-                *relay = start();
+                *relay = start(link);
                 world.allow_duplicates(world.config.window);
             } else if world.fault(300) {
                 relay.1 = now + 2 * world.config.lease;

@@ -204,13 +204,20 @@ impl Board {
         !self.has_crashed && self.heartbeat.is_none_or(|beat| beat.elapsed() < stuck_after)
     }
 
+    /// Whether no destination is known to fail for this process.
+    pub(in crate::outboxes) fn can_deliver(&self) -> bool {
+        let fails =
+            |route: &Route| !route.is_paused && route.problem.as_deref().is_some_and(|text| text != NOT_CHECKED);
+        !self.routes.iter().any(fails) && !self.relays.values().flat_map(RelayHealth::routes).any(awake::has_fault)
+    }
+
     pub(super) fn is_discovering(&self) -> bool {
         self.discovery.iter().all(|source| source.error.is_none())
     }
 
     /// Returns why the relay is not ready.
     pub(super) fn problem(&self) -> Option<String> {
-        if let Some(Problem { scope, cause, .. }) = self.own_problems().find(Problem::is_error) {
+        if let Some(Problem { scope, cause, .. }) = self.own_problems().find(Problem::prevents_readiness) {
             let subject = scope.route.map_or("discovery".to_owned(), |route| format!("route `{route}`: destination"));
             return Some(format!("{subject}: {cause}"));
         }
@@ -221,8 +228,27 @@ impl Board {
     }
 
     pub(super) fn destinations(&self) -> Vec<(String, Option<String>)> {
-        let problem = |route: &Route| route.problem.clone().filter(|_| !route.is_paused);
-        self.routes.iter().map(|route| (route.ended.name().to_owned(), problem(route))).collect()
+        let cause = |index| self.problem_of_route(index).map(|problem| problem.cause);
+        self.routes.iter().enumerate().map(|(index, route)| (route.ended.name().to_owned(), cause(index))).collect()
+    }
+
+    /// Returns why this process cannot deliver on a route. That is only a warning while other processes deliver instead.
+    fn problem_of_route(&self, index: usize) -> Option<Problem> {
+        let route = &self.routes[index];
+        let running = self.relays.values().filter_map(|relay| relay.routes().get(index));
+        let failing: Vec<_> = running.filter(|route| awake::has_fault(route)).map(RouteHealth::status).collect();
+        let is_served_elsewhere = || {
+            failing.iter().all(|status| !status.owner)
+                && self.entries.values().any(|entry| entry.state == OutboxState::Elsewhere)
+        };
+        let replaced = failing.iter().find(|status| status.is_replaced).and_then(|status| status.yielded.as_ref());
+        let problem = match (replaced, &route.problem) {
+            _ if route.is_paused => return None,
+            (Some(cause), _) => Problem::new(Code::RelayYielded, cause),
+            (None, Some(cause)) if is_served_elsewhere() => Problem::new(Code::RelayYielded, cause),
+            (None, cause) => Problem::new(Code::BrokerUnavailable, cause.as_ref()?),
+        };
+        Some(problem.on_route(route.ended.name()).on_relay(&self.relay))
     }
 
     /// Returns the problems of discovery, the destinations and the budget.
@@ -231,9 +257,7 @@ impl Board {
             Some(error) => Some(Problem::new(Code::DiscoveryFailing, error)),
             None => source.is_empty.then(|| Problem::new(Code::DiscoveryEmpty, &source.found_nothing)),
         });
-        let destinations = self.destinations().into_iter().filter_map(|(route, error)| {
-            Some(Problem::new(Code::BrokerUnavailable, error?).on_route(&route).on_relay(&self.relay))
-        });
+        let destinations = (0..self.routes.len()).filter_map(|index| self.problem_of_route(index));
         sources.chain(destinations).chain(self.shortage.problem())
     }
 
@@ -287,6 +311,10 @@ impl Board {
             for running in self.relays.values().filter_map(|relay| relay.routes().get(index)) {
                 total.counters().absorb(running.counters());
                 total.gauges().absorb(running.gauges());
+            }
+            if self.problem_of_route(index).is_some_and(|problem| problem.code == Code::RelayYielded) {
+                // As with one outbox, the gauge covers only a relay that holds events.
+                total.gauges().breaker.store(0, Relaxed);
             }
             total
         };

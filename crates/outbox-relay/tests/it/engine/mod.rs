@@ -34,3 +34,4 @@ mod shutdown;
 mod transform;
 mod unconfirmed;
 mod unresponsive_topics;
+mod yielding;

@@ -3,7 +3,7 @@
 //! | From | Input | To |
 //! |---|---|---|
 //! | `Asleep` | A commit notifies while this process holds the lock | `Awake` |
-//! | `Asleep`, `Elsewhere` | A probe finds new work and no lease | `Awake` |
+//! | `Asleep`, `Elsewhere` | A probe finds new work, and no lease or an owner to replace | `Awake` |
 //! | `Asleep` | A probe finds a lease | `Elsewhere` |
 //! | `Elsewhere` | A probe finds no lease and no new work | `Asleep` |
 //! | `Awake` | Its relay stops | `Asleep` |

@@ -71,6 +71,8 @@ pub(super) struct Sleepers {
     interval: Duration,
     /// Whether outboxes with work are reported as ready. Otherwise they are only observed.
     wakes: bool,
+    /// Whether that includes outboxes whose owner cannot deliver.
+    pub(super) replaces_failing_owners: bool,
     started: Instant,
     /// How many doorbell locks may be held. Zero without a listening session.
     max_locks: usize,
@@ -87,6 +89,7 @@ impl Sleepers {
         Self {
             interval,
             wakes,
+            replaces_failing_owners: false,
             started: now,
             max_locks: 0,
             entries: HashMap::new(),
@@ -220,7 +223,7 @@ impl Sleepers {
 
     /// Handles a successful probe. Returns the outbox's doorbell if its lock is worth trying.
     fn on_read(&mut self, schema: SchemaName, probe: Probe, now: Instant) -> Option<i64> {
-        let Probe { doorbell, backlog, is_leased, due_in, work, is_guess } = probe;
+        let Probe { doorbell, backlog, is_leased, has_failing_owner, due_in, work, is_guess } = probe;
         let poll = self.next_tick(self.interval, POLL_PACE, now);
         let sweep = self.next_sweep(now);
         let entry = self.entries.get_mut(&schema)?;
@@ -235,7 +238,8 @@ impl Sleepers {
         entry.failures = 0;
         entry.is_verified = true;
         let may_wake = self.wakes && entry.bell.is_none();
-        if entry.state.probed(work.as_deref(), is_leased, may_wake, now) {
+        let replaces_owner = has_failing_owner && self.replaces_failing_owners && work.is_some();
+        if entry.state.probed(work.as_deref(), is_leased && !replaces_owner, may_wake, now) {
             self.notices.push((schema, Notice::Ready));
         }
         let has_events = work.is_some() || due_in.is_some() || backlog != Backlog::default();

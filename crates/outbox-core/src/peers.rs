@@ -1,0 +1,70 @@
+//! What a relay knows about the other relays, from the reports that they store with their leases.
+
+use crate::{BreakerState, Condition, RouteReport};
+
+/// Whether other relays could deliver a route's events. A relay that cannot deliver yields its buckets to them.
+///
+/// A *peer* is another live relay with the same route configuration.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Peers {
+    /// A peer takes buckets, whether or not it can deliver.
+    pub any_serves: bool,
+    /// A peer can deliver.
+    pub any_works: bool,
+    /// A peer reports a [fault](RouteReport::fault).
+    pub any_fails: bool,
+    /// The [paused topics](RouteReport::paused_topics) of the peers that can deliver.
+    pub paused_topics: Vec<String>,
+    /// A relay with a different route configuration can deliver on all of its routes.
+    pub other_routes_work: bool,
+    /// A relay with a different route configuration owns buckets.
+    pub other_routes_are_active: bool,
+}
+
+impl Peers {
+    /// Includes a peer, given what it stored with its last lease renewal.
+    pub fn add(&mut self, condition: &Condition, report: &RouteReport) {
+        self.any_serves |= !report.has_yielded;
+        self.any_fails |= report.fault.is_some();
+        if can_deliver(condition, report) {
+            self.any_works = true;
+            self.paused_topics.extend_from_slice(&report.paused_topics);
+        }
+    }
+
+    /// Includes a relay with a different route configuration, given what it stored for each of its routes.
+    pub fn add_other(&mut self, routes: &[(Condition, RouteReport)]) {
+        self.other_routes_work |= routes.iter().all(|(condition, report)| can_deliver(condition, report));
+    }
+}
+
+fn can_deliver(condition: &Condition, report: &RouteReport) -> bool {
+    // Releases before 0.1.5 do not judge themselves.
+    let seems_to = condition.breaker == Some(BreakerState::Closed)
+        && condition.destination_error.is_none()
+        && (condition.paused_topics == 0 || report.published_per_minute > 0);
+    condition.database_error.is_none() && report.can_deliver.unwrap_or(seems_to)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_of_an_earlier_release_is_judged_by_its_condition() {
+        for (condition, report, works) in [
+            (r#"{"breaker":"closed"}"#, "{}", true),
+            ("{}", "{}", false),
+            (r#"{"breaker":"closed","destination_error":"lost"}"#, "{}", false),
+            (r#"{"breaker":"closed","paused_topics":1}"#, "{}", false),
+            (r#"{"breaker":"closed","paused_topics":1}"#, r#"{"published_per_minute":60}"#, true),
+            (r#"{"breaker":"closed"}"#, r#"{"can_deliver":false}"#, false),
+            (r#"{"database_error":"denied"}"#, r#"{"can_deliver":true}"#, false),
+        ] {
+            let mut peers = Peers::default();
+            peers.add(&Condition::from_json(condition).unwrap(), &serde_json::from_str(report).unwrap());
+            assert_eq!((peers.any_serves, peers.any_works), (true, works), "{condition} {report}");
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Remembers what has failed since the last acknowledgement, to tell a broken relay from a bad event or topic. Pure.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use outbox_core::{ErrorKind, PublishError};
+
+use super::topics::Topics;
+use crate::engine::shared::SharedRoute;
+use crate::problem::WAITING_FOR_HANDLER;
+
+/// Failures that a bad event could cause count against the relay once this many events have had one.
+const FAILING_EVENTS: usize = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Streak {
+    /// The topic of the latest acknowledgement.
+    last_topic: Arc<Mutex<Option<String>>>,
+    deliveries: u64,
+    /// The IDs of up to [`FAILING_EVENTS`] events.
+    failed: Vec<i64>,
+    /// A failure was certainly not its event's fault.
+    was_refused: bool,
+}
+
+impl Streak {
+    /// Also considers the acknowledgements of the route's other outboxes.
+    pub(super) fn share(&mut self, route: &SharedRoute) {
+        self.last_topic = Arc::clone(&route.last_topic);
+    }
+
+    /// Records a publish call with an acknowledgement on this topic.
+    pub(super) fn delivered(&mut self, topic: &str) {
+        topic.clone_into(self.last_topic().get_or_insert_default());
+        self.deliveries += 1;
+        self.end();
+    }
+
+    /// Records a failure that uses no attempt.
+    pub(super) fn failed(&mut self, id: i64, error: &PublishError) {
+        match error.kind() {
+            // Another relay would have to wait too, and would not know for how long.
+            ErrorKind::Throttled => self.end(),
+            ErrorKind::Misconfigured if error.report().contains(WAITING_FOR_HANDLER) => {}
+            ErrorKind::Unavailable | ErrorKind::Misconfigured if !error.is_ambiguous() => self.was_refused = true,
+            _ if self.failed.len() < FAILING_EVENTS && !self.failed.contains(&id) => self.failed.push(id),
+            _ => {}
+        }
+    }
+
+    pub(super) const fn deliveries(&self) -> u64 {
+        self.deliveries
+    }
+
+    pub(super) fn has_ever_delivered(&self) -> bool {
+        self.last_topic().is_some()
+    }
+
+    /// Whether the failures are more than one bad event explains.
+    pub(super) fn is_conclusive(&self) -> bool {
+        self.was_refused || self.failed.len() >= FAILING_EVENTS
+    }
+
+    /// Whether the topic that worked last is not paused, so that the paused ones have a problem of their own.
+    pub(super) fn has_working_topic(&self, topics: &Topics) -> bool {
+        self.last_topic().as_ref().is_some_and(|topic| topics.paused(topic).is_none())
+    }
+
+    fn end(&mut self) {
+        self.failed.clear();
+        self.was_refused = false;
+    }
+
+    fn last_topic(&self) -> MutexGuard<'_, Option<String>> {
+        self.last_topic.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,217 @@
+//! Decides when a relay leaves its buckets to one that can deliver, and when it takes its share back. Pure.
+//!
+//! | From | When | To |
+//! |---|---|---|
+//! | `Serving` | It has had a fault for [`YIELD_AFTER`] while another relay worked. At once if it has no buckets | `Yielded` |
+//! | `Yielded` | Its checks have passed for the backoff, or no relay does better | `Serving` |
+//! | `Yielded` | The same, but only an event can show whether the fault is gone | `OnTrial` |
+//! | `OnTrial` | The fault returns | `Yielded` |
+//! | `OnTrial` | An event is acknowledged, or none fails for [`TRIAL`] | `Serving` |
+//!
+//! Order does not depend on these decisions. Yielding ends the pipeline as an expired lease does.
+
+use std::time::Duration;
+
+use outbox_core::{Backoff, Peers, RouteReport};
+use tokio::time::Instant;
+
+use crate::telemetry::Reporter;
+
+/// Long enough for an idle peer to check its own destination and report the result, so that an outage of all relays
+/// moves nothing.
+const YIELD_AFTER: Duration = Duration::from_secs(5);
+
+/// Each failed return delays some events, so a relay waits longer every time.
+const RETURN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+
+/// The backoff starts again once a relay has kept its share for this long.
+const RESET_AFTER: Duration = Duration::from_secs(300);
+
+const TRIAL: Duration = Duration::from_secs(30);
+
+/// Why a relay delivers nothing, if another relay might do better.
+#[derive(Debug, Clone)]
+pub(super) struct Fault {
+    pub(super) cause: String,
+    /// The destination's health check does not show it, as with a webhook that answers 401.
+    pub(super) passes_checks: bool,
+}
+
+/// What a relay knows about its own ability to deliver.
+#[derive(Debug)]
+pub(super) struct Ability {
+    pub(super) fault: Option<Fault>,
+    /// Whether any check or publish has completed.
+    pub(super) is_known: bool,
+    /// Counts the publish calls that had an acknowledgement.
+    pub(super) deliveries: u64,
+    /// Whether this process has delivered an event of the route, from any outbox.
+    pub(super) has_ever_delivered: bool,
+}
+
+#[derive(Debug)]
+enum Role {
+    /// `replaceable_since` is when it began to have a fault that another relay lacks.
+    Serving {
+        replaceable_since: Option<Instant>,
+    },
+    Yielded {
+        fault: Fault,
+        recovered_at: Option<Instant>,
+    },
+    OnTrial {
+        fault: Fault,
+        until: Instant,
+    },
+}
+
+const SERVING: Role = Role::Serving { replaceable_since: None };
+
+/// Who could deliver instead of this relay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Substitute {
+    Peer,
+    OtherRoutes,
+}
+
+/// The role of a relay on one route. It is kept across leases.
+#[derive(Debug)]
+pub(super) struct Yielding {
+    role: Role,
+    substitute: Option<Substitute>,
+    has_failing_peer: bool,
+    /// How often in a row it has given up buckets.
+    streak: u32,
+    returned_at: Option<Instant>,
+    /// [`Ability::deliveries`] at the previous update.
+    deliveries: u64,
+    /// The cause of a paused topic that a working peer has had too, so it is no fault of this relay.
+    common_cause: Option<String>,
+}
+
+impl Yielding {
+    pub(super) const fn new() -> Self {
+        Self {
+            role: SERVING,
+            substitute: None,
+            has_failing_peer: false,
+            streak: 0,
+            returned_at: None,
+            deliveries: 0,
+            common_cause: None,
+        }
+    }
+
+    pub(super) const fn has_yielded(&self) -> bool {
+        matches!(self.role, Role::Yielded { .. })
+    }
+
+    /// Whether a decision depends on the current state of this relay's destination, even while it is idle.
+    pub(super) const fn needs_checks(&self) -> bool {
+        self.has_failing_peer || self.has_yielded()
+    }
+
+    /// Decides after a lease renewal.
+    pub(super) fn update(&mut self, own: &Ability, peers: &Peers, owns_buckets: bool, now: Instant) {
+        let has_delivered = std::mem::replace(&mut self.deliveries, own.deliveries) != own.deliveries;
+        self.has_failing_peer = peers.any_fails;
+        self.substitute = if peers.any_works {
+            Some(Substitute::Peer)
+        } else {
+            // Only a failed deploy gives way to other routes. An outage must not hand the events to a stray relay.
+            (peers.other_routes_work && !own.has_ever_delivered).then_some(Substitute::OtherRoutes)
+        };
+        if has_delivered {
+            self.common_cause = None;
+        }
+        if let Some(fault) = self.fault(own).filter(|fault| peers.paused_topics.contains(&fault.cause)) {
+            self.common_cause = Some(fault.cause.clone());
+            self.role = SERVING;
+        }
+        let current = self.current_fault(own).cloned();
+        let is_replaceable = self.substitute.is_some() && !has_delivered;
+        self.role = match (std::mem::replace(&mut self.role, SERVING), current) {
+            (Role::Serving { replaceable_since }, Some(fault)) if is_replaceable => {
+                let since = replaceable_since.unwrap_or(now);
+                if owns_buckets && now - since < YIELD_AFTER {
+                    Role::Serving { replaceable_since: Some(since) }
+                } else {
+                    self.yield_for(fault, owns_buckets, now)
+                }
+            }
+            (Role::Serving { .. }, _) => SERVING,
+
+            (Role::Yielded { fault: earlier, .. }, Some(mut fault))
+                if peers.any_serves || self.substitute.is_some() =>
+            {
+                fault.passes_checks &= earlier.passes_checks;
+                Role::Yielded { fault, recovered_at: None }
+            }
+            (Role::Yielded { fault, recovered_at }, _) => {
+                let recovered_at = recovered_at.unwrap_or(now);
+                if self.substitute.is_some()
+                    && self.streak > 0
+                    && now - recovered_at < RETURN_BACKOFF.delay(self.streak)
+                {
+                    Role::Yielded { fault, recovered_at: Some(recovered_at) }
+                } else {
+                    self.returned_at = Some(now);
+                    if fault.passes_checks { Role::OnTrial { fault, until: now + TRIAL } } else { SERVING }
+                }
+            }
+
+            (Role::OnTrial { .. }, Some(fault)) if is_replaceable => self.yield_for(fault, owns_buckets, now),
+            // While no other relay works, ending the trial would make them yield to this one in turn.
+            (Role::OnTrial { fault, until }, None) if !has_delivered && (now < until || self.substitute.is_none()) => {
+                Role::OnTrial { fault, until }
+            }
+            (Role::OnTrial { .. }, _) => SERVING,
+        };
+    }
+
+    /// Decides for a standby, which leaves the buckets to the active relays in any case.
+    pub(super) fn stand_by(&mut self, own: &Ability, now: Instant) {
+        let mut peers = Peers::default();
+        peers.any_works = true;
+        self.update(own, &peers, false, now);
+    }
+
+    /// Adds the role to the report that the other relays read.
+    pub(super) fn describe(&self, own: &Ability, report: &mut RouteReport) {
+        report.fault = self.fault(own).map(|fault| fault.cause.clone());
+        report.can_deliver = Some(own.is_known && report.fault.is_none());
+        report.has_yielded = self.has_yielded();
+        report.has_yielded_all_routes = self.has_yielded() && self.substitute == Some(Substitute::OtherRoutes);
+    }
+
+    /// Updates the route's status. A relay on trial still counts as yielded there, so that a bad rollout stays halted.
+    pub(super) fn report(&self, own: &Ability, reporter: &Reporter) {
+        let cause = match &self.role {
+            Role::Yielded { fault, .. } => Some(fault.cause.as_str()),
+            Role::OnTrial { fault, .. } if self.substitute.is_some() => Some(fault.cause.as_str()),
+            Role::OnTrial { .. } | Role::Serving { .. } => None,
+        };
+        reporter.yielded(cause, self.substitute.is_some());
+        reporter.faults(self.fault(own).is_some(), self.has_failing_peer);
+    }
+
+    /// Returns the current fault, or else an earlier one that is not known to be gone.
+    fn fault<'a>(&'a self, own: &'a Ability) -> Option<&'a Fault> {
+        self.current_fault(own).or(match &self.role {
+            Role::Serving { .. } => None,
+            Role::Yielded { fault, .. } | Role::OnTrial { fault, .. } => Some(fault),
+        })
+    }
+
+    fn current_fault<'a>(&self, own: &'a Ability) -> Option<&'a Fault> {
+        own.fault.as_ref().filter(|fault| self.common_cause.as_ref() != Some(&fault.cause))
+    }
+
+    fn yield_for(&mut self, fault: Fault, owns_buckets: bool, now: Instant) -> Role {
+        if self.returned_at.is_some_and(|at| now - at >= RESET_AFTER) {
+            self.streak = 0;
+        }
+        self.streak = self.streak.saturating_add(owns_buckets.into());
+        Role::Yielded { fault, recovered_at: None }
+    }
+}
