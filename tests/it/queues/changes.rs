@@ -51,21 +51,46 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     );
     let relay = roll_out(relay, &off).await;
     reports(&relay, "queue_stuck").await;
-    until(LIMIT, "/readyz says why", async || {
-        let (status, body) = relay.probe("/readyz").await;
-        status == 503 && body["reason"].as_str().is_some_and(|reason| reason.contains("route_paused"))
-    })
-    .await;
+    let second = off.start_with(&[]).await;
+    second.wait_owner(LIMIT).await;
+    let queued = db.number(QUEUED).await;
+    receives_more(&direct, 50).await;
+    assert!(db.number(QUEUED).await > queued, "the destination stays queued");
+    relay.wait_owner(LIMIT).await;
     until(LIMIT, "status says why", async || call(&off, "status").1.contains("queue_stuck")).await;
 
     expect(call(&off, "routes resume partner"), 0, &["resumed"]);
-    until(LIMIT, "the queue is drained", async || db.number(QUEUED).await == 0).await;
-    receives_more(&direct, 150).await;
+    let active = "SELECT jsonb_array_length(queues::jsonb -> 'active')::bigint FROM outbox.config_in_force";
+    until(LIMIT, "the queue is closed", async || db.number(active).await == 0).await;
+    receives_more(&partner, 50).await;
     writer.stop().await;
     assert_complete(&db, &mut direct).await;
     assert_complete(&db, &mut partner).await;
     until(LIMIT, "no problem is left", async || call(&off, "status --exit-code").0 == 0).await;
     assert_eq!(relay.stop().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renaming_a_queued_destination_halts_the_rollout() {
+    let db = Database::shared("queues_renamed").await;
+    let (direct, partner) = (endpoint().await, endpoint().await);
+    let queued = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]);
+    expect(call(&queued, "migrate up"), 0, &[]);
+    let old = queued.start_with(&[]).await;
+    old.wait_owner(LIMIT).await;
+    for name in ["renamed", "renamed+"] {
+        let renamed = fan_out(&db.url(), &[("direct", &direct), (name, &partner)]);
+        expect(call(&renamed, "migrate up"), 0, &[]);
+        let new = renamed.start_with(&[]).await;
+        until(LIMIT, "/readyz says why", async || {
+            let (status, body) = new.probe("/readyz").await;
+            assert_eq!(status, 503, "{body}");
+            body["routes"][0]["ready"] == true
+                && body["reason"].to_string().contains("renames the queued destination `partner`")
+        })
+        .await;
+        until(LIMIT, "status says why", async || call(&queued, "status").1.contains("renames the queued")).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use outbox_core::{
     Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, StoreError, StoreErrorKind,
 };
-use sqlx::{AssertSqlSafe, Executor as _, FromRow as _};
+use sqlx::{AssertSqlSafe, Executor as _, FromRow as _, PgConnection};
 use uuid::Uuid;
 
 use super::queue::Queue;
@@ -65,6 +65,8 @@ pub(super) struct Copier {
     begin: String,
     lock: String,
     copy: String,
+    /// Another relay may close the queue without knowing that a failover has lost this relay's copies.
+    is_former: bool,
     recent: Mutex<Recent>,
     /// Held while the recent copies are repeated.
     repeating: tokio::sync::Mutex<()>,
@@ -78,9 +80,27 @@ impl Copier {
             lock: queue.sql(include_str!("sql/copy_lock.sql")),
             copy: queue.sql(include_str!("sql/copy.sql")),
             queue,
+            is_former: false,
             recent: Mutex::default(),
             repeating: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Creates the copier of a queue that is closed once it is empty.
+    pub(super) fn of_former(queue: Queue, pool: &Arc<Pool>) -> Self {
+        Self { is_former: true, ..Self::new(queue, pool) }
+    }
+
+    /// Whether this connection's server has received the acknowledged copies.
+    pub(super) async fn is_secure(&self, connection: &mut PgConnection) -> sqlx::Result<bool> {
+        let server = server_start(connection).await?;
+        let recent = self.recent();
+        Ok(recent.rows.is_empty() || recent.server == server)
+    }
+
+    /// Forgets the recent copies, which have been delivered.
+    pub(super) fn forget(&self) {
+        self.recent().rows = VecDeque::new();
     }
 
     /// Ensures that the current server has the copies that were acknowledged.
@@ -90,8 +110,7 @@ impl Copier {
         }
         let work = async {
             let mut session = self.sessions.open().await?;
-            let row = session.connection().fetch_one(sqlx::raw_sql(include_str!("sql/server_start.sql"))).await?;
-            let (server,) = <(i64,)>::from_row(&row)?;
+            let server = server_start(session.connection()).await?;
             self.follow(&mut session, server).await?;
             session.keep();
             Ok(())
@@ -106,7 +125,7 @@ impl Copier {
             let mut session = self.sessions.open().await?;
             let is_active = loop {
                 let expected = self.recent().server;
-                let (is_active, server) = self.execute(&mut session, &rows, expected).await?;
+                let (is_active, server) = self.execute(&mut session, &rows, expected, false).await?;
                 if server != expected {
                     self.follow(&mut session, server).await?;
                 } else if !is_active || self.recent().add(&rows, server) {
@@ -128,7 +147,7 @@ impl Copier {
             return Ok(());
         }
         let recent = self.recent().take_over();
-        if self.execute(session, &recent, server).await?.1 != server {
+        if self.execute(session, &recent, server, self.is_former).await?.1 != server {
             return Err(StoreError::new(StoreErrorKind::Unavailable, "the database has restarted again").into());
         }
         self.recent().server = server;
@@ -137,10 +156,19 @@ impl Copier {
 
     /// Copies the rows if the queue is active and the server is the expected one. Returns whether the queue is active,
     /// and the server. The transaction is one message, so a relay that freezes holds no lock.
-    async fn execute(&self, session: &mut Session<'_>, rows: &[Row], server: i64) -> Result<(bool, i64), CallError> {
+    async fn execute(
+        &self,
+        session: &mut Session<'_>,
+        rows: &[Row],
+        server: i64,
+        even_if_inactive: bool,
+    ) -> Result<(bool, i64), CallError> {
         let (ids, event_ids): (Vec<i64>, Vec<Uuid>) = rows.iter().copied().unzip();
         let (ids, event_ids, server) = (array_literal(&ids), array_literal(&event_ids), server.to_string());
-        let copy = filled(&self.copy, &[("$1", &ids), ("$2", &event_ids), ("$3", &server)]);
+        let copy = filled(
+            &self.copy,
+            &[("$1", &ids), ("$2", &event_ids), ("$3", &server), ("$4", &even_if_inactive.to_string())],
+        );
         let message = format!("{};\n{};\n{copy};\nCOMMIT", self.begin, self.lock);
         let results = session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await?;
         Ok(<(bool, i64)>::from_row(results.last().ok_or(sqlx::Error::RowNotFound)?)?)
@@ -198,4 +226,9 @@ pub(super) fn report(copied: Result<bool, PublishError>, events: usize) -> Publi
         Err(error) => Err(error),
     };
     std::iter::repeat_n(outcome, events).collect()
+}
+
+async fn server_start(connection: &mut PgConnection) -> sqlx::Result<i64> {
+    let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/server_start.sql"))).await?;
+    Ok(<(i64,)>::from_row(&row)?.0)
 }

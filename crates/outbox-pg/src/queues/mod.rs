@@ -7,7 +7,9 @@ mod copier;
 mod handover;
 mod queue;
 mod record;
+mod switch;
 
 pub use self::handover::{Leftover, Queues};
 pub use self::queue::{Contents, Queue, RecordedQueue, backfill_end, recorded};
 pub use self::record::Configured;
+pub use self::switch::Switch;

@@ -81,6 +81,11 @@ impl Record {
         record
     }
 
+    /// Lets the active routes fill a queue that is not part of their configuration.
+    pub(super) fn keep_active(&mut self, name: &str) {
+        self.active.insert(name.to_owned());
+    }
+
     /// Keeps relays that do not know about queues from replacing the routes with this fingerprint.
     pub(super) fn guard(&mut self, fingerprint: &str) {
         self.fingerprint = Some(fingerprint.to_owned());

@@ -331,7 +331,9 @@ async fn activate_config(
         .await?;
     let active = || active_json.and_then(|text| serde_json::from_str::<Routes>(&text).ok());
     if others {
-        queues.into_iter().for_each(Queues::stand_by);
+        if let Some(queues) = queues {
+            queues.stand_by(connection).await?;
+        }
         let pauses = serde_json::from_str(&pauses).unwrap_or_default();
         return Ok(ActiveConfig::Others { in_force: active(), ours, pauses });
     }

@@ -113,7 +113,7 @@ pub(super) async fn check(admin: &mut AdminService, settings: &Settings) -> Vec<
             Ok(contents) if contents == Contents::default() => continue,
             Ok(Contents { events, dead_letters, .. }) => format!(
                 "is not in this configuration, but is not empty (pending: {events}, dead letters: {dead_letters}); a \
-                 route to the same destination waits until the pending events are delivered"
+                 destination of that name stays queued until it is, and a renamed one holds its route"
             ),
             Err(error) => error.message,
         };

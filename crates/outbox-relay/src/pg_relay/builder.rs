@@ -99,7 +99,8 @@ impl PgRelayBuilder {
     /// Appends a route that sends every event to 1 to 16 destinations, like a [`FanOut`](crate::FanOut). Any of them can
     /// be [queued](Destination::queued).
     ///
-    /// A destination that stops being queued should stay here, with the same name. The relay then delivers its queue first.
+    /// A destination that stops being queued should stay here, with the same name. It then stays queued until its
+    /// queue is empty.
     #[must_use]
     pub fn fan_out(self, route: impl Into<RouteConfig>, to: impl IntoIterator<Item = Destination>) -> Self {
         self.route_to(route.into(), Target::FanOut { destinations: to.into_iter().collect(), combined: None })

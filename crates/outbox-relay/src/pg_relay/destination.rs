@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use outbox_core::{ConfigError, Filter, IntoPublisher, Publisher};
 use outbox_pg::SchemaName;
-use outbox_pg::queues::{Configured, Queue, Queues};
+use outbox_pg::queues::{Configured, Queue, Queues, Switch};
 
 use crate::{FanOut, RouteConfig};
 
@@ -59,8 +59,16 @@ pub(crate) enum Target {
     FanOut {
         destinations: Vec<Destination>,
         /// The route's publisher, if the caller has already combined the destinations. None of them is then queued.
-        combined: Option<Arc<dyn Publisher>>,
+        combined: Option<Combined>,
     },
+}
+
+/// A publisher that sends to all of a route's destinations, each through its switch.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the binary combines destinations itself"))]
+pub(crate) struct Combined {
+    pub(crate) publisher: Arc<dyn Publisher>,
+    pub(crate) switches: Vec<Arc<Switch>>,
 }
 
 impl Target {
@@ -103,14 +111,23 @@ impl Target {
     pub(crate) fn into_publisher(
         self,
         route: &RouteConfig,
-        queues: Option<&Queues>,
+        queues: Option<&Arc<Queues>>,
     ) -> Result<Arc<dyn Publisher>, ConfigError> {
+        let attach = |switch: &Switch| queues.into_iter().for_each(|queues| switch.attach(queues));
         let destinations = match self {
-            Self::Publisher { publisher, .. } | Self::FanOut { combined: Some(publisher), .. } => return Ok(publisher),
+            Self::Publisher { publisher, .. } => return Ok(publisher),
+            Self::FanOut { combined: Some(Combined { publisher, switches }), .. } => {
+                switches.iter().for_each(|switch| attach(switch));
+                return Ok(publisher);
+            }
             Self::FanOut { destinations, combined: None } => destinations,
         };
         let entry = |Destination { name, publisher, .. }| {
-            let publisher = queues.and_then(|queues| queues.copier(&name)).unwrap_or(publisher);
+            let publisher = queues.and_then(|queues| queues.copier(&name)).unwrap_or_else(|| {
+                let switch = Switch::new(&name, publisher);
+                attach(&switch);
+                Arc::new(switch)
+            });
             (name, publisher)
         };
         Ok(Arc::new(FanOut::new(destinations.into_iter().map(entry))?.with_publish_timeout(route.publish_timeout)))

@@ -1,4 +1,4 @@
-//! Drains and reports the queues that the relay's routes no longer fill.
+//! Drains and reports the queues that are no longer in the relay's configuration.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,7 +16,7 @@ use super::health::PgRelayHealth;
 use crate::problems::rules::events;
 use crate::problems::{Code, Component, Problem};
 
-/// How often the queues are counted while a route waits for one.
+/// How often the queues are counted while one is filled or holds a route.
 const HELD_INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -61,7 +61,8 @@ impl Leftovers {
                 if leftovers.is_empty() {
                     changed.await;
                 } else {
-                    let is_held = leftovers.iter().any(|leftover| !leftover.held_routes.is_empty());
+                    let is_held =
+                        leftovers.iter().any(|leftover| leftover.is_filled || !leftover.held_routes.is_empty());
                     let _ = timeout(if is_held { HELD_INTERVAL } else { INTERVAL }, changed).await;
                 }
             }
@@ -72,7 +73,7 @@ impl Leftovers {
 
     /// Runs a relay for each queue that has events and a destination, and for no other.
     fn adjust_drains(&self, leftovers: &[Leftover], relays: &mut JoinSet<()>, stop: &CancellationToken) {
-        let unfinished = leftovers.iter().filter(|leftover| leftover.contents.events > 0);
+        let unfinished = leftovers.iter().filter(|leftover| leftover.is_filled || leftover.contents.events > 0);
         let unfinished: Vec<&str> = unfinished.map(|leftover| leftover.queue.name()).collect();
         let mut drains = self.drains();
         for (_, drain) in drains.extract_if(|name, _| !unfinished.contains(&name.as_str())) {
@@ -90,15 +91,18 @@ impl Leftovers {
         }
     }
 
-    fn problem(&self, Leftover { queue, contents, held_routes, .. }: &Leftover) -> Option<Problem> {
+    fn problem(&self, Leftover { queue, contents, held_routes, is_filled, .. }: &Leftover) -> Option<Problem> {
         let name = queue.name();
-        let Some(route) = held_routes.first() else {
+        let waiting = if *is_filled {
+            format!("`{name}` stays queued until its queue is empty, and it has {}", events(contents.events))
+        } else if let Some(route) = held_routes.first() {
+            format!("route `{route}` waits for {} in the queue of `{name}`", events(contents.events))
+        } else {
             let Contents { events, dead_letters, .. } = contents;
             let counts = format!("pending: {events}, dead letters: {dead_letters}");
             let cause = format!("`{name}` is no longer queued, but schema {} is not empty ({counts})", queue.schema());
             return (*contents != Contents::default()).then(|| Problem::new(Code::QueueStranded, cause));
         };
-        let waiting = format!("route `{route}` waits for {} in the queue of `{name}`", events(contents.events));
         if !self.builders.contains_key(name) {
             return Some(Problem::new(
                 Code::QueueStuck,
@@ -112,6 +116,19 @@ impl Leftovers {
         })
     }
 
+    /// Returns the problems of the selected leftovers, and of the queues that this standby could not take over.
+    fn problems_of(&self, is_selected: fn(&Leftover) -> bool) -> impl Iterator<Item = Problem> {
+        let renamed = self.queues.renamed().into_iter().map(|name| {
+            let cause = format!(
+                "this configuration renames the queued destination `{name}`, so it could not deliver the queue; keep the \
+                 name until the queue has been turned off and is empty"
+            );
+            Problem::new(Code::QueueStuck, cause)
+        });
+        let leftovers = self.queues.leftovers().into_iter().filter(is_selected);
+        leftovers.filter_map(|leftover| self.problem(&leftover)).chain(renamed)
+    }
+
     fn drains(&self) -> MutexGuard<'_, HashMap<String, Drain>> {
         self.drains.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -120,13 +137,18 @@ impl Leftovers {
 impl Component for Leftovers {
     fn problems(&self) -> Vec<Problem> {
         let mut problems: Vec<Problem> = Vec::new();
-        for problem in self.queues.leftovers().iter().filter_map(|leftover| self.problem(leftover)) {
+        for problem in self.problems_of(|_| true) {
             match problems.iter_mut().find(|earlier| earlier.code == problem.code) {
                 Some(earlier) => earlier.cause = format!("{}; {}", earlier.cause, problem.cause),
                 None => problems.push(problem),
             }
         }
         problems
+    }
+
+    /// A queue that is still filled holds no route, so its destination may be down like that of any other queue.
+    fn not_ready(&self) -> Option<Problem> {
+        self.problems_of(|leftover| !leftover.is_filled).find(Problem::is_error)
     }
 }
 

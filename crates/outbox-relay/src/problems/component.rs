@@ -21,6 +21,12 @@ pub trait Component: Debug + Send + Sync + RefUnwindSafe + 'static {
     /// Returns the current problems, at most one per code. One of [`Severity::Error`](super::Severity::Error) makes the relay unready.
     fn problems(&self) -> Vec<Problem>;
 
+    /// Returns the problem that makes the relay unready.
+    #[doc(hidden)]
+    fn not_ready(&self) -> Option<Problem> {
+        self.problems().into_iter().find(Problem::is_error)
+    }
+
     /// Returns lines in the Prometheus text format, to append to the relay's metrics.
     fn metrics(&self) -> String {
         String::new()
@@ -55,7 +61,7 @@ impl Components {
     }
 
     pub(crate) fn not_ready(&self) -> Option<Problem> {
-        self.current().find(Problem::is_error)
+        self.all.iter().find_map(|component| component.not_ready())
     }
 
     pub(crate) fn metrics(&self) -> String {

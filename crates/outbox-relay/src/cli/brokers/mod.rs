@@ -19,12 +19,13 @@ mod webhook;
 use std::sync::Arc;
 
 use outbox_core::Publisher;
+use outbox_pg::queues::Switch;
 
 pub(crate) use self::transforms::Transforms;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::{Broker, State};
 use crate::cli::settings::{DestinationSettings, RouteSettings, Settings};
-use crate::pg_relay::destination::Target;
+use crate::pg_relay::destination::{Combined, Target};
 use crate::{Destination, FanOut};
 
 /// Every broker, in the order of the reference page.
@@ -97,7 +98,7 @@ fn combine(
         let Some(name) = &settings.name else {
             return Ok(Target::Publisher { publisher: transform(publisher), address });
         };
-        untransformed.push((name, Arc::clone(&publisher)));
+        untransformed.push((name, Arc::new(Switch::new(name, Arc::clone(&publisher)))));
         let mut destination = match settings.is_queued {
             true => Destination::queued(name, transform(publisher)),
             false => Destination::new(name, transform(publisher)),
@@ -108,9 +109,11 @@ fn combine(
     if route.destinations.iter().any(|destination| destination.is_queued) {
         return Ok(Target::FanOut { destinations, combined: None });
     }
-    let fan_out = FanOut::new(untransformed).map_err(|error| CommandError::failed(&error))?;
-    let combined = transform(Arc::new(fan_out.with_publish_timeout(route.config.publish_timeout)));
-    Ok(Target::FanOut { destinations, combined: Some(combined) })
+    let switches = untransformed.iter().map(|(_, switch)| Arc::clone(switch)).collect();
+    let fan_out = FanOut::new(untransformed.into_iter().map(|(name, switch)| (name, switch as Arc<dyn Publisher>)))
+        .map_err(|error| CommandError::failed(&error))?;
+    let publisher = transform(Arc::new(fan_out.with_publish_timeout(route.config.publish_timeout)));
+    Ok(Target::FanOut { destinations, combined: Some(Combined { publisher, switches }) })
 }
 
 #[cfg(test)]
