@@ -3,6 +3,7 @@
 //!
 //! `cargo xtask chaos` runs the test for longer, with other seeds and brokers.
 
+mod broken_replicas;
 mod fan_out;
 mod schedule;
 

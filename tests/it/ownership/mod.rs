@@ -3,3 +3,5 @@
 mod clock_skew;
 mod crash_detection;
 mod rebalancing;
+mod rollouts;
+mod yielding;

@@ -109,7 +109,7 @@ pub(super) static NEEDS: &[Need] = &[
                 END_TO_END,
                 "*rabbitmq* brokers::formats::* chaos::* consumers::conformance::missing_* \
                  database::failover::* delivery::large_events::* delivery::names_and_ids::* delivery::routes::* \
-                 failures::* manual::* operations::* ownership::* security::secrets::*",
+                 failures::* manual::* operations::* ownership::* security::secrets::* !chaos::broken_replicas::*",
             ),
         ]),
     },
@@ -156,7 +156,7 @@ pub(super) static NEEDS: &[Need] = &[
         tests: Scope(&[
             (KAFKA, "*"),
             (LAUNCHERS, "kafka::*"),
-            (END_TO_END, "*kafka* *debezium* chaos::* consumers::conformance::missing_*"),
+            (END_TO_END, "*kafka* *debezium* chaos::* !chaos::broken_replicas::* consumers::conformance::missing_*"),
         ]),
     },
     Need {
