@@ -13,7 +13,7 @@ spec:
       app.kubernetes.io/name: outbox-relay
       app.kubernetes.io/instance: outbox-relay
       app.kubernetes.io/component: relay
-  # A new relay reports ready before it owns buckets. It takes a few seconds to acquire them and check the broker.
+  # Some mistakes show only once a new relay has acquired buckets and tried an event.
   minReadySeconds: 30
   strategy:
     # An old relay stops only when its replacement is ready, so a configuration error halts the rollout but not delivery.

@@ -156,8 +156,8 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxQueueStuck.md
-          summary: A route waits for a former queue that cannot be delivered
-          description: New events would overtake those in the queue. `outbox-relay status` gives the cause.
+          summary: A former queue cannot be delivered
+          description: Its events wait. `outbox-relay status` gives the cause.
 
       - alert: OutboxOldestPendingOld
         expr: |
@@ -169,6 +169,17 @@ groups:
           runbook: docs/operations/OutboxOldestPendingOld.md
           summary: "The oldest pending event is {{ $value | humanizeDuration }} old"
           description: Delivery has stopped or an aggregate is stuck. Check outbox-relay status and outbox-relay retries list.
+
+      - alert: OutboxRelayYielded
+        expr: |
+          max by (job) (outbox_problems{code="relay_yielded"}) > 0
+          unless on (job) ALERTS{alertname="OutboxBreakerOpen",alertstate="firing"}
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxRelayYielded.md
+          summary: A relay cannot deliver, and the others have its buckets
+          description: Events still flow. `outbox-relay status` names the relay and the cause.
 
       - alert: OutboxPendingHigh
         expr: max by (job) (outbox_events_pending) > 1000

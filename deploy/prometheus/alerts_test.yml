@@ -176,7 +176,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="OutboxNotReceiving",job="refused"}', value: 1 }
 
-  - name: a former queue pages only while it holds a route
+  - name: a relay that has yielded warns, unless the destination is down for all
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="typo",instance="b",route="orders",code="relay_yielded",severity="warning"}', values: '1x80' }
+      - { series: 'outbox_problems{job="outage",instance="b",route="orders",code="relay_yielded",severity="warning"}', values: '1x80' }
+      - { series: 'outbox_breaker_state{job="outage",instance="a",route="orders"}', values: '2x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="OutboxRelayYielded",job="typo"}', value: 1 }
+          - { labels: '{alertname="OutboxBreakerOpen",job="outage"}', value: 1 }
+
+  - name: a former queue pages only while it cannot be delivered
     interval: 15s
     input_series:
       - { series: 'outbox_problems{job="drained",instance="a",route="*",code="queue_draining",severity="warning"}', values: '1x4 0x76' }
