@@ -10,8 +10,9 @@ use super::*;
 use crate::db::config::PgConfig;
 use crate::db::session::Pool;
 use crate::migrate;
-use crate::store::ownership::{self, JoiningRelay, OwnershipSql};
+use crate::store::ownership::{self, OwnershipSql, ThisRelay};
 use crate::store::pauses::Pauses;
+use crate::store::reports::Reports;
 use crate::store::write_back::{WriteBackSql, retry_states};
 
 /// The deadline for calls that are expected to time out.
@@ -33,10 +34,15 @@ fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
     Sessions::of_route(&pool)
 }
 
+fn relay() -> ThisRelay<'static> {
+    let pauses: &Pauses = Box::leak(Box::default());
+    let reports: &Reports = Box::leak(Box::default());
+    ThisRelay { name: "test", standby: Uuid::new_v4(), pauses, reports, detector: None }
+}
+
 async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
     let route = Selection::everything("orders");
-    let relay = JoiningRelay { name: "test", standby: Uuid::new_v4(), pauses: &Pauses::default(), detector: None };
-    ownership::acquire(sessions, sql, None, relay, &route, lease).await.unwrap().owned().unwrap()
+    ownership::acquire(sessions, sql, None, relay(), &route, lease).await.unwrap().owned().unwrap()
 }
 
 async fn waiting(conn: &mut PgConnection) -> i64 {
@@ -91,10 +97,7 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
     let lease = Duration::from_secs(12);
     let owned = acquire(&sessions, &sql, lease).await;
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let timed_out =
-        ownership::renew(&sessions, &sql, &owned, Condition::default().to_json(), None, &Pauses::default(), None)
-            .await
-            .unwrap_err();
+    let timed_out = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, relay()).await.unwrap_err();
     assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable);
     // The client and the server both time out after 4 s, a third of the 12 s lease. Either may report it first.
     let cause = format!("{timed_out:?}");
@@ -113,12 +116,7 @@ async fn renewal_succeeds_while_all_work_connections_are_busy() {
     let (_read, _settle) = (sessions.open().await.unwrap(), sessions.open().await.unwrap());
     let third = tokio::time::timeout(SHORT, sessions.open()).await;
     assert!(third.is_err(), "the route must not exceed its quota");
-    assert!(
-        ownership::renew(&sessions, &sql, &owned, Condition::default().to_json(), None, &Pauses::default(), None)
-            .await
-            .unwrap()
-            .is_held()
-    );
+    assert!(ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, relay()).await.unwrap().is_held());
     ownership::release(&sessions, &sql, &owned).await.unwrap();
 }
 
@@ -137,12 +135,7 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
     assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "the route must not exceed its quota");
     let sql = OwnershipSql::new(&SchemaName::default(), LockWait::Unlimited);
     let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
-    assert!(
-        ownership::renew(&hanging, &sql, &owned, Condition::default().to_json(), None, &Pauses::default(), None)
-            .await
-            .unwrap()
-            .is_held()
-    );
+    assert!(ownership::renew(&hanging, &sql, &owned, &Condition::default(), None, relay()).await.unwrap().is_held());
     held.pop().unwrap().roll_back().await.unwrap();
     other.open().await.unwrap().keep();
 }
