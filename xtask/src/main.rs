@@ -53,6 +53,7 @@ fn main() -> ExitCode {
         }
         unknown => Err(format!("unknown command `{unknown}`\n\n{}", help())),
     };
+    steps::print_report();
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {

@@ -5,7 +5,7 @@ mod parts;
 
 use self::parts::{FULL, Part, REQUIRED};
 use crate::Outcome;
-use crate::steps::Steps;
+use crate::steps::step;
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     if arguments == ["--list"] {
@@ -14,7 +14,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         return Ok(());
     }
     let parts = select(arguments)?;
-    Steps::run(|steps| parts.iter().try_for_each(|(name, run)| steps.step(name, run)))
+    parts.iter().try_for_each(|(name, run)| step(name, run))
 }
 
 fn select(arguments: &[String]) -> Outcome<Vec<&'static Part>> {

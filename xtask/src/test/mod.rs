@@ -7,6 +7,7 @@ mod options;
 mod provision;
 mod scope;
 
+use std::fs;
 use std::process::{Command, Stdio};
 
 use outbox_services::LEDGER_VARIABLE;
@@ -17,30 +18,30 @@ use self::needs::{NEEDS, Need};
 use self::options::{Options, Tier};
 use self::provision::Missing;
 use self::scope::Test;
-use crate::cargo::{bin_dir, cargo, cargo_tool, execute, output};
-use crate::steps::Steps;
+use crate::cargo::{bin_dir, cargo, cargo_tool, execute, output, root};
+use crate::steps::{record_tests, step};
 use crate::{Outcome, conformance};
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     let options = Options::parse(arguments)?;
-    Steps::run(|steps| run_steps(steps, &options, &[]))
+    run_steps(&options, &[])
 }
 
 /// Runs tests for another command, with extra environment variables. Fails if a selected test cannot run.
 pub(crate) fn run_with(arguments: &[&str], environment: &[(&str, String)]) -> Outcome {
     let arguments: Vec<String> = arguments.iter().copied().chain(["--strict"]).map(str::to_owned).collect();
     let options = Options::parse(&arguments)?;
-    Steps::run(|steps| run_steps(steps, &options, environment))
+    run_steps(&options, environment)
 }
 
-fn run_steps(steps: &mut Steps, options: &Options, environment: &[(&str, String)]) -> Outcome {
-    let tests = steps.step("build", || list(options))?;
+fn run_steps(options: &Options, environment: &[(&str, String)]) -> Outcome {
+    let tests = step("build", || list(options))?;
     if tests.is_empty() {
         return Err("no test matches the selection; `--ignored` also searches the slowest tests".to_owned());
     }
     let needs: Vec<&Need> = NEEDS.iter().filter(|need| tests.iter().any(|test| need.tests.contains(test))).collect();
     let (provided, mut excluded) = if options.is_unit { (Vec::new(), needs) } else { (needs, Vec::new()) };
-    let (servers, missing) = steps.step("servers and tools", || provision::provide(&provided, options.pg_major))?;
+    let (servers, missing) = step("servers and tools", || provision::provide(&provided, options.pg_major))?;
     let not_run = describe(&missing, &tests);
     if options.is_strict && missing.iter().any(|missing| !missing.is_expected) {
         return Err(format!("these tests cannot run:\n{not_run}"));
@@ -55,7 +56,7 @@ fn run_steps(steps: &mut Steps, options: &Options, environment: &[(&str, String)
     command.env(LEDGER_VARIABLE, &ledger.path).envs(environment.iter().cloned());
     command.envs((options.tier == Tier::Full).then_some(("OUTBOX_TEST_FULL", "1")));
     command.envs(options.relays.map(|relays| ("OUTBOX_TEST_RELAYS", relays.to_string())));
-    let passed = steps.step("tests", || execute(&mut command));
+    let passed = step("tests", || run_tests(&mut command, options.tier));
     drop(servers);
     if !missing.is_empty() {
         print!("\n==== not run\n{not_run}");
@@ -67,9 +68,22 @@ fn run_steps(steps: &mut Steps, options: &Options, environment: &[(&str, String)
             conformance::verify(&recorded)?;
         }
         let mut doctests = cargo(&["test", "--doc"]);
-        steps.step("documentation tests", || execute(doctests.args(options.package_arguments())))?;
+        step("documentation tests", || execute(doctests.args(options.package_arguments())))?;
     }
     Ok(())
+}
+
+/// Runs nextest and records each test's duration, even if a test fails.
+fn run_tests(nextest: &mut Command, tier: Tier) -> Outcome {
+    let junit = root().join("target/nextest").join(tier.profile()).join("junit.xml");
+    // If nextest writes no report, that of an earlier run must not be read instead.
+    let _ = fs::remove_file(&junit);
+    let passed = execute(nextest);
+    match fs::read_to_string(&junit) {
+        Ok(report) => record_tests(&report),
+        Err(error) => eprintln!("can't read {}: {error}", junit.display()),
+    }
+    passed
 }
 
 /// Builds the selected packages and returns the selected tests.
