@@ -44,8 +44,8 @@ fn fan_out(url: &str, destinations: &[(&str, &WebhookEndpoint)]) -> RelayConfig 
 
 /// Waits until the endpoint has received this many more requests.
 async fn receives_more(endpoint: &WebhookEndpoint, requests: usize) {
-    let target = endpoint.received().len() + requests;
-    until(LIMIT, "the endpoint receives events", async || endpoint.received().len() >= target).await;
+    let target = endpoint.request_count() + requests;
+    until(LIMIT, "the endpoint receives events", async || endpoint.request_count() >= target).await;
 }
 
 /// Waits until the endpoint has every committed event, and checks their order. The writers must have stopped.
