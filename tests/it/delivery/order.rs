@@ -60,7 +60,7 @@ async fn concurrent_and_long_running_writers_keep_order() {
 /// Half of the events are committed before the relay starts, and the rest while it runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_and_new_events_are_delivered_once_and_in_order() {
-    let half = if is_full() { 500_000 } else { 25_000 };
+    let half = if is_full() { 500_000 } else { 10_000 };
     let db = Database::own().await;
     within(limit(), async {
         load::prepare(&db).await;

@@ -1,4 +1,4 @@
-//! The same failures, with 100 tenants in one outbox and in an outbox each.
+//! The same failures, with many tenants in one outbox and in an outbox each.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -14,10 +14,8 @@ use uuid::Uuid;
 
 use super::create_outbox;
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
-
-const TENANTS: usize = 100;
 
 struct Tenants {
     conn: PgConnection,
@@ -37,7 +35,7 @@ impl Tenants {
 
     async fn enqueue_for_all(&mut self, aggregate_type: &str) -> HashSet<String> {
         let mut ids = HashSet::new();
-        for tenant in 0..TENANTS {
+        for tenant in 0..self.schemas.len() {
             ids.insert(self.enqueue(tenant, aggregate_type, "fine").await);
         }
         ids
@@ -59,7 +57,9 @@ fn respond(request: &Request<Bytes>, seen: &Mutex<HashSet<String>>) -> Reply {
 
 async fn failures_stay_isolated(is_many: bool) {
     let db = Database::shared(if is_many { "isolation_many" } else { "isolation_one" }).await;
-    let schemas = (0..TENANTS).map(|tenant| if is_many { format!("t{tenant}") } else { "outbox".to_owned() });
+    // Both counts exceed the relay's 20 connections and the 12 tenants whose URLs hang.
+    let count = if is_full() { 100 } else { 24 };
+    let schemas = (0..count).map(|tenant| if is_many { format!("t{tenant}") } else { "outbox".to_owned() });
     let mut tenants = Tenants { conn: db.connect().await, schemas: schemas.collect(), seen: Arc::default() };
     let (listener, seen) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(&tenants.seen));
     let mut config = RelayConfig::new(&db.url())
@@ -127,6 +127,6 @@ async fn dead_route_poison_event_pause_and_hanging_urls_stay_isolated_in_one_out
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_route_poison_event_pause_and_hanging_urls_stay_isolated_in_100_outboxes() {
+async fn dead_route_poison_event_pause_and_hanging_urls_stay_isolated_in_many_outboxes() {
     Box::pin(failures_stay_isolated(true)).await;
 }

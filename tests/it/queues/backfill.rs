@@ -10,12 +10,10 @@ use tokio::process::Command;
 use super::{LIMIT, QUEUED, endpoint, fan_out, receives_more};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::destination::Destination as _;
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
-
-const PAST_EVENTS: i64 = 100_000;
 
 /// Moves the events to the history, as a relay that published them would.
 const PUBLISH: &str = "WITH gone AS (DELETE FROM outbox.events RETURNING *)
@@ -26,6 +24,8 @@ const PAUSES: &str = "SELECT count(*) FROM outbox_queue_partner.config_in_force 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
+    // Both sizes are several times the relay's window.
+    let past_events: i64 = if is_full() { 100_000 } else { 10_000 };
     let db = Database::shared("queues_backfill").await;
     let mut direct = endpoint().await;
     let before = fan_out(&db.url(), &[("direct", &direct)]).with("history.keep", "7d");
@@ -33,7 +33,7 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     let add = |config: RelayConfig, (key, value)| config.with(&format!("route.0.destination.1.{key}"), value);
     let after = partner.into_iter().fold(before.clone(), add);
     load::prepare(&db).await;
-    load::fill(&db, PAST_EVENTS, 100).await;
+    load::fill(&db, past_events, 100).await;
     db.psql(PUBLISH);
     // The live events continue the same aggregates.
     db.psql(
@@ -51,12 +51,13 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         command
     };
-    let mut interrupted = backfill().arg("--rate=2000").spawn().unwrap();
+    // The copy would take 50 s, so the kill interrupts it.
+    let mut interrupted = backfill().arg(format!("--rate={}", past_events / 50)).spawn().unwrap();
     until(LIMIT, "the queue is paused", async || db.number(PAUSES).await == 1).await;
     let new = after.start_with(&[]).await;
     receives_more(&direct, 20).await;
     assert_eq!(old.stop().await, Some(0));
-    let copied = format!("{QUEUED} WHERE id <= {PAST_EVENTS}");
+    let copied = format!("{QUEUED} WHERE id <= {past_events}");
     until(LIMIT, "the copy has begun", async || db.number(&copied).await > 0).await;
     interrupted.kill().await.unwrap();
     expect(call(&after, "routes resume partner"), 2, &["repeat `replay --into`"]);
@@ -72,10 +73,10 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     let arrived: Vec<EventId> = new.output().lines().map(event_id).collect();
     let verdict = load::history(&db).await.judge(arrived);
     assert!(verdict.holds(), "{verdict}");
-    let live = db.number("SELECT count(*) FROM ledger").await - PAST_EVENTS;
+    let live = db.number("SELECT count(*) FROM ledger").await - past_events;
     let distinct = std::collections::HashSet::<_>::from_iter(direct.arrived().await).len();
     assert_eq!(i64::try_from(distinct).unwrap(), live);
-    assert_eq!(db.count("history").await, PAST_EVENTS + live);
+    assert_eq!(db.count("history").await, past_events + live);
 
     expect(call(&after, "replay --into partner"), 1, &["has already received live events", "--late"]);
     expect(call(&after, "replay --into direct"), 2, &["no destination `direct` with `queue = true`"]);

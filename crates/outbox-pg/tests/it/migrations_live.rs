@@ -157,15 +157,21 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn migrations_from_every_version_do_not_block_writers_for_long() {
+async fn migrations_from_earlier_versions_do_not_block_writers_for_long() {
     let database = Database::migrated("migrations_live").await;
     let mut conn = database.connect().await;
     run(&mut conn, BACKLOG).await.unwrap();
     run(&mut conn, RECORD_STEPS).await.unwrap();
     let file = number(&mut conn, "SELECT pg_relation_filenode('outbox.events')::bigint").await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
-    for (at, &version) in versions.iter().enumerate().rev().skip(1) {
-        round(&database, &mut conn, version, &versions[at + 1..]).await;
+    // Without `--full`, start only from the previous version and from the first, which runs every later migration.
+    let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
+    let previous = versions.len() - 2;
+    let mut expected_steps = 0;
+    for at in (0..=previous).rev().filter(|at| is_full || [0, previous].contains(at)) {
+        let later = &versions[at + 1..];
+        round(&database, &mut conn, versions[at], later).await;
+        expected_steps += 2 * later.len();
     }
     let steps: Vec<(i64, i64, i64, i64)> = sqlx::query_as(
         "SELECT version, (extract(epoch FROM lock_timeout) * 1000)::bigint, rows_read, file::bigint FROM steps",
@@ -173,7 +179,7 @@ async fn migrations_from_every_version_do_not_block_writers_for_long() {
     .fetch_all(&mut conn)
     .await
     .unwrap();
-    assert_eq!(steps.len(), versions.len() * (versions.len() - 1));
+    assert_eq!(steps.len(), expected_steps);
     for (version, lock_timeout_ms, rows_read, new_file) in steps {
         assert!((1..=2_000).contains(&lock_timeout_ms), "{version}: lock timeout of {lock_timeout_ms} ms");
         assert_eq!((rows_read, new_file), (0, file), "{version} scanned or rewrote the backlog");

@@ -15,6 +15,7 @@ use self::deployment::Kind::{self, Capture, Consumer, FanOut, Many, One};
 use self::deployment::{Deployment, LOGIN};
 use self::recording::{Recording, alert_of};
 use crate::fixtures::database::Database;
+use crate::fixtures::deadline::is_full;
 
 /// Each failure, the deployments that can have it, and whether their relay stays ready.
 const FAILURES: [(Code, &[Kind], bool); 12] = [
@@ -31,6 +32,19 @@ const FAILURES: [(Code, &[Kind], bool); 12] = [
     (Code::CleanupFailing, &[Capture], true),
     (Code::IntakeFailing, &[Consumer], false),
 ];
+
+/// `--full` runs every combination. Otherwise one outbox has all of its failures, and the other deployments have those
+/// that they detect or report differently.
+fn is_selected(code: Code, kind: Kind) -> bool {
+    let is_distinct = match kind {
+        One => true,
+        Many => matches!(code, Code::DatabaseError | Code::NoRelay | Code::Stalled),
+        FanOut => matches!(code, Code::BrokerUnavailable | Code::TopicPaused),
+        Capture => matches!(code, Code::CaptureHalted | Code::CleanupFailing),
+        Consumer => matches!(code, Code::TopicPaused | Code::DeadLetters | Code::IntakeFailing),
+    };
+    is_distinct || is_full()
+}
 
 async fn inject(code: Code, deployment: &mut Deployment, hold: &Hold) {
     match code {
@@ -108,7 +122,8 @@ async fn interfaces_agree(kind: Kind) {
     let mut db = Database::own_with(options).await;
     db.psql(LOGIN);
     let mut cases = Vec::new();
-    for (code, _, is_ready) in FAILURES.into_iter().filter(|(_, kinds, _)| kinds.contains(&kind)) {
+    let failures = FAILURES.into_iter().filter(|(code, kinds, _)| kinds.contains(&kind) && is_selected(*code, kind));
+    for (code, _, is_ready) in failures {
         let name = code.as_str();
         db.psql(&format!("CREATE DATABASE {name}"));
         let on_dead = if code == Code::Blocked { OnDead::Block } else { OnDead::default() };
