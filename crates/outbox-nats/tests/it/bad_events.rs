@@ -33,6 +33,7 @@ async fn invalid_event_is_rejected_without_affecting_its_batch() {
             (|event| set_header(event, "last", "s".repeat(MAX_SUBJECT_BYTES)), "bytes, the broker allows 4000"),
             (|event| set_header(event, "last", ""), "the topic template needs header `last`"),
         ];
+        let mut accepted = Vec::new();
         for (round, (corrupt, reason)) in kinds.into_iter().enumerate() {
             let mut batch = events(100);
             batch.iter_mut().for_each(|event| set_header(event, "last", format!("round{round}")));
@@ -46,9 +47,10 @@ async fn invalid_event_is_rejected_without_affecting_its_batch() {
             assert_eq!(error.kind(), ErrorKind::Rejected);
             assert!(error.report().contains(reason), "{}", error.report());
             batch.remove(bad);
-            let arrived = namespace.arrived().await;
-            assert_eq!(arrived_ids(&arrived[round * 99..]), ids(&batch));
+            accepted.extend(batch);
         }
+        let arrived = namespace.arrived().await;
+        assert_eq!(arrived_ids(&arrived), ids(&accepted));
         assert_eq!(proxy.accepted(), 1, "invalid events must not cause a reconnect");
     }
 }

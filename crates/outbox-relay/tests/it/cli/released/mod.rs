@@ -2,7 +2,7 @@
 
 mod adopt;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::process::wait_until;
@@ -22,10 +22,12 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
     // Look up metric names in the documentation. Another test checks that its table matches the metrics that the relay
     // serves. The metrics of a source are in a list below the table.
     let metrics = include_str!("../../../../../../docs/reference/metrics.md");
-    let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
+    let mut help_pages = BTreeMap::new();
+    let mut exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {
             let (command, flags) = rest.split_at(rest.iter().position(|word| *word == ":").unwrap());
-            let help = relay(directory.path(), &[command, &["--help"]].concat(), &[], "").stdout;
+            let read_help = || relay(directory.path(), &[command, &["--help"]].concat(), &[], "").stdout;
+            let help = help_pages.entry(command.join(" ")).or_insert_with(read_help);
             flags[1..].iter().all(|flag| help.split_whitespace().any(|word| word == *flag))
         }
         ["key", key] => {
