@@ -13,16 +13,14 @@ use outbox_testkit::services::require;
 use crate::fixture::{Topic, connect, events, publish, until};
 
 const AGGREGATES: i64 = 500;
-/// The number of events before each kill, and after the last.
-const EVENTS_PER_PHASE: usize = 5_000;
+const ROUNDS: i64 = 40;
+const EVENTS: usize = 20_000;
+const MAX_KILLS: usize = 3;
 
-/// Publishes while the broker is killed once, or three times with `--full`. Like the relay, the test sends an
-/// aggregate's next event only after the previous one is acknowledged.
+/// Publishes 20,000 events while the broker is killed once, or three times with `--full`. Like the relay, the test
+/// sends an aggregate's next event only after the previous one is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
-    let kills: usize = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 3 } else { 1 };
-    let total = EVENTS_PER_PHASE * (kills + 1);
-    let rounds = i64::try_from(total).unwrap() / AGGREGATES;
     let mut broker = tokio::task::block_in_place(|| require("kafka", Kafka::start(Options::default())));
     let topic = Topic::created(&broker.address()).await;
     let second = Duration::from_secs(1);
@@ -31,11 +29,12 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
     let confirmed = Arc::new(AtomicUsize::new(0));
     let sending = {
         let (publisher, confirmed) = (Arc::clone(&publisher), Arc::clone(&confirmed));
-        tokio::spawn(async move { send_all(&*publisher, rounds, &confirmed).await })
+        tokio::spawn(async move { send_all(&*publisher, &confirmed).await })
     };
+    let kills = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { MAX_KILLS } else { 1 };
     let mut kinds = HashSet::new();
     for kill in 1..=kills {
-        until(|| async { confirmed.load(Ordering::Relaxed) >= EVENTS_PER_PHASE * kill }).await;
+        until(|| async { confirmed.load(Ordering::Relaxed) >= EVENTS * kill / (MAX_KILLS + 1) }).await;
         tokio::task::block_in_place(|| broker.kill9()).unwrap();
         until(|| async { publisher.check().await.is_err() }).await;
         kinds.insert(publisher.check().await.unwrap_err().kind());
@@ -47,7 +46,7 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
     assert!(kinds.iter().all(|kind| transient.contains(kind)), "unexpected kind in {kinds:?}");
     assert!(failures.values().sum::<usize>() > 0, "no publish failed during the kills");
 
-    let arrived = topic.arrived(total).await;
+    let arrived = topic.arrived(EVENTS).await;
     let mut seen = HashSet::new();
     let mut last_round: HashMap<String, i64> = HashMap::new();
     for message in &arrived {
@@ -57,8 +56,8 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
             assert!(before.is_none_or(|before| before < number), "out of order: {number} after {before:?}");
         }
     }
-    assert_eq!(seen.len(), total, "events were lost ({} duplicates)", arrived.len() - seen.len());
-    println!("{total} events, {} duplicates, failures: {failures:?}", arrived.len() - total);
+    assert_eq!(seen.len(), EVENTS, "events were lost ({} duplicates)", arrived.len() - seen.len());
+    println!("{EVENTS} events, {} duplicates, failures: {failures:?}", arrived.len() - EVENTS);
     publisher.close().await;
 }
 
@@ -66,11 +65,10 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
 /// and the number of failures of each kind.
 async fn send_all(
     publisher: &dyn Publisher,
-    rounds: i64,
     confirmed: &AtomicUsize,
 ) -> (HashMap<String, i64>, HashMap<ErrorKind, usize>) {
     let (mut sent, mut failures) = (HashMap::new(), HashMap::new());
-    for round in 1..=rounds {
+    for round in 1..=ROUNDS {
         let mut remaining: Vec<Envelope> = events(AGGREGATES);
         sent.extend(remaining.iter().map(|event| (event.event_id.to_string(), round)));
         while !remaining.is_empty() {
