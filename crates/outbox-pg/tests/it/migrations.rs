@@ -1,12 +1,11 @@
 //! Tests of applying, reverting and repeating migrations, including concurrent runs.
 
-use std::time::Duration;
-
 use outbox_pg::migrate::{self, MigrateError};
 use outbox_pg::{EnqueueError, Outbox, SchemaName};
 use sqlx::Connection;
 
 use crate::database::{Database, code, event, number, run};
+use crate::lane::wait_until;
 
 const OBJECTS: &str = "SELECT count(*) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
                        WHERE n.nspname = 'outbox' AND c.relname NOT LIKE '\\_sqlx%'";
@@ -89,7 +88,7 @@ async fn ensure_accepts_the_schema_during_and_after_the_migration_of_a_newer_rel
         INSERT INTO outbox._sqlx_migrations TABLE records;
         INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
     const WAITING: &str =
-        "SELECT count(*) FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
     let database = Database::migrated("migrations_ensure").await;
     let schema = SchemaName::default();
     let (mut older, mut newer) = (database.connect().await, database.connect().await);
@@ -102,14 +101,11 @@ async fn ensure_accepts_the_schema_during_and_after_the_migration_of_a_newer_rel
     let lock = sqlx::query(include_str!("../../src/migrate/sql/migrate_lock.sql"));
     lock.bind(schema.as_str()).execute(&mut *tx).await.unwrap();
     run(&mut tx, MIGRATE).await.unwrap();
-    let commit = tokio::time::timeout(Duration::from_secs(30), async move {
-        while number(&mut tx, WAITING).await == 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+    let commit = async move {
+        wait_until(&mut tx, WAITING).await;
         tx.commit().await.unwrap();
-    });
-    let (applied, committed) = tokio::join!(migrate::ensure(&mut older, &schema), commit);
-    committed.unwrap();
+    };
+    let (applied, ()) = tokio::join!(migrate::ensure(&mut older, &schema), commit);
     assert!(applied.unwrap().is_empty());
 
     assert!(migrate::ensure(&mut older, &schema).await.unwrap().is_empty());
