@@ -44,7 +44,8 @@ fn can_deliver(condition: &Condition, report: &RouteReport) -> bool {
     let seems_to = condition.breaker == Some(BreakerState::Closed)
         && condition.destination_error.is_none()
         && (condition.paused_topics == 0 || report.published_per_minute > 0);
-    condition.database_error.is_none() && report.can_deliver.unwrap_or(seems_to)
+    // A database error does not count. The relay still renews its lease, and may have failed in only one kind of call.
+    report.can_deliver.unwrap_or(seems_to)
 }
 
 #[cfg(test)]
@@ -60,7 +61,7 @@ mod tests {
             (r#"{"breaker":"closed","paused_topics":1}"#, "{}", false),
             (r#"{"breaker":"closed","paused_topics":1}"#, r#"{"published_per_minute":60}"#, true),
             (r#"{"breaker":"closed"}"#, r#"{"can_deliver":false}"#, false),
-            (r#"{"database_error":"denied"}"#, r#"{"can_deliver":true}"#, false),
+            (r#"{"database_error":"denied"}"#, r#"{"can_deliver":true}"#, true),
         ] {
             let mut peers = Peers::default();
             peers.add(&Condition::from_json(condition).unwrap(), &serde_json::from_str(report).unwrap());

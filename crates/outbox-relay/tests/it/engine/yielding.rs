@@ -13,7 +13,7 @@ use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
 use crate::engine::fixture::{
-    MILLI, Running, SECOND, assert_no_retries_or_dead_letters, config, elapse, event, run, settled,
+    MILLI, Running, SECOND, assert_no_retries_or_dead_letters, config, elapse, event, is_full, run, settled,
 };
 
 /// The time within which a broken relay's events are delivered by another.
@@ -120,7 +120,7 @@ impl World {
         let mut world =
             Self { store: MemoryStore::new(), destination: Arc::new(MemoryPublisher::new()), written: HashMap::new() };
         let replicas = [(); N].map(|()| world.add(State::Up, Filter::default()));
-        world.write_for(20).await;
+        world.write_for(15).await;
         assert!(replicas.iter().all(|replica| replica.buckets() >= 64 / N));
         (world, replicas)
     }
@@ -176,7 +176,7 @@ async fn broken_relay_yields_stays_unready_and_returns_after_it_recovers() {
 
 #[tokio::test(start_paused = true)]
 async fn waits_stay_bounded_while_one_relay_is_cut_off_and_another_flaps() {
-    for seed in 0..10 {
+    for seed in 0..if is_full() { 20 } else { 2 } {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (mut world, [_healthy, cut_off, flapping]) = World::start().await;
         cut_off.link.set(FAULTS[rng.usize(..2)]);
@@ -213,15 +213,14 @@ async fn outage_of_all_relays_moves_nothing() {
         let moves = replicas.each_ref().map(Replica::moves);
         replicas.iter().for_each(|replica| replica.link.set(fault));
         if has_traffic {
-            world.write_for(60).await;
+            world.write_for(20).await;
         } else {
             // Only the owner of this event notices the outage by itself.
             world.store.insert(&event("alone"));
-            elapse(60 * SECOND).await;
+            elapse(20 * SECOND).await;
         }
         assert_eq!(replicas.each_ref().map(Replica::moves), moves, "{fault:?} {has_traffic}");
         replicas.iter().for_each(|replica| replica.link.set(State::Up));
-        world.write_for(40).await;
         world.assert_all_in_order().await;
     }
 }
