@@ -18,6 +18,7 @@ use std::time::Duration;
 use outbox_core::{ConfigError, Publisher, StoreError, StoreErrorKind};
 use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::copier::Copier;
 use super::queue::{Contents, Queue};
@@ -28,6 +29,11 @@ use crate::db::session::{Begin, CallError, Pool, Sessions};
 
 /// The timeout for counting what is left in the inactive queues.
 const DEADLINE: Duration = Duration::from_secs(10);
+
+/// Under steady traffic, a queue is never empty by itself. If it is at most this far behind, copies wait while it empties,
+/// for at most this long.
+const MAX_LAG: Duration = Duration::from_secs(2);
+const EMPTYING_INTERVAL: Duration = Duration::from_millis(20);
 
 const NOT_SET_UP: &str = "the outbox is not set up for queued destinations; run `outbox-relay migrate up`";
 
@@ -140,6 +146,7 @@ impl Queues {
         if leftovers.is_empty() {
             return Ok(());
         }
+        let mut may_close = false;
         let count = async {
             let mut session = self.sessions.open().await?;
             session.begin(&Begin::new(&self.outbox, LockWait::Unlimited), DEADLINE).await?;
@@ -148,11 +155,14 @@ impl Queues {
                 if leftover.contents.events == 0 {
                     leftover.held_routes.clear();
                 }
+                if leftover.is_filled {
+                    may_close |= leftover.contents.events == 0
+                        || leftover.queue.is_keeping_up(session.connection(), MAX_LAG).await?;
+                }
             }
             session.commit().await
         };
         self.sessions.within("counting the events in an unused queue", DEADLINE, count).await?;
-        let may_close = leftovers.iter().any(|leftover| leftover.is_filled && leftover.contents.events == 0);
         self.found.send_if_modified(|found| {
             if found.version == version {
                 found.leftovers = leftovers;
@@ -264,6 +274,14 @@ impl Queues {
         }
         leftover.queue.exclude_copies(tx).await?;
         leftover.contents = leftover.queue.count(tx).await?;
+        while may_close && leftover.contents.events > 0 {
+            let is_emptying = leftover.queue.is_keeping_up(tx, MAX_LAG).await?;
+            leftover.contents = leftover.queue.count(tx).await?;
+            if !is_emptying {
+                break;
+            }
+            sleep(EMPTYING_INTERVAL).await;
+        }
         let former = self.formers().get(leftover.queue.name()).cloned();
         match (former, leftover.contents.events) {
             (Some(former), 0) if may_close => leftover.is_filled = !former.copier.is_secure(tx).await?,

@@ -131,6 +131,13 @@ impl Queue {
         Ok(Contents { events: events.unsigned_abs(), dead_letters: dead_letters.unsigned_abs() })
     }
 
+    /// Returns whether the queue has events, of which the first is at most `max_age` old. The queue must exist.
+    pub(super) async fn is_keeping_up(&self, tx: &mut PgConnection, max_age: Duration) -> sqlx::Result<bool> {
+        let query =
+            sqlx::query_scalar(AssertSqlSafe(self.sql(include_str!("sql/is_keeping_up.sql")))).persistent(false);
+        Ok(query.bind(max_age.as_secs_f64()).fetch_optional(tx).await?.unwrap_or(false))
+    }
+
     /// Returns whether a live copy has left the queue, so that a backfill could no longer come first.
     ///
     /// # Errors

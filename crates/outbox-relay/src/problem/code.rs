@@ -105,7 +105,7 @@ codes! {
     HandlerMissing(23) = "handler_missing", Warning, "Events wait for a handler",
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
     QueueDraining(26) = "queue_draining", Warning, "A former queue is being emptied",
-        "The destination stays queued until its queue is empty. If steady traffic keeps it from emptying, pause the route for a moment.";
+        "The destination stays queued until its queue is empty. If it never catches up, pause the route for a moment.";
     RoutePaused(14) = "route_paused", Warning, "Route paused",
         "Resume the route. Waiting uses no attempts.";
     NoRoute = "no_route", Warning, "Unrouted events",
