@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::release::{RELEASES, build_command, copy, failed, recreate_dir, work_dir};
+use super::release::{Release, build_command, copy, failed, recreate_dir, work_dir};
 use crate::Outcome;
 use crate::cargo::{cargo, cargo_tool, execute, output, root};
 
@@ -30,7 +30,7 @@ struct Crate {
     rustdoc: Option<String>,
 }
 
-pub(super) fn check() -> Outcome {
+pub(super) fn check(releases: &[Release]) -> Outcome {
     // The JSON format depends on the toolchain.
     let inputs = output(&mut cargo(&["--version"]))? + RUSTDOC_FLAGS;
     let current = work_dir().join("current");
@@ -38,7 +38,7 @@ pub(super) fn check() -> Outcome {
     describe(root(), &current)?;
     let current_crates = crates(&current)?;
     let mut problems = Vec::new();
-    for release in &RELEASES {
+    for release in releases {
         println!("== API of release {}", release.version);
         let baseline = release.cached(&inputs, describe)?;
         for old in crates(&baseline)? {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::release::{RELEASES, Release, build_command, copy, failed, recreate_dir, work_dir};
+use super::release::{Release, build_command, copy, failed, recreate_dir, work_dir};
 use crate::Outcome;
 use crate::cargo::execute;
 
@@ -15,8 +15,8 @@ const END_TO_END_FEATURES: &str = "--features=outbox-relay/nats,outbox-relay/web
 
 const END_TO_END_TESTS: &str = "package(outbox-tests) & test(/released::released_/)";
 
-pub(super) fn check() -> Outcome {
-    for release in &RELEASES {
+pub(super) fn check(releases: &[Release]) -> Outcome {
+    for release in releases {
         println!("== data of release {}", release.version);
         let consumer = if release.has_consumer { CONSUMER } else { "" };
         let features = if release.runs_end_to_end { END_TO_END_FEATURES } else { "" };
