@@ -119,6 +119,9 @@ pub struct RouteReport {
     /// Why this relay delivers nothing, if another relay might do better.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+    /// The destination's health check passes despite the fault, as with a webhook that answers 401.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_refused: bool,
     /// The relay leaves the route's buckets to other relays, because of its fault.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_yielded: bool,

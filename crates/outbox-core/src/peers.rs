@@ -14,6 +14,10 @@ pub struct Peers {
     pub any_works: bool,
     /// A peer reports a [fault](RouteReport::fault).
     pub any_fails: bool,
+    /// A peer that takes buckets reaches the destination, but [is refused](RouteReport::is_refused).
+    pub any_is_refused: bool,
+    /// A peer has published an event since its previous report.
+    pub any_publishes: bool,
     /// The [paused topics](RouteReport::paused_topics) of the peers that can deliver.
     pub paused_topics: Vec<String>,
     /// A relay with a different route configuration can deliver on all of its routes.
@@ -27,6 +31,8 @@ impl Peers {
     pub fn add(&mut self, condition: &Condition, report: &RouteReport) {
         self.any_serves |= !report.has_yielded;
         self.any_fails |= report.fault.is_some();
+        self.any_is_refused |= report.is_refused && !report.has_yielded;
+        self.any_publishes |= report.published_per_minute > 0;
         if can_deliver(condition, report) {
             self.any_works = true;
             self.paused_topics.extend_from_slice(&report.paused_topics);

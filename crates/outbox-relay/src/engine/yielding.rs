@@ -87,6 +87,9 @@ pub(super) struct Yielding {
     deliveries: u64,
     /// The cause of a paused topic that a working peer has had too, so it is no fault of this relay.
     common_cause: Option<String>,
+    /// The peer that took its buckets was refused too, and no relay has delivered since. The refusal follows the events,
+    /// so yielding again would only move them back and forth.
+    is_refusal_common: bool,
 }
 
 impl Yielding {
@@ -99,6 +102,7 @@ impl Yielding {
             returned_at: None,
             deliveries: 0,
             common_cause: None,
+            is_refusal_common: false,
         }
     }
 
@@ -115,12 +119,10 @@ impl Yielding {
     pub(super) fn update(&mut self, own: &Ability, peers: &Peers, owns_buckets: bool, now: Instant) {
         let has_delivered = std::mem::replace(&mut self.deliveries, own.deliveries) != own.deliveries;
         self.has_failing_peer = peers.any_fails;
-        self.substitute = if peers.any_works {
-            Some(Substitute::Peer)
-        } else {
-            // Only a failed deploy gives way to other routes. An outage must not hand the events to a stray relay.
-            (peers.other_routes_work && !own.has_ever_delivered).then_some(Substitute::OtherRoutes)
-        };
+        self.substitute = substitute(own, peers);
+        if has_delivered || peers.any_publishes {
+            self.is_refusal_common = false;
+        }
         if has_delivered {
             self.common_cause = None;
         }
@@ -129,7 +131,8 @@ impl Yielding {
             self.role = SERVING;
         }
         let current = self.current_fault(own).cloned();
-        let is_replaceable = self.substitute.is_some() && !has_delivered;
+        let is_common = self.is_refusal_common && current.as_ref().is_some_and(|fault| fault.passes_checks);
+        let is_replaceable = self.substitute.is_some() && !has_delivered && !is_common;
         self.role = match (std::mem::replace(&mut self.role, SERVING), current) {
             (Role::Serving { replaceable_since }, Some(fault)) if is_replaceable => {
                 let since = replaceable_since.unwrap_or(now);
@@ -148,16 +151,7 @@ impl Yielding {
                 Role::Yielded { fault, recovered_at: None }
             }
             (Role::Yielded { fault, recovered_at }, _) => {
-                let recovered_at = recovered_at.unwrap_or(now);
-                if self.substitute.is_some()
-                    && self.streak > 0
-                    && now - recovered_at < RETURN_BACKOFF.delay(self.streak)
-                {
-                    Role::Yielded { fault, recovered_at: Some(recovered_at) }
-                } else {
-                    self.returned_at = Some(now);
-                    if fault.passes_checks { Role::OnTrial { fault, until: now + TRIAL } } else { SERVING }
-                }
+                self.wait_or_return(fault, recovered_at.unwrap_or(now), peers, now)
             }
 
             (Role::OnTrial { .. }, Some(fault)) if is_replaceable => self.yield_for(fault, owns_buckets, now),
@@ -171,6 +165,10 @@ impl Yielding {
 
     /// Decides for a standby, which leaves the buckets to the active relays in any case.
     pub(super) fn stand_by(&mut self, own: &Ability, now: Instant) {
+        // A standby sends no event, so its trial has yet to begin.
+        if let Role::OnTrial { until, .. } = &mut self.role {
+            *until = now + TRIAL;
+        }
         let mut peers = Peers::default();
         peers.any_works = true;
         self.update(own, &peers, false, now);
@@ -180,6 +178,7 @@ impl Yielding {
     pub(super) fn describe(&self, own: &Ability, report: &mut RouteReport) {
         report.fault = self.fault(own).map(|fault| fault.cause.clone());
         report.can_deliver = Some(own.is_known && report.fault.is_none());
+        report.is_refused = self.fault(own).is_some_and(|fault| fault.passes_checks);
         report.has_yielded = self.has_yielded();
         report.has_yielded_all_routes = self.has_yielded() && self.substitute == Some(Substitute::OtherRoutes);
     }
@@ -207,6 +206,18 @@ impl Yielding {
         own.fault.as_ref().filter(|fault| self.common_cause.as_ref() != Some(&fault.cause))
     }
 
+    /// Decides for a yielded relay that has no current fault, or no relay to leave the buckets to.
+    fn wait_or_return(&mut self, fault: Fault, recovered_at: Instant, peers: &Peers, now: Instant) -> Role {
+        let are_all_refused = self.substitute.is_none() && fault.passes_checks && peers.any_is_refused;
+        let is_backing_off = self.streak > 0 && now - recovered_at < RETURN_BACKOFF.delay(self.streak);
+        if is_backing_off && (self.substitute.is_some() || are_all_refused) {
+            return Role::Yielded { fault, recovered_at: Some(recovered_at) };
+        }
+        self.returned_at = Some(now);
+        self.is_refusal_common = are_all_refused;
+        if fault.passes_checks { Role::OnTrial { fault, until: now + TRIAL } } else { SERVING }
+    }
+
     fn yield_for(&mut self, fault: Fault, owns_buckets: bool, now: Instant) -> Role {
         if self.returned_at.is_some_and(|at| now - at >= RESET_AFTER) {
             self.streak = 0;
@@ -214,4 +225,14 @@ impl Yielding {
         self.streak = self.streak.saturating_add(owns_buckets.into());
         Role::Yielded { fault, recovered_at: None }
     }
+}
+
+fn substitute(own: &Ability, peers: &Peers) -> Option<Substitute> {
+    let is_cut_off = own.fault.as_ref().is_some_and(|fault| !fault.passes_checks);
+    // A peer on trial still reports its refusal, but has a better chance than a relay that cannot connect.
+    if peers.any_works || is_cut_off && peers.any_is_refused {
+        return Some(Substitute::Peer);
+    }
+    // Only a failed deploy gives way to other routes. An outage must not hand the events to a stray relay.
+    (peers.other_routes_work && !own.has_ever_delivered).then_some(Substitute::OtherRoutes)
 }

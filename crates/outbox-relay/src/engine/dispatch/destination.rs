@@ -17,6 +17,9 @@ use crate::telemetry::{Counters, DestinationState, OutageLog};
 /// this long is a fault, because an address that drops packets gives no error until a timeout.
 pub(super) const SILENCE: Duration = Duration::from_secs(2);
 
+/// A destination whose probes are slow gets twice the time of the last one, up to this.
+const MAX_SILENCE: Duration = Duration::from_secs(8);
+
 /// Holds the circuit breaker and reports the destination's status.
 ///
 /// A probe (health check) proves only that the destination is reachable: it passes despite a full queue, a closed pipe
@@ -47,6 +50,8 @@ pub(crate) struct Destination {
     answered_at: Instant,
     /// When the first probe after that started.
     asked_at: Option<Instant>,
+    /// How long a probe may take before it is a fault.
+    allowed_silence: Duration,
 }
 
 impl Destination {
@@ -67,6 +72,7 @@ impl Destination {
             has_failed_probe: false,
             answered_at: now,
             asked_at: None,
+            allowed_silence: SILENCE,
         }
     }
 
@@ -104,11 +110,11 @@ impl Destination {
 
     /// Returns what the destination as a whole shows about this relay.
     pub(in crate::engine) fn ability(&self, now: Instant) -> Ability {
-        let is_silent = self.asked_at.is_some_and(|at| now - at >= SILENCE);
+        let is_silent = self.asked_at.is_some_and(|at| now - at >= self.allowed_silence);
         let passes_checks = !self.has_failed_probe && !is_silent;
         let cause = match &self.error {
             Some(error) if !passes_checks || self.streak.is_conclusive() => Some(error.report()),
-            _ => is_silent.then(|| format!("the destination did not respond within {SILENCE:?}")),
+            _ => is_silent.then(|| "the destination does not respond to a health check".to_owned()),
         };
         Ability {
             fault: cause.map(|cause| Fault { cause, passes_checks }),
@@ -133,7 +139,7 @@ impl Destination {
 
     /// Returns when the probe in flight becomes a fault, or else when the breaker needs the next one.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        if self.is_probing { self.asked_at.map(|at| at + SILENCE) } else { self.breaker.probe_due() }
+        if self.is_probing { self.asked_at.map(|at| at + self.allowed_silence) } else { self.breaker.probe_due() }
     }
 
     /// Prepares for a new pipeline or standby. During an outage, the next successful probe counts as recovery, because the new
@@ -170,6 +176,9 @@ impl Destination {
         self.known = true;
         self.is_probing = false;
         self.answered_at = now;
+        if let (Ok(()), Some(asked_at)) = (&result, self.asked_at) {
+            self.allowed_silence = (2 * (now - asked_at)).clamp(SILENCE, MAX_SILENCE);
+        }
         let was_silent = self.asked_at.take().is_some();
         let has_failed = result.as_ref().is_err_and(|error| error.kind() != ErrorKind::Throttled);
         // A probe that the breaker did not ask for can only reveal an outage. An acknowledgement meanwhile refutes it.

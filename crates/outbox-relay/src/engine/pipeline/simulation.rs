@@ -292,6 +292,7 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
         store.set_report(&config.name, report);
         let acquired = store.acquire(&Selection::everything(&config.name), config.lease).await;
         let Ok(Acquisition::Owned(ownership)) = acquired else { panic!("{acquired:?}") };
+        reporter.store_reachable();
         let lane = store.open_lane(&ownership).await.unwrap();
         let mut cx = Context::new(config, &mut reporter, Instant::now(), world.below(1 << 30) as u64);
         let lease = Lease::new(&mut cx, ownership.clone(), Instant::now(), false);

@@ -307,14 +307,14 @@ impl Board {
             let total = Reporter::new(route.ended.name()).health();
             total.counters().absorb(route.ended.counters());
             total.counters().recorded.watch_destinations(route.ended.counters().recorded.destinations());
-            total.gauges().breaker.store(if route.problem.is_some() { 2 } else { 0 }, Relaxed);
+            // As with one outbox, the breaker of a relay that has yielded is left out.
+            let has_yielded = self.problem_of_route(index).is_some_and(|problem| problem.code == Code::RelayYielded);
+            total.gauges().breaker.store(if route.problem.is_some() && !has_yielded { 2 } else { 0 }, Relaxed);
             for running in self.relays.values().filter_map(|relay| relay.routes().get(index)) {
                 total.counters().absorb(running.counters());
-                total.gauges().absorb(running.gauges());
-            }
-            if self.problem_of_route(index).is_some_and(|problem| problem.code == Code::RelayYielded) {
-                // As with one outbox, the gauge covers only a relay that holds events.
-                total.gauges().breaker.store(0, Relaxed);
+                if running.status().owner {
+                    total.gauges().absorb(running.gauges());
+                }
             }
             total
         };

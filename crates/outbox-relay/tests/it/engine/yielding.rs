@@ -23,6 +23,8 @@ const BOUND: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Up,
+    /// Works, but each check takes 3 s.
+    Slow,
     Refusing,
     /// Events arrive, but no response returns.
     Silent,
@@ -63,7 +65,7 @@ impl Publisher for Link {
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let error = match self.state() {
-            State::Up => return self.destination.publish(events).await,
+            State::Up | State::Slow => return self.destination.publish(events).await,
             State::Silent => {
                 let _ = self.destination.publish(events).await;
                 std::future::pending().await
@@ -80,6 +82,10 @@ impl Publisher for Link {
             State::Refusing => Err(PublishError::new(ErrorKind::Unavailable, "connection refused")),
             State::Throttled => Err(PublishError::new(ErrorKind::Throttled, "retry later")),
             State::Silent => std::future::pending().await,
+            State::Slow => {
+                elapse(3 * SECOND).await;
+                Ok(())
+            }
             State::Up | State::Unauthorized | State::NotFound => Ok(()),
         }
     }
@@ -105,6 +111,13 @@ impl Replica {
     /// Counts the calls that change which buckets it owns.
     fn moves(&self) -> u64 {
         [Call::Release, Call::GiveBack, Call::TakeMore].map(|call| self.store.calls(call)).iter().sum()
+    }
+}
+
+/// Relays of earlier cases would otherwise keep running for the rest of a test.
+impl Drop for Replica {
+    fn drop(&mut self) {
+        self.running.request_shutdown();
     }
 }
 
@@ -200,7 +213,7 @@ async fn new_relay_that_cannot_connect_takes_buckets_only_when_it_is_alone() {
         let new = world.add(fault, Filter::default());
         assert!(world.write_for(30).await < SECOND);
         assert_eq!((healthy.moves(), new.is_ready()), (0, false));
-        healthy.running.stop().await;
+        drop(healthy);
         new.running.status(|status| status.buckets == 64 && status.yielded.is_none()).await;
     }
 }
@@ -248,13 +261,41 @@ async fn backpressure_a_missing_topic_and_a_failing_event_move_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn failure_that_follows_its_event_stops_moving() {
-    let (world, replicas) = World::start::<2>().await;
-    replicas.iter().for_each(|replica| replica.link.set(State::Unauthorized));
-    world.store.insert(&event("alone"));
-    elapse(60 * SECOND).await;
-    let moves = replicas.each_ref().map(Replica::moves);
-    elapse(300 * SECOND).await;
-    assert_eq!(replicas.each_ref().map(Replica::moves), moves);
+    // One aggregate is in the half of the buckets that a rebalance moves, and one in the other.
+    for aggregate in ["alone", "poison"] {
+        let (world, replicas) = World::start::<2>().await;
+        replicas.iter().for_each(|replica| replica.link.set(State::Unauthorized));
+        world.store.insert(&event(aggregate));
+        elapse(40 * SECOND).await;
+        let moves = replicas.each_ref().map(Replica::moves);
+        elapse(90 * SECOND).await;
+        assert_eq!(replicas.each_ref().map(Replica::moves), moves, "{aggregate}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_with_slow_checks_returns() {
+    let (mut world, [_healthy, slow]) = World::start().await;
+    slow.link.set(State::Refusing);
+    world.write_for(15).await;
+    assert_eq!(slow.buckets(), 0);
+    slow.link.set(State::Slow);
+    world.write_for(20).await;
+    assert_eq!((slow.buckets(), slow.is_ready()), (32, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_on_trial_replaces_one_that_is_cut_off() {
+    let (mut world, [cut_off, on_trial]) = World::start().await;
+    on_trial.link.set(State::Unauthorized);
+    while on_trial.buckets() > 0 {
+        assert!(world.write_for(1).await < BOUND);
+    }
+    on_trial.link.set(State::Up);
+    on_trial.running.status(|status| status.buckets == 32 && status.yielded.is_some()).await;
+    cut_off.link.set(State::Refusing);
+    elapse(BOUND).await;
+    assert_eq!(on_trial.buckets(), 64);
 }
 
 #[tokio::test(start_paused = true)]
