@@ -186,6 +186,10 @@ impl Destination {
             return;
         }
         self.has_failed_probe = has_failed;
+        if result.is_err() && !has_failed {
+            // The destination has asked for a wait, which moving the buckets would cut short.
+            self.streak.end();
+        }
         match result {
             Ok(()) => {
                 self.breaker.probe_succeeded();

@@ -18,7 +18,7 @@ pub(super) struct Streak {
     deliveries: u64,
     /// The IDs of up to [`FAILING_EVENTS`] events.
     failed: Vec<i64>,
-    /// A failure was certainly not its event's fault.
+    /// A failure is unlikely to be its event's fault.
     was_refused: bool,
 }
 
@@ -38,10 +38,14 @@ impl Streak {
     /// Records a failure that uses no attempt.
     pub(super) fn failed(&mut self, id: i64, error: &PublishError) {
         match error.kind() {
-            // Another relay would have to wait too, and would not know for how long.
-            ErrorKind::Throttled => self.end(),
+            // A topic may have been told how long to wait, which another relay would not know.
+            ErrorKind::Throttled if error.topic().is_some() => self.end(),
+            // For the whole destination, the next probe shows such a wait and ends the streak.
+            ErrorKind::Throttled => self.was_refused = true,
             ErrorKind::Misconfigured if error.report().contains(WAITING_FOR_HANDLER) => {}
             ErrorKind::Unavailable | ErrorKind::Misconfigured if !error.is_ambiguous() => self.was_refused = true,
+            // A wrong path in a new configuration is more likely than a bad first event.
+            ErrorKind::Misconfigured if !self.has_ever_delivered() => self.was_refused = true,
             _ if self.failed.len() < FAILING_EVENTS && !self.failed.contains(&id) => self.failed.push(id),
             _ => {}
         }
@@ -65,7 +69,7 @@ impl Streak {
         self.last_topic().as_ref().is_some_and(|topic| topics.paused(topic).is_none())
     }
 
-    fn end(&mut self) {
+    pub(super) fn end(&mut self) {
         self.failed.clear();
         self.was_refused = false;
     }

@@ -32,10 +32,13 @@ enum State {
     Unauthorized,
     /// Like a webhook that answers 404, which a single event could cause too.
     NotFound,
+    /// Like a handler that answers 503 because its own database is down.
+    Unavailable,
+    /// The same with `Retry-After`, which checks report too.
     Throttled,
 }
 
-const FAULTS: [State; 4] = [State::Refusing, State::Silent, State::Unauthorized, State::NotFound];
+const FAULTS: [State; 5] = [State::Refusing, State::Silent, State::Unauthorized, State::NotFound, State::Unavailable];
 
 #[derive(Debug)]
 struct Link {
@@ -72,6 +75,7 @@ impl Publisher for Link {
             }
             State::Refusing | State::Throttled => self.check().await.unwrap_err(),
             State::Unauthorized => PublishError::new(ErrorKind::Misconfigured, "401").with_topic("order"),
+            State::Unavailable => PublishError::new(ErrorKind::Throttled, "503"),
             State::NotFound => PublishError::new(ErrorKind::Misconfigured, "404").ambiguous(),
         };
         PublishReport::all_failed(events.len(), &error)
@@ -86,7 +90,7 @@ impl Publisher for Link {
                 elapse(3 * SECOND).await;
                 Ok(())
             }
-            State::Up | State::Unauthorized | State::NotFound => Ok(()),
+            State::Up | State::Unauthorized | State::NotFound | State::Unavailable => Ok(()),
         }
     }
 
@@ -216,6 +220,16 @@ async fn new_relay_that_cannot_connect_takes_buckets_only_when_it_is_alone() {
         drop(healthy);
         new.running.status(|status| status.buckets == 64 && status.yielded.is_none()).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_relay_with_a_wrong_path_yields_a_single_event() {
+    let (world, [_healthy]) = World::start().await;
+    let new = world.add(State::NotFound, Filter::default());
+    new.running.status(|status| status.buckets == 32).await;
+    world.store.insert(&event("poison"));
+    elapse(BOUND).await;
+    assert_eq!((world.store.view(|view| view.pending()), new.is_ready()), (0, false));
 }
 
 #[tokio::test(start_paused = true)]
