@@ -12,7 +12,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::problems::rules::{self, Stored};
-use crate::problems::{Problem, ProblemJson};
+use crate::problems::{Code, Problem, ProblemJson};
 
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Items<T> {
@@ -153,6 +153,9 @@ pub(crate) struct Status {
     /// The subscriptions from which running relays fill the outbox. Absent if there is none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) sources: Vec<String>,
+    /// Those of the sources from which a relay receives.
+    #[serde(skip)]
+    receiving: BTreeSet<String>,
     /// The most urgent first. Empty if the outbox is healthy.
     #[schema(value_type = Vec<ProblemJson>)]
     pub(crate) problems: Vec<Problem>,
@@ -293,6 +296,11 @@ impl From<audit::Entry> for AuditEntry {
 }
 
 impl Status {
+    /// Whether any relay receives from this one of the `sources`.
+    pub(crate) fn is_receiving(&self, source: &str) -> bool {
+        self.receiving.contains(source)
+    }
+
     pub(super) fn new(
         schema: &SchemaName,
         status: status::Status,
@@ -309,6 +317,11 @@ impl Status {
         };
         let members = routing.members.iter();
         let sources: BTreeSet<String> = members.filter_map(|member| member.report.as_ref()?.source.clone()).collect();
+        let reports = routing.members.iter().filter_map(|member| member.report.as_ref());
+        let receiving = reports
+            .filter(|report| report.problems.iter().all(|problem| problem.code != Code::IntakeFailing.as_str()))
+            .filter_map(|report| report.source.clone())
+            .collect();
         let owner = |owner: status::RouteOwner| Owner {
             route: owner.route,
             relay: owner.name,
@@ -334,6 +347,7 @@ impl Status {
             unrouted,
             paused_routes,
             sources: sources.into_iter().collect(),
+            receiving,
             problems,
             capture,
             owners: status.owners.into_iter().map(owner).collect(),

@@ -156,7 +156,7 @@ fn text(report: &Report, takes_turns: bool) -> String {
     }
     let cause_of = |codes: &[Code]| Some(&status.problems.iter().find(|problem| codes.contains(&problem.code))?.cause);
     for source in &status.sources {
-        let state = if cause_of(&[Code::IntakeFailing]).is_some() { "not receiving" } else { "receiving" };
+        let state = if status.is_receiving(source) { "receiving" } else { "not receiving" };
         line("source", format!("{source}: {state}"));
     }
     if let Some(capture) = &status.capture {

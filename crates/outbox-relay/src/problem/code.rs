@@ -85,7 +85,7 @@ codes! {
     CaptureStopped = "capture_stopped", Error, "Capture not running",
         "Start a relay with `[capture]`, or fix the cause. Capture resumes automatically.";
     IntakeFailing = "intake_failing", Error, "The consumer is not receiving",
-        "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker meanwhile.";
+        "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker unless another replica receives them.";
     QueueStuck(25) = "queue_stuck", Error, "A former queue cannot be delivered",
         "Fix the cause, or restore the destination with `queue = true`. To give up the events, run `events discard --all` with the queue's name as `--outbox`.";
     Stalled(8) = "stalled", Error, "Delivery has stalled",
@@ -105,13 +105,13 @@ codes! {
     HandlerMissing(23) = "handler_missing", Warning, "Events wait for a handler",
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
     QueueDraining(26) = "queue_draining", Warning, "A former queue is being emptied",
-        "The destination stays queued until its queue is empty. If it never catches up, pause the route for a moment.";
+        "`retries list --outbox NAME` shows failing events in the queue. If it never catches up, pause the route for a moment.";
     RoutePaused(14) = "route_paused", Warning, "Route paused",
         "Resume the route. Waiting uses no attempts.";
     NoRoute = "no_route", Warning, "Unrouted events",
         "Add a route for them and restart the relays, or discard them. `routes list` shows their types.";
     Standby = "standby", Warning, "A relay is on standby",
-        "Finish the deploy. It starts once the relays with other routes have stopped.";
+        "If it is ready, finish the deploy. It starts once the relays with other routes have stopped.";
     CleanupFailing = "cleanup_failing", Warning, "Source clean-up is failing",
         "Fix the cause. Capture continues, and the source table grows meanwhile.";
     Retrying = "retrying", Warning, "Retrying events",

@@ -193,7 +193,13 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
     let is_paused = member.supports_pause && routing.pause_of(route).is_some();
     // A paused route does not probe its topics, so their errors may be out of date.
     let topic = condition.paused_topic.as_ref().filter(|_| !is_paused);
-    let yielded = report.fault.as_ref().filter(|_| report.has_yielded);
+    // A relay on trial reports its earlier fault, and no current error.
+    let works = |other: &Member| other.report.as_ref().is_some_and(|report| report.fault.is_none());
+    let is_on_trial = report.is_refused
+        && condition.destination_error.is_none()
+        && condition.paused_topic.is_none()
+        && routing.members.iter().any(|other| other.route == *route && works(other));
+    let yielded = report.fault.as_ref().filter(|_| report.has_yielded || is_on_trial);
     let outage = condition.destination_error.as_ref().filter(|_| yielded.is_none());
     let problems = [
         outage.map(|error| Problem::new(Code::BrokerUnavailable, error)),

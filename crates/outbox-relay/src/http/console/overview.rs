@@ -101,6 +101,7 @@ fn details(problem: &Problem) -> Option<String> {
 fn source_card(status: &Status) -> Markup {
     let problem = status.problems.iter().find(|problem| problem.code == Code::IntakeFailing);
     let row = |source: &String| {
+        let problem = problem.filter(|_| !status.is_receiving(source));
         [html! { (text(source)) }, problem.map_or_else(|| badge(Tone::Good, "receiving"), problems::cell)]
     };
     html! { #source { (card("Source", "", table(["Subscription", "State"], status.sources.iter().map(row)))) } }
