@@ -6,7 +6,7 @@
 -- 2. The number of active members, counted as in count_members.sql.
 -- 3. The number of active members older than this relay, or NULL while this relay is new.
 -- 4. The number of buckets that this relay could acquire, selected as in take_buckets.sql.
--- 5. Whether a live relay without a fault has a different destination.
+-- 5. Whether a live relay has a different destination.
 -- 6. Whether a live relay reports a fault.
 --
 -- The condition is matched as text, because JSON operators fail on escapes that the database encoding cannot represent.
@@ -32,6 +32,6 @@ SELECT (SELECT count(*) + 1 FROM others),
                WHEN true THEN b.bucket <> ALL ($2::smallint[])
                ELSE NOT EXISTS (SELECT FROM {schema}.relays AS r
                                  WHERE r.id = b.owner AND r.lease_end >= clock_timestamp()) END),
-       EXISTS (SELECT FROM others WHERE differs AND NOT fails),
+       EXISTS (SELECT FROM others WHERE differs),
        EXISTS (SELECT FROM others WHERE fails)
   FROM own
