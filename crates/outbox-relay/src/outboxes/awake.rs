@@ -134,6 +134,8 @@ async fn run(
 async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
     let (mut seen, mut quiet_since, mut unowned_since) = (0, Instant::now(), Instant::now());
     let mut had_yielded = false;
+    // Getting a share back takes a renewal of each relay, which can be longer than `LEAVE_AFTER`.
+    let mut awaits_return = false;
     loop {
         let has_yielded = health.routes().iter().any(|route| route.status().yielded.is_some());
         // The other process has let the outbox sleep. If this one kept it, the next event would wait.
@@ -141,7 +143,9 @@ async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
             return End::Left;
         }
         had_yielded = has_yielded;
-        if is_owner(health) || health.routes().iter().any(may_get_buckets) {
+        let is_standby = health.routes().iter().any(|route| route.status().standby.is_some());
+        awaits_return = !is_standby && (has_yielded || awaits_return && !is_owner(health));
+        if awaits_return || is_owner(health) || health.routes().iter().any(may_get_buckets) {
             unowned_since = Instant::now();
         } else if unowned_since.elapsed() >= LEAVE_AFTER {
             return End::Left;
@@ -157,12 +161,12 @@ async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
     }
 }
 
-/// Whether the route has yet to learn if it gets buckets. It may be waiting for a connection, for a failing relay to
-/// yield, or for its own recovery.
+/// Whether the route has yet to learn if it gets buckets. It may be waiting for a connection, or for a failing relay to
+/// yield.
 fn may_get_buckets(route: &RouteHealth) -> bool {
     let status = route.status();
     let is_waiting = route.gauges().awaits_store.load(Relaxed) || has_failing_peer(route) && !has_fault(route);
-    status.store_error.is_some() || status.standby.is_none() && (is_waiting || status.yielded.is_some())
+    status.store_error.is_some() || status.standby.is_none() && is_waiting
 }
 
 pub(super) fn has_fault(route: &RouteHealth) -> bool {
