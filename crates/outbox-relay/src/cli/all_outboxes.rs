@@ -6,14 +6,15 @@ use serde_json::{Value, json};
 use super::args::{Command, Migrate};
 use super::change::{execute, os_user};
 use super::dead_letters::DeadLettersCommand;
+use super::each::{Item, Results, for_all};
 use super::events::{self, EventsCommand};
-use super::outboxes::{Item, Results, for_all};
-use super::output::{Output, print, render_failure};
+use super::output::{Output, print};
 use super::routes::{self, RoutesCommand};
+use super::selection::{Discovered, NO_OTHER_OUTBOXES, Selection};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
-use crate::admin::{Action, AdminService, Change, EventQuery, RouteChange};
-use crate::cli::settings::Settings;
+use crate::admin::{Action, Change, EventQuery, RouteChange};
+use crate::cli::settings::{Outbox, for_admin};
 
 const SUPPORTED: &str = "--all-outboxes applies to `events list`, `events discard`, `dead-letters redrive` and \
                          `dead-letters discard`, and with `[outboxes]` to `routes pause`, `routes resume` and \
@@ -28,20 +29,19 @@ struct Printed {
     json: Value,
 }
 
-pub(super) async fn run(settings: &Settings, command: Command, output: Output) -> Result<(), CommandError> {
-    let is_many = settings.outboxes.is_some();
+pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Output) -> Result<(), CommandError> {
     let results = match command {
-        Command::Routes(RoutesCommand::Pause { name, reason }) if is_many => {
-            change_route(settings, name, true, Some(reason)).await
+        Command::Routes(RoutesCommand::Pause { name, reason }) if selection.has_tenants() => {
+            change_route(selection, name, true, Some(reason)).await
         }
-        Command::Routes(RoutesCommand::Resume { name, reason }) if is_many => {
-            change_route(settings, name, false, reason).await
+        Command::Routes(RoutesCommand::Resume { name, reason }) if selection.has_tenants() => {
+            change_route(selection, name, false, reason).await
         }
-        Command::DeadLetters(DeadLettersCommand::Redrive(args)) => apply(settings, Action::Redrive, args.into()).await,
-        Command::DeadLetters(DeadLettersCommand::Discard(args)) => apply(settings, Action::Discard, args.into()).await,
-        Command::Events(EventsCommand::Discard(args)) => apply(settings, Action::DiscardEvents, (*args).into()).await,
-        Command::Events(EventsCommand::List(args)) => search(settings, (*args).into()).await,
-        Command::Migrate(Migrate::Roles) if is_many => return roles(settings, output).await,
+        Command::DeadLetters(DeadLettersCommand::Redrive(args)) => apply(selection, Action::Redrive, args.into()).await,
+        Command::DeadLetters(DeadLettersCommand::Discard(args)) => apply(selection, Action::Discard, args.into()).await,
+        Command::Events(EventsCommand::Discard(args)) => apply(selection, Action::DiscardEvents, (*args).into()).await,
+        Command::Events(EventsCommand::List(args)) => search(selection, (*args).into()).await,
+        Command::Migrate(Migrate::Roles) if selection.has_tenants() => return roles(selection, output).await,
         _ => Err(CommandError::Usage(SUPPORTED.to_owned())),
     }?;
     let mut text = String::new();
@@ -54,25 +54,35 @@ pub(super) async fn run(settings: &Settings, command: Command, output: Output) -
     results.verdict()
 }
 
+async fn discover(selection: &Selection<'_>) -> Result<Discovered, CommandError> {
+    let discovered = selection.discover().await;
+    match &discovered.outboxes[..] {
+        [only] if !only.is_tenant() && only.consumer().is_none() => {
+            Err(CommandError::Usage(format!("--all-outboxes: {NO_OTHER_OUTBOXES}")))
+        }
+        _ => Ok(discovered),
+    }
+}
+
 async fn change_route(
-    settings: &Settings,
+    selection: &Selection<'_>,
     route: String,
     paused: bool,
     reason: Option<String>,
 ) -> Result<Results<Printed>, CommandError> {
     let change = RouteChange { route, paused, reason, actor: os_user() };
     change.validate()?;
-    let store = async |mut admin: AdminService, _| {
-        let result = admin.store_route_change(change.clone()).await.map_err(|error| error.message)?;
+    let store = async |outbox: &Outbox| {
+        let result = for_admin::service(outbox).store_route_change(change.clone()).await?;
         Ok(Printed { text: routes::summary(paused, result.changed).to_owned(), json: json!(result) })
     };
-    let mut results = for_all(settings, store, |_| Ok(())).await?;
+    let mut results = for_all(&discover(selection).await?, store, |_| Ok(())).await?;
     if !paused {
         return Ok(results);
     }
     // Wait only once every pause is stored, so that all relays notice theirs during the same renewal interval.
-    let wait = async |mut admin: AdminService, _| admin.await_pause(&change.route).await.map_err(|error| error.message);
-    for Item { outbox, result, error } in for_all(settings, wait, |_| Ok(())).await?.items {
+    let wait = async |outbox: &Outbox| Ok(for_admin::service(outbox).await_pause(&change.route).await?);
+    for Item { outbox, result, error } in for_all(&discover(selection).await?, wait, |_| Ok(())).await?.items {
         let item = results.items.iter_mut().find(|item| item.outbox == outbox);
         let Some(Printed { text, json }) = item.and_then(|item| item.result.as_mut()) else { continue };
         for warning in result.into_iter().flatten().chain(error) {
@@ -83,40 +93,37 @@ async fn change_route(
     Ok(results)
 }
 
-async fn apply(settings: &Settings, action: Action, change: Change) -> Result<Results<Printed>, CommandError> {
+async fn apply(selection: &Selection<'_>, action: Action, change: Change) -> Result<Results<Printed>, CommandError> {
     change.validate(action)?;
     // `--rate` limits all outboxes together, so they then take turns.
     let turn = tokio::sync::Mutex::new(());
-    let call = async |admin: AdminService, _| {
+    let call = async |outbox: &Outbox| {
         let _turn = if change.batch_size.is_some() { Some(turn.lock().await) } else { None };
-        let done = Box::pin(execute(admin, action, change.clone(), false)).await;
-        let (text, affected) = done.map_err(|failure| {
-            render_failure(&failure, Output::Text).trim().trim_start_matches("error: ").to_owned()
-        })?;
+        let (text, affected) = Box::pin(execute(for_admin::service(outbox), action, change.clone(), false)).await?;
         Ok(Printed { text, json: json!({ "affected": affected }) })
     };
-    for_all(settings, call, |_| Ok(())).await
+    for_all(&discover(selection).await?, call, |_| Ok(())).await
 }
 
-async fn search(settings: &Settings, query: EventQuery) -> Result<Results<Printed>, CommandError> {
+async fn search(selection: &Selection<'_>, query: EventQuery) -> Result<Results<Printed>, CommandError> {
     if query.cursor.is_some() {
         return Err(CommandError::Usage("--cursor belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
-    let call = async |mut admin: AdminService, _| {
-        let found = admin.events(query.clone()).await.map_err(|error| error.message)?;
+    let call = async |outbox: &Outbox| {
+        let found = for_admin::service(outbox).events(query.clone()).await?;
         Ok(Printed { text: events::page(&found), json: json!(found) })
     };
-    for_all(settings, call, |_| Ok(())).await
+    for_all(&discover(selection).await?, call, |_| Ok(())).await
 }
 
 /// Prints one script for all schemas. Outboxes in different databases often have the same schema name, and so the same
 /// script, which the text then has once.
-async fn roles(settings: &Settings, output: Output) -> Result<(), CommandError> {
-    let call = async |_, config: outbox_pg::PgConfig| {
-        let sql = outbox_pg::migrate::roles_sql(&config.schema);
+async fn roles(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
+    let call = async |outbox: &Outbox| {
+        let sql = super::migrate::roles_sql(outbox);
         Ok(Printed { json: json!({ "sql": sql }), text: sql })
     };
-    let results = for_all(settings, call, |_| Ok(())).await?;
+    let results = for_all(&discover(selection).await?, call, |_| Ok(())).await?;
     let (mut text, mut printed) = (String::new(), std::collections::HashSet::new());
     for Item { outbox, result, error } in &results.items {
         let problem = error.as_ref().map(|error| format!(": error: {error}")).unwrap_or_default();

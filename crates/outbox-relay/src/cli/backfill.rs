@@ -13,21 +13,21 @@ use super::output::{Output, print};
 use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, BACKFILL_REASON, Change, RouteChange};
-use crate::cli::settings::{Settings, for_admin};
+use crate::cli::settings::{Outbox, for_admin};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `is_late` allows a destination that has already received live events.
 pub(super) async fn run(
     mut outbox: AdminService,
-    settings: &Settings,
+    settings: &Outbox,
     name: &str,
     mut change: Change,
     is_late: bool,
     output: Output,
 ) -> Result<(), CommandError> {
-    let queue = settings.queues.iter().find(|queue| queue.name() == name && !settings.is_narrowed);
-    let Some((queue, destination)) = queue.zip(queue.and_then(|queue| settings.destination_of(queue))) else {
+    let queue = settings.queues.iter().find(|queue| queue.name() == name);
+    let Some((queue, destination)) = queue.zip(settings.destination(name)) else {
         let problem = format!("the configuration has no destination `{}` with `queue = true`", excerpt(name));
         return Err(CommandError::Usage(format!("--into: {problem}")));
     };
@@ -43,7 +43,7 @@ pub(super) async fn run(
         return report(output, &format!("{affected} would be sent to {name}"), affected);
     }
 
-    let mut backfill = Backfill { admin: for_admin::queue_service(settings, queue), queue, is_late };
+    let mut backfill = Backfill { admin: for_admin::service(&settings.queue(queue)), queue, is_late };
     if !backfill.admin.is_queue_set_up(queue).await? {
         return Err(CommandError::Failed(format!(
             "the queue of `{name}` is not set up; run `outbox-relay migrate up`"

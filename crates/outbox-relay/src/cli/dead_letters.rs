@@ -7,13 +7,13 @@ use uuid::Uuid;
 use super::change::{ChangeArgs, RepublishArgs, apply};
 use super::filter::{FailedFilterArgs, ListArgs};
 use super::list::print_page;
+use super::notes::{mention_copies, mention_dead_letters, mention_others};
 use super::output::{Output, print};
-use super::queues::{mention_copies, mention_queues};
+use super::selection::Selection;
 use crate::admin::escape::{multiline, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter};
 use crate::admin::{Action, AdminService};
-use crate::cli::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -73,14 +73,14 @@ pub(crate) enum DeadLettersCommand {
 
 pub(super) async fn run(
     mut admin: AdminService,
-    settings: &Settings,
+    selection: &Selection<'_>,
     command: DeadLettersCommand,
     output: Output,
 ) -> Result<(), CommandError> {
     match command {
         DeadLettersCommand::List(args) => {
             let (filter, page) = args.split();
-            mention_queues(settings, output);
+            mention_others(selection, output);
             print_page(output, page, &admin.dead_letters(filter, page).await?, describe)
         }
         DeadLettersCommand::Reasons { filter, normalized } => {
@@ -95,10 +95,14 @@ pub(super) async fn run(
             let found = admin.dead_letter(EventId::from_uuid(event_id)).await?;
             print(output, &found.items.iter().map(details).collect::<Vec<_>>().join("\n"), &found)
         }
-        DeadLettersCommand::Redrive(args) => apply(admin, Action::Redrive, args.into(), output).await,
+        DeadLettersCommand::Redrive(args) => {
+            apply(admin, Action::Redrive, args.into(), output).await?;
+            mention_dead_letters(selection, output).await;
+            Ok(())
+        }
         DeadLettersCommand::Discard(args) => {
             apply(admin, Action::Discard, args.into(), output).await?;
-            mention_copies(settings, output).await;
+            mention_copies(selection, output).await;
             Ok(())
         }
     }

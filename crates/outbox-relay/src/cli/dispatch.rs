@@ -4,17 +4,17 @@ use std::num::NonZeroUsize;
 
 use super::args::{Args, Command, Invocation, Migrate};
 use super::inbox::InboxCommand;
+use super::output::Output;
 use super::routes::RoutesCommand;
+use super::selection::Selection;
 use super::{
-    adopt, all_outboxes, audit, blocked, check, dead_letters, enqueue, events, generate, handlers, history, inbox,
-    init, logging, migrate, outboxes, provision, queues, retries, routes, scheduled, status, wal,
+    adopt, all_outboxes, audit, blocked, check, daemon, dead_letters, enqueue, events, generate, handlers, history,
+    inbox, init, logging, migrate, provision, retries, routes, scheduled, status, wal,
 };
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::table::Broker;
-use crate::cli::settings::{self, Inputs, Needs, for_admin};
-
-const NEEDS_OUTBOX: &str = "--outbox NAME is required with `[outboxes]`; `status` lists the names";
+use crate::cli::settings::{self, Inputs, Needs, Settings, for_admin};
 
 /// Returns the number of worker threads: one per two CPUs, unless `TOKIO_WORKER_THREADS` is set. Publishing an event
 /// costs a third less CPU on one thread than on two that wake each other, and one thread handles about 50,000 events
@@ -60,7 +60,7 @@ pub(super) fn dispatch(
     };
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
     let hints = settings::near_miss::variables(&inputs.env, brokers);
-    let mut settings = settings::load(&inputs, needs, brokers)
+    let settings = settings::load(&inputs, needs, brokers)
         .map_err(|problems| CommandError::Config(problems.into_iter().chain(hints.iter().cloned()).collect()))?;
     if needs.route {
         transforms.check(&settings)?;
@@ -71,68 +71,81 @@ pub(super) fn dispatch(
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
     let runtime = runtime.map_err(|error| CommandError::Failed(format!("cannot start the runtime: {error}")))?;
-    let output = args.output;
     let result = runtime.block_on(async {
-        let is_many = settings.outboxes.is_some();
-        match (&args.outbox, &command) {
-            (Some(name), Command::Console) if !is_many => queues::select(&mut settings, name).await?,
-            (Some(_), Command::Run { .. } | Command::Console) => {
-                return Err(CommandError::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()));
-            }
-            (Some(name), _) if is_many => outboxes::select(&mut settings, name).await?,
-            (Some(name), _) => queues::select(&mut settings, name).await?,
-            (None, Command::Routes(RoutesCommand::Pause { name, .. })) if !args.all_outboxes => {
-                queues::select_route(&mut settings, name, false).await?;
-            }
-            (None, Command::Routes(RoutesCommand::Resume { name, .. })) if !args.all_outboxes => {
-                queues::select_route(&mut settings, name, true).await?;
-            }
-            (None, _) => {}
+        if args.all_outboxes {
+            return Box::pin(all_outboxes::run(&Selection::all(&settings), command, args.output)).await;
         }
-        let admin = for_admin::service(&settings);
-        let is_many = settings.outboxes.is_some();
-        match command {
-            command if args.all_outboxes => Box::pin(all_outboxes::run(&settings, command, output)).await,
-            Command::Run { until_idle: true, timeout } => {
-                Box::pin(crate::cli::daemon::until_idle::run(settings, transforms, timeout)).await
-            }
-            Command::Run { .. } => crate::cli::daemon::run(settings, transforms).await,
-            Command::Console => crate::cli::daemon::console::run(&settings).await,
-            Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
-                let wanted = (doorbell || no_doorbell).then_some(doorbell);
-                match is_many {
-                    true => outboxes::migrate(&settings, true, wanted, output).await,
-                    false => migrate::up(admin, &settings, wanted, output).await,
-                }
-            }
-            Command::Migrate(Migrate::Status) if is_many => outboxes::migrate(&settings, false, None, output).await,
-            Command::Migrate(Migrate::Status) => migrate::status(admin, &settings, output).await,
-            Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
-            Command::Provision { apply } => provision::run(&settings, apply, output).await,
-            Command::Status { exit_code } if is_many => {
-                status::verdict(outboxes::status(&settings, output).await, exit_code)
-            }
-            Command::Status { exit_code } => status::verdict(status::run(admin, &settings, output).await, exit_code),
-            Command::Inbox(command) => inbox::run(&settings, command, output).await,
-            _ if is_many => Err(CommandError::Usage(NEEDS_OUTBOX.to_owned())),
-            Command::Migrate(Migrate::Sql(script)) => migrate::sql(&settings, &script, output),
-            Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
-            Command::Events(command) => events::run(admin, &settings, command, output).await,
-            Command::Handlers(command) => handlers::run(&settings, command, output).await,
-            Command::Routes(command) => routes::run(admin, &settings, command, output).await,
-            Command::Audit(command) => audit::run(admin, command, output).await,
-            Command::DeadLetters(command) => dead_letters::run(admin, &settings, command, output).await,
-            Command::Blocked(command) => blocked::run(admin, command, output).await,
-            Command::Retries(command) => retries::run(admin, command, output).await,
-            Command::Scheduled(command) => scheduled::run(admin, command, output).await,
-            Command::Replay(args) => history::replay(admin, &settings, args, output).await,
-            Command::Purge(args) => history::purge(admin, &settings, args, output).await,
-            Command::Wal(command) => Box::pin(wal::run(for_admin::capture_service(&settings)?, command, output)).await,
-            Command::Adopt(args) => Box::pin(adopt::run(&settings, &args, output)).await,
-            Command::Enqueue(args) => enqueue::run(admin, &args, output).await,
-        }
+        let selection = select(&settings, args.outbox.as_deref(), &command).await?;
+        Box::pin(run(&selection, command, &transforms, args.output)).await
     });
     // A write to a pipe without a reader cannot be cancelled, so do not wait for blocking tasks.
     runtime.shutdown_background();
     result
+}
+
+async fn select<'a>(
+    settings: &'a Settings,
+    name: Option<&str>,
+    command: &Command,
+) -> Result<Selection<'a>, CommandError> {
+    let serves_all = match command {
+        Command::Run { .. } => true,
+        Command::Console => settings.outboxes.is_some(),
+        _ => false,
+    };
+    match (name, command) {
+        (Some(_), _) if serves_all => {
+            Err(CommandError::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()))
+        }
+        (Some(name), _) => Selection::named(settings, name).await,
+        (None, Command::Routes(RoutesCommand::Pause { name, .. })) => {
+            Ok(Selection::of_route(settings, name, false).await)
+        }
+        (None, Command::Routes(RoutesCommand::Resume { name, .. })) => {
+            Ok(Selection::of_route(settings, name, true).await)
+        }
+        (None, _) => Ok(Selection::all(settings)),
+    }
+}
+
+async fn run(
+    selection: &Selection<'_>,
+    command: Command,
+    transforms: &Transforms,
+    output: Output,
+) -> Result<(), CommandError> {
+    let settings = selection.settings;
+    let admin = || selection.one().map(for_admin::service);
+    match command {
+        Command::Run { until_idle: true, timeout } => {
+            Box::pin(daemon::until_idle::run(settings, transforms, timeout)).await
+        }
+        Command::Run { .. } => daemon::run(settings, transforms).await,
+        Command::Console => daemon::console::run(settings, selection.configured()).await,
+        Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
+            migrate::up(selection, (doorbell || no_doorbell).then_some(doorbell), output).await
+        }
+        Command::Migrate(Migrate::Status) => migrate::status(selection, output).await,
+        Command::Migrate(Migrate::Sql(script)) => migrate::sql(selection, &script, output),
+        Command::Migrate(Migrate::Roles) => migrate::roles(selection, output),
+        Command::Check { connect, show } => check::run(selection, connect, show, output).await,
+        Command::Provision { apply } => provision::run(selection, apply, output).await,
+        Command::Status { exit_code } => status::run(selection, exit_code, output).await,
+        Command::Inbox(command) => inbox::run(&selection.configured()[0], command, output).await,
+        Command::Events(command) => events::run(admin()?, selection, command, output).await,
+        Command::Handlers(command) => handlers::run(selection.one()?, command, output).await,
+        Command::Routes(command) => routes::run(admin()?, selection, command, output).await,
+        Command::Audit(command) => audit::run(admin()?, command, output).await,
+        Command::DeadLetters(command) => dead_letters::run(admin()?, selection, command, output).await,
+        Command::Blocked(command) => blocked::run(admin()?, command, output).await,
+        Command::Retries(command) => retries::run(admin()?, command, output).await,
+        Command::Scheduled(command) => scheduled::run(admin()?, command, output).await,
+        Command::Replay(args) => history::replay(admin()?, selection.one()?, args, output).await,
+        Command::Purge(args) => history::purge(admin()?, selection.one()?, args, output).await,
+        Command::Wal(command) => {
+            Box::pin(wal::run(for_admin::capture_service(settings, selection.one()?)?, command, output)).await
+        }
+        Command::Adopt(args) => Box::pin(adopt::run(settings, selection.one()?, &args, output)).await,
+        Command::Enqueue(args) => enqueue::run(admin()?, &args, output).await,
+    }
 }

@@ -6,14 +6,14 @@ use uuid::Uuid;
 
 use super::change::{ChangeArgs, apply};
 use super::filter::{FailedFilterArgs, FilterArgs};
+use super::notes::mention_copies;
 use super::output::{Output, print};
-use super::queues::mention_copies;
+use super::selection::Selection;
 use crate::admin::escape::{multiline, one_line};
 use crate::admin::events::{EventDetail, EventList};
 use crate::admin::failure::CommandError;
 use crate::admin::response::EventSummary;
 use crate::admin::{Action, AdminService, EventQuery};
-use crate::cli::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -70,7 +70,7 @@ impl From<SearchArgs> for EventQuery {
 
 pub(super) async fn run(
     mut admin: AdminService,
-    settings: &Settings,
+    selection: &Selection<'_>,
     command: EventsCommand,
     output: Output,
 ) -> Result<(), CommandError> {
@@ -88,7 +88,7 @@ pub(super) async fn run(
         }
         EventsCommand::Discard(args) => {
             Box::pin(apply(admin, Action::DiscardEvents, (*args).into(), output)).await?;
-            mention_copies(settings, output).await;
+            mention_copies(selection, output).await;
             Ok(())
         }
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::output::{Output, print};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
-use crate::cli::settings::Settings;
+use crate::cli::settings::Outbox;
 
 /// A running replica records its handlers at least every 30 s.
 const RUNNING_WITHIN: Duration = Duration::from_secs(60);
@@ -36,8 +36,8 @@ pub(crate) enum HandlersCommand {
     },
 }
 
-pub(super) async fn run(settings: &Settings, command: HandlersCommand, output: Output) -> Result<(), CommandError> {
-    let database = settings.database.pg.as_ref();
+pub(super) async fn run(outbox: &Outbox, command: HandlersCommand, output: Output) -> Result<(), CommandError> {
+    let database = outbox.database.pg.as_ref();
     let database = database.ok_or_else(|| CommandError::Usage("database.url: is missing".to_owned()))?;
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
     let table = HandledTypes::new(database.schema.clone(), RUNNING_WITHIN);

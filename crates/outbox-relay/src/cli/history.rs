@@ -7,7 +7,7 @@ use super::change::{RepublishArgs, apply};
 use super::output::Output;
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change, Filter};
-use crate::cli::settings::{Settings, format_duration};
+use crate::cli::settings::{Outbox, format_duration};
 
 pub(crate) const REPLAY_EXAMPLES: &str = "\
 Examples:
@@ -53,25 +53,25 @@ pub(crate) struct PurgeArgs {
 
 pub(super) async fn replay(
     admin: AdminService,
-    settings: &Settings,
+    outbox: &Outbox,
     args: ReplayArgs,
     output: Output,
 ) -> Result<(), CommandError> {
     let ReplayArgs { republish, into, late } = args;
     match into {
-        Some(name) => Box::pin(backfill::run(admin, settings, &name, republish.into(), late, output)).await,
+        Some(name) => Box::pin(backfill::run(admin, outbox, &name, republish.into(), late, output)).await,
         None => apply(admin, Action::Replay, republish.into(), output).await,
     }
 }
 
 pub(super) async fn purge(
     admin: AdminService,
-    settings: &Settings,
+    outbox: &Outbox,
     args: PurgeArgs,
     output: Output,
 ) -> Result<(), CommandError> {
     let PurgeArgs { before, dead_letters, dry_run, reason } = args;
-    let before = before.or_else(|| settings.history.map(|history| format_duration(history.keep)));
+    let before = before.or_else(|| outbox.history.map(|history| format_duration(history.keep)));
     let before =
         before.ok_or_else(|| CommandError::Usage("--before: is required when history.keep is off".to_owned()))?;
     let filter = Filter { before: Some(before), ..Filter::default() };

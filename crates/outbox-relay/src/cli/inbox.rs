@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::output::{Output, print};
 use crate::admin::failure::{CommandError, with_causes};
-use crate::cli::settings::Settings;
+use crate::cli::settings::Outbox;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -36,7 +36,7 @@ pub(crate) enum InboxCommand {
     },
 }
 
-pub(super) async fn run(settings: &Settings, command: InboxCommand, output: Output) -> Result<(), CommandError> {
+pub(super) async fn run(outbox: &Outbox, command: InboxCommand, output: Output) -> Result<(), CommandError> {
     match command {
         InboxCommand::Sql { schema } => {
             // tidy: this text is printed, not executed
@@ -44,12 +44,7 @@ pub(super) async fn run(settings: &Settings, command: InboxCommand, output: Outp
             print(output, &sql, &json!({ "sql": sql }))
         }
         InboxCommand::Purge { schema, keep } => {
-            let database = settings
-                .database
-                .pg
-                .as_ref()
-                .ok_or_else(|| CommandError::Usage("database.url: is missing".to_owned()))?;
-            let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
+            let mut connection = outbox.pg()?.connect().await.map_err(|error| CommandError::failed(&error))?;
             let purged = Inbox::new(schema).without_named_statements().purge(&mut connection, keep).await;
             let purged = purged.map_err(|error| match error {
                 InboxError::ShortRetention { .. } => CommandError::Usage(format!("--keep: {error}")),

@@ -3,16 +3,17 @@
 use clap::Args;
 use outbox_pg::SchemaName;
 use outbox_pg::migrate::{self, MigrateError, MigrationStatus};
-use outbox_pg::queues::Queue;
 use serde::Serialize;
 use serde_json::json;
 
+use super::each::{Item, for_all};
 use super::output::{Output, print};
+use super::selection::Selection;
 use super::source;
-use crate::admin::AdminService;
+use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
-use crate::cli::settings::{Settings, for_admin};
+use crate::cli::settings::{Outbox, OutboxKind, for_admin};
 
 #[derive(Debug, Args)]
 pub(crate) struct SqlArgs {
@@ -33,99 +34,149 @@ struct Migration {
     state: &'static str,
 }
 
+#[derive(Debug, Default, Serialize)]
+struct Migrated {
+    /// The versions that this run applied.
+    applied: Vec<i64>,
+    #[serde(skip)]
+    summary: String,
+}
+
 /// Applies pending migrations. If `doorbell` is `None`, the doorbell trigger is left as it is, so running this at every
 /// start keeps an earlier choice.
-pub(crate) async fn up(
-    mut admin: AdminService,
-    settings: &Settings,
-    doorbell: Option<bool>,
-    output: Output,
-) -> Result<(), CommandError> {
-    let (mut text, applied) = apply(&mut admin, &settings.database.schema, doorbell).await?;
-    if let (Some(_), Some(database)) = (&settings.source, &settings.database.pg) {
-        source::migrate(database).await.map_err(|error| error.context(&text))?;
-        text.push_str("; the inbox is up to date");
+pub(super) async fn up(selection: &Selection<'_>, doorbell: Option<bool>, output: Output) -> Result<(), CommandError> {
+    if selection.has_tenants() {
+        return print_each(selection, async |outbox| apply(outbox, doorbell).await, output).await;
     }
-    for queue in &settings.queues {
-        let mut admin = for_admin::queue_service(settings, queue);
-        let done = async {
-            let line =
-                if settings.is_narrowed { None } else { Some(apply(&mut admin, queue.schema(), doorbell).await?.0) };
-            admin.set_up_queue(queue).await?;
-            Ok::<_, CommandError>(line)
-        };
-        if let Some(line) = Box::pin(done).await.map_err(|error| error.context(&text))? {
-            text = format!("{text}\n{line}");
-        }
+    // One at a time, because a queue needs its outbox.
+    let outboxes = selection.configured();
+    let Migrated { applied, summary: mut text } = Box::pin(apply(&outboxes[0], doorbell)).await?;
+    for outbox in &outboxes[1..] {
+        let migrated = Box::pin(apply(outbox, doorbell)).await.map_err(|error| error.context(&text))?;
+        text = format!("{text}\n{}", migrated.summary);
     }
     let items = applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
     print(output, &text, &Items { items })
 }
 
-/// Migrates one schema, and returns a summary and the versions that it applied.
-async fn apply(
-    admin: &mut AdminService,
-    schema: &SchemaName,
-    doorbell: Option<bool>,
-) -> Result<(String, Vec<i64>), CommandError> {
+async fn apply(outbox: &Outbox, doorbell: Option<bool>) -> Result<Migrated, CommandError> {
+    let mut admin = for_admin::service(outbox);
     let applied = admin.migrate().await?;
-    let mut text = match applied.len() {
-        0 => format!("schema {schema} is up to date"),
-        1 => format!("schema {schema}: 1 migration applied"),
-        count => format!("schema {schema}: {count} migrations applied"),
-    };
+    let separator = if applied.is_empty() { " is" } else { ":" };
+    let mut summary = format!("schema {}{separator} {}", outbox.schema(), progress(&applied));
     if let Some(enabled) = doorbell
         && admin.set_doorbell(enabled).await?
     {
-        text.push_str(if enabled { "; doorbell trigger restored" } else { "; doorbell trigger removed" });
+        summary.push_str(if enabled { "; doorbell trigger restored" } else { "; doorbell trigger removed" });
     }
-    Ok((text, applied))
+    match &outbox.kind {
+        OutboxKind::Queue(queue) => admin.set_up_queue(queue).await?,
+        OutboxKind::Consumer(_) => {
+            source::migrate(outbox.pg()?).await.map_err(|error| error.context(&summary))?;
+            summary.push_str("; the inbox is up to date");
+        }
+        _ => {}
+    }
+    Ok(Migrated { applied, summary })
 }
 
-pub(crate) async fn status(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), CommandError> {
-    let schema = &settings.database.schema;
-    let status = admin.migrations().await?;
-    let items = list(&status);
+fn progress(applied: &[i64]) -> String {
+    match applied.len() {
+        0 => "up to date".to_owned(),
+        1 => "1 migration applied".to_owned(),
+        count => format!("{count} migrations applied"),
+    }
+}
+
+/// Prints a line for each tenant as soon as it is done.
+async fn print_each(
+    selection: &Selection<'_>,
+    call: impl AsyncFn(&Outbox) -> Result<Migrated, CommandError>,
+    output: Output,
+) -> Result<(), CommandError> {
+    let line = |Item { outbox, result, error }: &Item<Migrated>| {
+        let text = match result {
+            Some(migrated) => progress(&migrated.applied),
+            None => format!("error: {}", error.as_deref().unwrap_or_default()),
+        };
+        if output == Output::Text { print(output, &one_line(&format!("{outbox}: {text}")), &()) } else { Ok(()) }
+    };
+    for warning in selection.settings.outboxes.iter().flat_map(|outboxes| &outboxes.warnings) {
+        tracing::warn!("{warning}");
+    }
+    let results = for_all(&selection.discover().await, call, line).await?;
+    print(output, if results.items.is_empty() { "no outboxes were found" } else { "" }, &results)?;
+    results.verdict()
+}
+
+pub(super) async fn status(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
+    if selection.has_tenants() {
+        return print_each(selection, async |outbox| verify(outbox).await.map(|()| Migrated::default()), output).await;
+    }
+    let items = list(&for_admin::service(&selection.configured()[0]).migrations().await?);
     let text: String = items.iter().map(|item| format!("{} {}\n", item.version, item.state)).collect();
     print(output, &text, &Items { items })?;
+    for outbox in selection.configured() {
+        Box::pin(verify(outbox)).await?;
+    }
+    Ok(())
+}
+
+/// Fails unless the outbox is up to date.
+async fn verify(outbox: &Outbox) -> Result<(), CommandError> {
+    let schema = outbox.schema();
+    let mut admin = for_admin::service(outbox);
+    let status = admin.migrations().await?;
     if status.is_foreign() {
         return Err(CommandError::failed(&MigrateError::Foreign { schema: schema.quoted().to_owned() }));
+    }
+    if let OutboxKind::Queue(queue) = &outbox.kind
+        && !(status.is_current() && admin.is_queue_set_up(queue).await?)
+    {
+        return Err(CommandError::Failed(format!("schema {schema} is missing or out of date: run `migrate up`")));
     }
     if !status.is_current() {
         let pending = status.pending.len();
         return Err(CommandError::Failed(format!("schema {schema} lacks {pending} migrations: run `migrate up`")));
     }
-    for queue in &settings.queues {
-        let mut admin = for_admin::queue_service(settings, queue);
-        if !admin.migrations().await?.is_current() || !admin.is_queue_set_up(queue).await? {
-            let schema = queue.schema();
-            return Err(CommandError::Failed(format!("schema {schema} is missing or out of date: run `migrate up`")));
-        }
-    }
     Ok(())
 }
 
-pub(crate) fn roles(settings: &Settings, output: Output) -> Result<(), CommandError> {
-    let is_queue = settings.is_narrowed && !settings.queues.is_empty();
-    let own = (!is_queue).then(|| migrate::roles_sql(&settings.database.schema));
-    let mut sql = own.into_iter().chain(settings.queues.iter().map(Queue::roles_sql)).collect::<Vec<_>>().join("\n");
-    if settings.source.is_some() {
-        sql = format!("{sql}\n{}", source::roles_sql(&settings.database.schema));
-    }
-    print(output, &sql, &json!({ "sql": sql }))
+pub(super) fn roles(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
+    print_scripts(selection, |outbox| Ok(roles_sql(outbox)), output)
 }
 
-pub(crate) fn sql(settings: &Settings, args: &SqlArgs, output: Output) -> Result<(), CommandError> {
-    let mut sql = script(&settings.database.schema, args)?;
-    for queue in &settings.queues {
-        if !settings.is_narrowed {
-            sql = format!("{sql}\n{}", script(queue.schema(), args)?);
-        }
-        sql = format!("{sql}\n{}", queue.setup_sql());
+pub(super) fn roles_sql(outbox: &Outbox) -> String {
+    let schema = outbox.schema();
+    match &outbox.kind {
+        OutboxKind::Queue(queue) => queue.roles_sql(),
+        OutboxKind::Consumer(_) => format!("{}\n{}", migrate::roles_sql(schema), source::roles_sql(schema)),
+        _ => migrate::roles_sql(schema),
     }
-    if settings.source.is_some() {
-        sql = format!("{sql}\n{}", source::tables_sql());
+}
+
+pub(super) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> Result<(), CommandError> {
+    let of_outbox = |outbox: &Outbox| {
+        let sql = script(outbox.schema(), args)?;
+        Ok(match &outbox.kind {
+            OutboxKind::Queue(queue) => format!("{sql}\n{}", queue.setup_sql()),
+            OutboxKind::Consumer(_) => format!("{sql}\n{}", source::tables_sql()),
+            _ => sql,
+        })
+    };
+    print_scripts(selection, of_outbox, output)
+}
+
+/// Prints one script for the outboxes of one database. Tenants can be in several.
+fn print_scripts(
+    selection: &Selection<'_>,
+    script: impl Fn(&Outbox) -> Result<String, CommandError>,
+    output: Output,
+) -> Result<(), CommandError> {
+    if selection.has_tenants() {
+        selection.one()?;
     }
+    let sql = selection.configured().iter().map(script).collect::<Result<Vec<_>, _>>()?.join("\n");
     print(output, &sql, &json!({ "sql": sql }))
 }
 

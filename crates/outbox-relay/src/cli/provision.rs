@@ -4,8 +4,8 @@ use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError};
 use serde::Serialize;
 
 use super::output::{Output, print_report};
+use super::selection::Selection;
 use crate::admin::failure::CommandError;
-use crate::cli::settings::Settings;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -40,18 +40,21 @@ struct Object {
     risks: Vec<String>,
 }
 
-pub(super) async fn run(settings: &Settings, apply: bool, output: Output) -> Result<(), CommandError> {
+pub(super) async fn run(selection: &Selection<'_>, apply: bool, output: Output) -> Result<(), CommandError> {
     let mode = if apply { Provision::Create } else { Provision::Inspect };
-    let publishers = super::brokers::connect(settings)?;
     let mut report = Report::default();
-    if let Some(source) = &settings.source {
-        report.targets.push(Target::new("source".to_owned(), super::source::provision(source, mode).await?));
-    }
-    for (destination, publisher) in settings.destinations().zip(publishers) {
-        let mut target = Target::new(destination.label(), publisher.provision(mode).await);
-        (target.route, target.destination) = (Some(destination.route.name.clone()), destination.name.clone());
-        report.targets.push(target);
-        publisher.close().await;
+    // The main outbox comes first, because its publishers know the subjects of a NATS stream that a consumer reads.
+    for outbox in selection.with_routes() {
+        let publishers = super::brokers::connect(outbox.destinations())?;
+        if let Some(source) = outbox.consumer() {
+            report.targets.push(Target::new("source".to_owned(), super::source::provision(source, mode).await?));
+        }
+        for (destination, publisher) in outbox.destinations().zip(publishers) {
+            let mut target = Target::new(destination.label(), publisher.provision(mode).await);
+            (target.route, target.destination) = (Some(destination.route.name.clone()), destination.name.clone());
+            report.targets.push(target);
+            publisher.close().await;
+        }
     }
     print_report(output, &report.text(), &report)?;
     let failed = report.targets.iter().filter(|target| target.error.is_some());

@@ -3,13 +3,13 @@
 use clap::Subcommand;
 
 use super::change::os_user;
+use super::notes::mention_others;
 use super::output::{Output, print, print_report};
-use super::queues::mention_queues;
+use super::selection::Selection;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::routes::{Pause, RouteList, UnroutedType};
 use crate::admin::{AdminService, RouteChange};
-use crate::cli::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -45,14 +45,14 @@ pub(crate) enum RoutesCommand {
 
 pub(super) async fn run(
     mut admin: AdminService,
-    settings: &Settings,
+    selection: &Selection<'_>,
     command: RoutesCommand,
     output: Output,
 ) -> Result<(), CommandError> {
     let (route, paused, reason) = match command {
         RoutesCommand::List => {
             let routes = admin.routes().await?;
-            mention_queues(settings, output);
+            mention_others(selection, output);
             return print_report(output, &text(&routes), &routes);
         }
         RoutesCommand::Pause { name, reason } => (name, true, Some(reason)),

@@ -38,6 +38,14 @@ impl CommandError {
         }
     }
 
+    /// Returns the text alone, for a list of results.
+    pub(crate) fn message(&self) -> String {
+        match self {
+            Self::Config(problems) => problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
+            Self::Usage(text) | Self::Failed(text) | Self::NotIdle(text) | Self::Unhealthy(_, text) => text.clone(),
+        }
+    }
+
     /// Prefixes a runtime failure with a description of the steps that had already completed.
     pub(crate) fn context(self, context: &str) -> Self {
         match self {

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::output::{Output, print};
 use crate::admin::escape::one_line;
 use crate::admin::failure::{CommandError, with_causes};
-use crate::cli::settings::Settings;
+use crate::cli::settings::{Outbox, Settings};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -92,10 +92,14 @@ fn parse_pending(text: &str) -> Result<(String, Option<String>), Infallible> {
     Ok(parse_published(text).map_or_else(|_| (text.to_owned(), None), |(column, value)| (column, Some(value))))
 }
 
-pub(super) async fn run(settings: &Settings, args: &AdoptArgs, output: Output) -> Result<(), CommandError> {
+pub(super) async fn run(
+    settings: &Settings,
+    outbox: &Outbox,
+    args: &AdoptArgs,
+    output: Output,
+) -> Result<(), CommandError> {
     let from_file = args.mapping.as_deref().map(mapping_file::read).transpose()?;
-    let database =
-        settings.database.pg.as_ref().ok_or_else(|| CommandError::Usage("database.url: is missing".to_owned()))?;
+    let database = outbox.pg()?;
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
     let table = SourceTable::inspect(&mut connection, &args.table).await.map_err(failure)?;
     let name = table.name();
@@ -112,7 +116,7 @@ pub(super) async fn run(settings: &Settings, args: &AdoptArgs, output: Output) -
         None => ("proposal", table.propose(&mut connection).await.map_err(failure)?),
     };
     if let Some(part) = args.sql {
-        let sql = sql(settings, args, &table, &proposal, part)?;
+        let sql = sql(outbox, args, &table, &proposal, part)?;
         return print(output, &sql, &json!({ "sql": sql }));
     }
     let samples = table.samples(&mut connection, &proposal, args.rows).await.map_err(failure)?;
@@ -124,7 +128,7 @@ pub(super) async fn run(settings: &Settings, args: &AdoptArgs, output: Output) -
 }
 
 fn sql(
-    settings: &Settings,
+    outbox: &Outbox,
     args: &AdoptArgs,
     table: &SourceTable,
     proposal: &Proposal,
@@ -141,7 +145,7 @@ fn sql(
         Some(Moment::Insert) => ForwardAt::Insert,
         Some(Moment::Commit) | None => ForwardAt::Commit,
     };
-    let cutover = table.cutover_at(&settings.database.schema, proposal, &old_relay, forward_at).map_err(failure)?;
+    let cutover = table.cutover_at(outbox.schema(), proposal, &old_relay, forward_at).map_err(failure)?;
     if matches!(part, Part::All | Part::Cutover) {
         // The SQL may be piped straight into psql, so the caveats go to stderr.
         for note in report::caveats(proposal, &old_relay, forward_at).iter().chain(&cutover.rollback_problem) {

@@ -24,7 +24,7 @@ use outbox_pg::queues::Switch;
 pub(crate) use self::transforms::Transforms;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::{Broker, State};
-use crate::cli::settings::{DestinationSettings, RouteSettings, Settings};
+use crate::cli::settings::{DestinationSettings, Outbox, RouteSettings};
 use crate::pg_relay::destination::{Combined, Target};
 use crate::{Destination, FanOut};
 
@@ -45,9 +45,11 @@ pub(crate) const ALL: &[Broker] = &[
 ///
 /// # Errors
 /// All configuration problems, or the first other failure.
-pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, CommandError> {
+pub(crate) fn connect<'a>(
+    destinations: impl Iterator<Item = &'a DestinationSettings>,
+) -> Result<Vec<Arc<dyn Publisher>>, CommandError> {
     let (mut publishers, mut problems) = (Vec::new(), Vec::new());
-    for destination in settings.destinations() {
+    for destination in destinations {
         let built = match destination.broker.state() {
             State::Enabled { connect, .. } => reloading::connect(destination, connect),
             State::Custom(factory) => {
@@ -70,16 +72,16 @@ pub(crate) fn connect(settings: &Settings) -> Result<Vec<Arc<dyn Publisher>>, Co
 /// # Errors
 /// As for [`connect`].
 pub(crate) fn connect_routes(
-    settings: &Settings,
+    outbox: &Outbox,
     transforms: &Transforms,
     wrap: impl Fn(Arc<dyn Publisher>, &DestinationSettings) -> Arc<dyn Publisher>,
 ) -> Result<Vec<Target>, CommandError> {
-    let built = connect(settings)?.into_iter().zip(settings.destinations());
+    let built = connect(outbox.destinations())?.into_iter().zip(outbox.destinations());
     let mut publishers = built.map(|(publisher, destination)| wrap(publisher, destination));
     let of_route = |route: &RouteSettings| {
         combine(route, publishers.by_ref().take(route.destinations.len()).collect(), transforms)
     };
-    settings.routes.iter().map(of_route).collect()
+    outbox.routes.iter().map(of_route).collect()
 }
 
 /// Returns the publisher of a route's own broker table, or its named destinations.

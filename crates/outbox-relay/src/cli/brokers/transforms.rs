@@ -26,7 +26,7 @@ impl Transforms {
 
     /// Fails if a transform's route is missing. Renaming a route would otherwise publish its events unchanged.
     pub(crate) fn check(&self, settings: &Settings) -> Result<(), CommandError> {
-        let is_missing = |name: &&String| settings.routes.iter().all(|route| route.config.name != **name);
+        let is_missing = |name: &&String| !settings.with_routes().any(|outbox| outbox.has_route(name));
         let Some(name) = self.0.iter().map(|(name, _)| name).find(is_missing) else { return Ok(()) };
         let problem =
             InvalidInput::new("route", format!("this binary transforms route `{name}`, which is not configured"));

@@ -5,11 +5,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::server::Server;
 use super::{outboxes, signals};
 use crate::admin::failure::{CommandError, with_causes};
-use crate::cli::settings::{InvalidInput, Settings};
+use crate::cli::settings::{InvalidInput, Outbox, Settings};
 use crate::http::AdminRouter;
 
 /// Runs until a signal. The database may be unavailable at startup.
-pub(crate) async fn run(settings: &Settings) -> Result<(), CommandError> {
+pub(crate) async fn run(settings: &Settings, selected: &[Outbox]) -> Result<(), CommandError> {
     let shutdown = signals::shutdown_token()?;
     let invalid = |problem| CommandError::Config(vec![problem]);
     let off =
@@ -27,7 +27,8 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), CommandError> {
         None => {
             let database =
                 settings.admin.pg.clone().ok_or_else(|| invalid(InvalidInput::new("database.url", "is missing")))?;
-            let router = AdminRouter::without_relay(database, server.auth(settings));
+            let router =
+                AdminRouter::without_relay(database.with_schema(selected[0].schema().clone()), server.auth(settings));
             (
                 router
                     .map_err(|error| invalid(InvalidInput::new(format!("database.{}", error.field), error.problem)))?,
@@ -40,7 +41,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), CommandError> {
     if !server.address.ip().is_loopback() && settings.admin.token.is_none() && settings.admin.read_token.is_none() {
         tracing::warn!("admin.listen is not a loopback address, so every request is refused until admin.token is set");
     }
-    match shutdown.run_until_cancelled(server.serve(router, settings)).await {
+    match shutdown.run_until_cancelled(server.serve(router, settings, selected)).await {
         Some(Err(error)) => Err(CommandError::Failed(format!("admin server failed: {}", with_causes(&error)))),
         _ => Ok(()),
     }

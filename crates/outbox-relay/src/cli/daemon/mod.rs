@@ -14,39 +14,40 @@ use self::server::Server;
 use self::traces::Tracer;
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::brokers::{self, Transforms};
-use crate::cli::settings::{InvalidInput, Settings, Wakeup};
+use crate::cli::settings::{InvalidInput, Outbox, OutboxKind, Settings, Wakeup};
 use crate::http::AdminRouter;
 use crate::outboxes::PgOutboxes;
 use crate::pg_relay::destination::Target;
 use crate::{ConfigError, Errors, PgRelay, PgRelayBuilder, Service};
 
 /// Runs until a signal. The database and brokers may be unavailable at startup.
-pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<(), CommandError> {
+pub(crate) async fn run(settings: &Settings, transforms: &Transforms) -> Result<(), CommandError> {
     let shutdown = signals::shutdown_token()?;
     let server = match settings.admin.listen {
         Some(address) => Some(Server::bind(address, ", or \"off\" for no probes").await?),
         None => None,
     };
     let traces = Tracer::start(settings.traces.as_ref())?;
-    let relay = AnyRelay::build(&settings, targets(&settings, &traces, &transforms)?)?;
+    let relay = AnyRelay::build(settings, &traces, transforms)?;
     let (name, version) = (&settings.name, env!("CARGO_PKG_VERSION"));
     let listen = server.as_ref().map_or_else(|| "off".to_owned(), |server| server.address.to_string());
     let console = server.as_ref().map(Server::console_url);
-    let names: Vec<&str> = settings.routes.iter().map(|route| route.config.name.as_str()).collect();
+    let names: Vec<&str> =
+        settings.with_routes().flat_map(|outbox| &outbox.routes).map(|route| route.config.name.as_str()).collect();
     tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, console, "starting the relay");
-    for warning in crate::cli::settings::warnings::all(&settings) {
+    for warning in crate::cli::settings::warnings::all(settings) {
         tracing::warn!("{warning}");
     }
 
     let server = server.map(|server| {
         let router = match &relay {
-            AnyRelay::One(relay) => AdminRouter::new(relay, server.auth(&settings)),
-            AnyRelay::WithQueues(service) => {
-                outboxes::with_login(AdminRouter::for_service(service, server.auth(&settings)), &settings)
+            AnyRelay::One(relay) => AdminRouter::new(relay, server.auth(settings)),
+            AnyRelay::Service(service) => {
+                outboxes::with_login(AdminRouter::for_service(service, server.auth(settings)), settings)
             }
-            AnyRelay::Many(relay) => outboxes::router(relay, server.auth(&settings), &settings),
+            AnyRelay::Many(relay) => outboxes::router(relay, server.auth(settings), settings),
         };
-        server.serve(router, &settings)
+        server.serve(router, settings, &settings.served)
     });
     let mut running = tokio::spawn(relay.run(shutdown.clone()));
     let server = async {
@@ -84,22 +85,26 @@ pub(crate) async fn run(settings: Settings, transforms: Transforms) -> Result<()
 
 enum AnyRelay {
     One(Box<PgRelay>),
-    /// One outbox and the queues of its destinations.
-    WithQueues(Service),
+    Service(Service),
     Many(Box<PgOutboxes>),
 }
 
 impl AnyRelay {
-    fn build(settings: &Settings, targets: Vec<Target>) -> Result<Self, CommandError> {
+    fn build(settings: &Settings, traces: &Tracer, transforms: &Transforms) -> Result<Self, CommandError> {
+        let first = &settings.served[0];
         let Some(many) = &settings.outboxes else {
-            let relay = relay_builder(settings, targets)?;
-            return match settings.queues.is_empty() {
-                true => Ok(Self::One(Box::new(relay.build().map_err(invalid)?))),
-                false => Ok(Self::WithQueues(Service::builder().relay(relay).build().map_err(invalid)?)),
-            };
+            let relay = |outbox| relay_builder(settings, outbox, targets(outbox, traces, transforms)?);
+            if settings.served.len() == 1 {
+                return Ok(Self::One(Box::new(relay(first)?.build().map_err(invalid)?)));
+            }
+            let mut service = Service::builder();
+            for outbox in settings.with_routes() {
+                service = service.relay(relay(outbox)?);
+            }
+            return Ok(Self::Service(service.build().map_err(invalid)?));
         };
         let mut relay = outboxes::builder(settings, many);
-        for (route, target) in settings.routes.iter().zip(targets) {
+        for (route, target) in first.routes.iter().zip(targets(first, traces, transforms)?) {
             let publisher = target.into_publisher(&route.config, None).map_err(|error| CommandError::failed(&error))?;
             relay = relay.route(route.config.clone(), publisher);
         }
@@ -109,7 +114,7 @@ impl AnyRelay {
     async fn run(self, shutdown: CancellationToken) -> Result<(), String> {
         match self {
             Self::One(relay) => relay.run(shutdown.cancelled()).await.map_err(|error| with_causes(&error)),
-            Self::WithQueues(mut service) => {
+            Self::Service(mut service) => {
                 if shutdown.run_until_cancelled(Box::pin(service.prepare_sources())).await.is_none() {
                     return Ok(());
                 }
@@ -123,8 +128,8 @@ impl AnyRelay {
     }
 }
 
-fn targets(settings: &Settings, traces: &Tracer, transforms: &Transforms) -> Result<Vec<Target>, CommandError> {
-    brokers::connect_routes(settings, transforms, |publisher, destination| traces.wrap(publisher, destination))
+fn targets(outbox: &Outbox, traces: &Tracer, transforms: &Transforms) -> Result<Vec<Target>, CommandError> {
+    brokers::connect_routes(outbox, transforms, |publisher, destination| traces.wrap(publisher, destination))
 }
 
 fn invalid(errors: Errors<ConfigError>) -> CommandError {
@@ -134,9 +139,8 @@ fn invalid(errors: Errors<ConfigError>) -> CommandError {
 }
 
 /// Maps the settings onto the library's builder.
-fn relay_builder(settings: &Settings, targets: Vec<Target>) -> Result<PgRelayBuilder, CommandError> {
-    let missing = || CommandError::Config(vec![InvalidInput::new("database.url", "is missing")]);
-    let database = settings.database.pg.clone().ok_or_else(missing)?;
+fn relay_builder(settings: &Settings, outbox: &Outbox, targets: Vec<Target>) -> Result<PgRelayBuilder, CommandError> {
+    let database = outbox.pg()?;
     let mut relay = PgRelay::builder(database.clone())
         .with_name(&settings.name)
         .with_crash_detection(settings.crash_detection)
@@ -145,19 +149,19 @@ fn relay_builder(settings: &Settings, targets: Vec<Target>) -> Result<PgRelayBui
         Wakeup::Doorbell { fallback } => relay.with_doorbell(fallback),
         Wakeup::Poll => relay.without_doorbell(),
     };
-    if let Some(history) = settings.history {
+    if let Some(history) = outbox.history {
         relay = relay.with_history(history.keep, history.partition);
     }
     if let Some(keep) = settings.dead_letters {
         relay = relay.with_dead_letter_retention(keep);
     }
-    if let Some(source) = &settings.source {
-        relay = relay.with_source(super::source::build(source, &settings.routes, &database)?);
+    if let Some(consumer) = outbox.consumer() {
+        relay = relay.with_source(super::source::build(consumer, &outbox.routes, database)?);
     }
-    if let Some(capture) = &settings.capture {
+    if let (Some(capture), OutboxKind::Main) = (&settings.capture, &outbox.kind) {
         relay = relay.with_capture(capture.clone());
     }
-    for (route, target) in settings.routes.iter().zip(targets) {
+    for (route, target) in outbox.routes.iter().zip(targets) {
         relay = relay.route_to(route.config.clone(), target).with_destination(&route.config.name, route.destination());
     }
     Ok(relay)

@@ -22,7 +22,7 @@ pub(super) fn builder(settings: &Settings, outboxes: &Outboxes) -> PgOutboxesBui
     if settings.wakeup == Wakeup::Poll {
         builder = builder.without_doorbell();
     }
-    if let Some(history) = settings.history {
+    if let Some(history) = settings.served[0].history {
         builder = builder.with_history(history.keep, history.partition);
     }
     match settings.dead_letters {

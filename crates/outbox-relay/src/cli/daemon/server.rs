@@ -6,7 +6,7 @@ use tokio::net::TcpListener;
 
 use super::listener::BoundedListener;
 use crate::admin::failure::CommandError;
-use crate::cli::settings::{Settings, for_admin};
+use crate::cli::settings::{Outbox, Settings, for_admin};
 use crate::http::{AdminRouter, Auth, Deadline};
 
 /// The admin server's listener. It is bound early, so that startup fails if the port is already in use.
@@ -49,10 +49,11 @@ impl Server {
         self,
         router: AdminRouter,
         settings: &Settings,
+        outboxes: &[Outbox],
     ) -> impl Future<Output = std::io::Result<()>> + use<> {
-        let mut router = router.with_public_probes().with_local_config(for_admin::local_config(settings));
+        let mut router = router.with_public_probes().with_local_config(for_admin::local_config(&outboxes[0]));
         if let Some(database) = &settings.admin.pg {
-            router = router.with_database(database.clone());
+            router = router.with_database(database.clone().with_schema(outboxes[0].schema().clone()));
         }
         let service = router.build::<()>().into_make_service_with_connect_info::<Deadline>();
         axum::serve(BoundedListener::new(self.listener), service).into_future()

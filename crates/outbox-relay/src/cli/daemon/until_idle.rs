@@ -35,35 +35,35 @@ struct Interruption {
 }
 
 /// Runs the relay without the admin server, whose port another run or a permanent relay may hold.
-pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout: Duration) -> Result<(), CommandError> {
+pub(crate) async fn run(settings: &Settings, transforms: &Transforms, timeout: Duration) -> Result<(), CommandError> {
     if settings.outboxes.is_some() {
         return Err(CommandError::Usage(
             "--until-idle: serves one outbox, so it cannot be used with `[outboxes]`".to_owned(),
         ));
     }
-    if settings.source.is_some() {
+    if settings.served.iter().any(|outbox| outbox.consumer().is_some()) {
         return Err(CommandError::Usage(
             "--until-idle: cannot be used with `[source]`, because a broker does not show when it is empty".to_owned(),
         ));
     }
-    settings.admin.listen = None;
+    let main = &settings.served[0];
     let signal = signals::shutdown_token()?;
     let traces = Tracer::start(settings.traces.as_ref())?;
-    let mut builder = relay_builder(&settings, targets(&settings, &traces, &transforms)?)?;
+    let mut builder = relay_builder(settings, main, targets(main, &traces, transforms)?)?.with_database_metrics(false);
     let mut queues = Vec::new();
     for (queue, relay) in builder.queue_relays().map_err(|error| CommandError::failed(&error))? {
         queues.push((relay.build().map_err(invalid)?, queue));
     }
     let relay = builder.build().map_err(invalid)?;
     tracing::info!(relay = settings.name, timeout = format_duration(timeout), "publishing until idle");
-    for warning in crate::cli::settings::warnings::all(&settings) {
+    for warning in crate::cli::settings::warnings::all(settings) {
         tracing::warn!("{warning}");
     }
 
     let filled = CancellationToken::new();
     let outbox = async {
         let _filled = filled.drop_guard_ref();
-        drain(relay, for_admin::service(&settings), catch_up(&settings), &signal, timeout).await
+        drain(relay, for_admin::service(main), catch_up(settings), &signal, timeout).await
     };
     let queues = queues.into_iter().map(async |(relay, queue)| {
         // An outbox that never becomes idle must leave time for its queues.
@@ -71,8 +71,7 @@ pub(crate) async fn run(mut settings: Settings, transforms: Transforms, timeout:
             let waited = tokio::time::timeout(timeout / 2, filled.cancelled()).await;
             waited.map_err(|_| "the outbox was still filling it".to_owned())
         };
-        let drained =
-            Box::pin(drain(relay, for_admin::queue_service(&settings, &queue), ready, &signal, timeout)).await;
+        let drained = Box::pin(drain(relay, for_admin::service(&main.queue(&queue)), ready, &signal, timeout)).await;
         drained.map_err(|error| error.context(&format!("queue `{}`", queue.name())))
     });
     let (outbox, queues) = tokio::join!(Box::pin(outbox), join_all(queues));

@@ -4,38 +4,29 @@
 use std::sync::Arc;
 
 use outbox_core::wire::Format;
-use outbox_pg::queues::Queue;
 use outbox_pg::wal::{CaptureAdmin, DebeziumOutput};
 
-use super::{Settings, Wakeup};
+use super::{Outbox, OutboxKind, Settings, Wakeup};
 use crate::Ordering;
 use crate::admin::check::Requirements;
 use crate::admin::{AdminError, AdminService, CaptureService, ErrorCode, Limits, LocalConfig};
 
-pub(crate) fn local_config(settings: &Settings) -> LocalConfig {
-    let routes = settings.routes.iter().map(|route| &route.config);
+pub(crate) fn local_config(outbox: &Outbox) -> LocalConfig {
+    let routes = outbox.routes.iter().map(|route| &route.config);
     LocalConfig {
         routes: routes.map(|route| (route.name.clone(), route.ordering == Ordering::Aggregate)).collect(),
-        keeps_history: settings.history.is_some(),
-        takes_turns: settings.takes_turns,
+        keeps_history: outbox.history.is_some(),
+        takes_turns: outbox.is_tenant(),
     }
 }
 
-/// Returns the admin service of the outbox.
-pub(crate) fn service(settings: &Settings) -> AdminService {
-    AdminService::new(settings.database.pg.clone(), Limits::CLI, Arc::new(local_config(settings)))
+pub(crate) fn service(outbox: &Outbox) -> AdminService {
+    AdminService::new(outbox.database.pg.clone(), Limits::CLI, Arc::new(local_config(outbox)))
 }
 
-/// Returns the admin service of a queue. Its only route has the destination's name.
-pub(crate) fn queue_service(settings: &Settings, queue: &Queue) -> AdminService {
-    let is_ordered = settings.destination_of(queue).is_none_or(|to| to.route.ordering == Ordering::Aggregate);
-    let local = LocalConfig { routes: vec![(queue.name().to_owned(), is_ordered)], ..LocalConfig::default() };
-    AdminService::new(settings.database_of(queue), Limits::CLI, Arc::new(local))
-}
-
-pub(crate) fn requirements(settings: &Settings) -> Requirements<'_> {
+pub(crate) fn requirements<'a>(settings: &'a Settings, outbox: &Outbox) -> Requirements<'a> {
     Requirements {
-        keeps_history: settings.history.is_some(),
+        keeps_history: outbox.history.is_some(),
         expires_dead_letters: settings.dead_letters.is_some(),
         doorbell_fallback: match settings.wakeup {
             Wakeup::Doorbell { fallback } => Some(fallback),
@@ -46,24 +37,23 @@ pub(crate) fn requirements(settings: &Settings) -> Requirements<'_> {
     }
 }
 
-pub(crate) fn capture_service(settings: &Settings) -> Result<CaptureService, AdminError> {
+pub(crate) fn capture_service(settings: &Settings, outbox: &Outbox) -> Result<CaptureService, AdminError> {
     let invalid = |message: String| AdminError::new(ErrorCode::Invalid, message);
-    let database = settings.database.pg.as_ref().ok_or_else(|| invalid("database.url: is missing".to_owned()))?;
-    let mut config = settings.capture.clone().unwrap_or_default();
+    let database = outbox.database.pg.as_ref().ok_or_else(|| invalid("database.url: is missing".to_owned()))?;
+    let capture = settings.capture.as_ref().filter(|_| matches!(outbox.kind, OutboxKind::Main));
+    let mut config = capture.cloned().unwrap_or_default();
     config.url.clone_from(&settings.wal_url);
     let admin = CaptureAdmin::new(database, &config).map_err(|error| invalid(error.to_string()))?;
-    Ok(CaptureService::new(admin, settings.capture.is_some(), debezium_outputs(settings)))
+    Ok(CaptureService::new(admin, capture.is_some(), debezium_outputs(outbox)))
 }
 
 /// Lists the parts of Debezium's output that any destination is configured to reproduce.
-fn debezium_outputs(settings: &Settings) -> Vec<DebeziumOutput> {
+fn debezium_outputs(outbox: &Outbox) -> Vec<DebeziumOutput> {
     let converts_keys = |converter: &str| {
-        settings
-            .destinations()
-            .any(|destination| destination.broker.text("key_converter").as_deref() == Some(converter))
+        outbox.destinations().any(|destination| destination.broker.text("key_converter").as_deref() == Some(converter))
     };
     let outputs = [
-        (DebeziumOutput::Headers, settings.destinations().any(|destination| destination.format == Format::Debezium)),
+        (DebeziumOutput::Headers, outbox.destinations().any(|destination| destination.format == Format::Debezium)),
         (DebeziumOutput::JsonKey, converts_keys("json")),
         (DebeziumOutput::JsonKeyWithSchema, converts_keys("json-with-schema")),
     ];

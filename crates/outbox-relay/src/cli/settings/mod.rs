@@ -9,6 +9,7 @@ mod layers;
 mod lookup;
 mod model;
 pub(crate) mod near_miss;
+mod outbox;
 mod outboxes;
 mod path;
 #[cfg(test)]
@@ -32,15 +33,15 @@ use std::time::Duration;
 use outbox_core::SecretSource;
 pub(crate) use outbox_core::units::{format_duration, parse_duration};
 use outbox_core::wire::Format;
-use outbox_pg::queues::Queue;
 use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
 pub(crate) use self::keys::Value;
+pub(crate) use self::outbox::{Outbox, OutboxKind};
 pub(crate) use self::outboxes::Outboxes;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
-pub(crate) use self::source::Source;
+pub(crate) use self::source::Consumer;
 pub(crate) use self::table::Table;
 pub(crate) use crate::admin::failure::problem::{InvalidInput, joined};
 use crate::admin::token::Token;
@@ -79,22 +80,14 @@ pub(crate) struct Needs {
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) database: Database,
-    /// `None` if there is no `[outboxes]` section, and `database` is the only outbox.
+    /// Every configured outbox, each followed by its queues. The main one is first. Never empty.
+    pub(crate) served: Vec<Outbox>,
+    /// How tenants are discovered; `None` if there is no `[outboxes]` section.
     pub(crate) outboxes: Option<Outboxes>,
-    /// The queues of the destinations with `queue = true`.
-    pub(crate) queues: Vec<Queue>,
-    /// Whether `--outbox` has selected one outbox, so that commands leave the others alone.
-    pub(crate) is_narrowed: bool,
-    /// Whether an outbox has a relay only while it has work. This stays set when `--outbox` clears `outboxes`.
-    pub(crate) takes_turns: bool,
-    /// The broker from which the outbox is filled; `None` if there is no `[source]` section.
-    pub(crate) source: Option<Source>,
     /// The relay's label.
     pub(crate) name: String,
     pub(crate) wakeup: Wakeup,
     pub(crate) crash_detection: bool,
-    /// Retention of published events; `None` disables history.
-    pub(crate) history: Option<History>,
     /// Retention of dead letters; `None` keeps them indefinitely.
     pub(crate) dead_letters: Option<Duration>,
     /// Change data capture settings; `None` if there is no `[capture]` section.
@@ -107,34 +100,33 @@ pub(crate) struct Settings {
     pub(crate) traces: Option<traces::Config>,
     /// Why `OTEL_*` variables were ignored.
     pub(crate) trace_warnings: Vec<String>,
-    /// The routes in configuration order. Empty if none is configured and the command requires none.
-    pub(crate) routes: Vec<RouteSettings>,
     /// Every key with its effective value and origin. Secrets are redacted.
     pub(crate) shown: Vec<Shown>,
 }
 
 impl Settings {
+    /// The outboxes whose routes are written in the configuration, which excludes queues.
+    pub(crate) fn with_routes(&self) -> impl Iterator<Item = &Outbox> {
+        self.served.iter().filter(|outbox| !outbox.is_queue())
+    }
+
     /// The destinations of all routes, in configuration order.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &DestinationSettings> {
-        self.routes.iter().flat_map(|route| &route.destinations)
-    }
-
-    /// The destination that has this queue.
-    pub(crate) fn destination_of(&self, queue: &Queue) -> Option<&DestinationSettings> {
-        self.destinations().find(|destination| destination.name.as_deref() == Some(queue.name()))
-    }
-
-    /// The connection settings for a queue.
-    pub(crate) fn database_of(&self, queue: &Queue) -> Option<PgConfig> {
-        Some(self.database.pg.clone()?.with_schema(queue.schema().clone()))
+        self.with_routes().flat_map(Outbox::destinations)
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Database {
     pub(crate) schema: SchemaName,
     /// Connection settings; `None` if no URL is set and the command requires none.
     pub(crate) pg: Option<PgConfig>,
+}
+
+impl Database {
+    fn with_schema(&self, schema: &SchemaName) -> Self {
+        Self { schema: schema.clone(), pg: self.pg.clone().map(|pg| pg.with_schema(schema.clone())) }
+    }
 }
 
 /// The listener for probes, metrics and the API.

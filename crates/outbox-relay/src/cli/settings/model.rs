@@ -13,7 +13,7 @@ use super::keys::{self, Field, Key, Place, Value};
 use super::lookup::Lookup;
 use super::path::Path;
 use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
-use super::{destinations, outboxes, source, traces};
+use super::{Outbox, OutboxKind, destinations, outboxes, source, traces};
 use crate::admin::failure::problem::InvalidInput;
 use crate::admin::token::Token;
 use crate::cli::credentials;
@@ -48,13 +48,20 @@ impl Reader<'_> {
         let traces = self.traces(problems);
         let wal_url = self.wal_url(problems);
         let capture = self.capture(wal_url.clone(), problems);
-        Some(Settings {
-            database: database?,
-            takes_turns: outboxes.is_some(),
-            outboxes,
+        let database = database?;
+        let kind = if outboxes.is_some() { OutboxKind::Tenant } else { OutboxKind::Main };
+        let outbox = Outbox {
+            name: database.schema.as_str().to_owned(),
+            kind: source.map_or(kind, OutboxKind::Consumer),
+            database: database.clone(),
+            routes,
             queues: queues?,
-            is_narrowed: false,
-            source,
+            history: self.history(problems),
+        };
+        Some(Settings {
+            database,
+            served: outbox.followed_by_queues(),
+            outboxes,
             name: self.text(&relay("name"))?,
             wakeup: match self.text(&relay("wakeup"))?.as_str() {
                 "poll" => Wakeup::Poll,
@@ -66,7 +73,6 @@ impl Reader<'_> {
                 },
             },
             crash_detection: matches!(self.value(&relay("crash_detection")), Some(Value::Switch(true))),
-            history: self.history(problems),
             dead_letters: self.retention("dead_letters.keep", problems),
             capture,
             wal_url,
@@ -80,7 +86,6 @@ impl Reader<'_> {
             },
             traces,
             trace_warnings: Vec::new(),
-            routes,
             shown: show::all(self.values, self.layers),
         })
     }

@@ -15,8 +15,8 @@ use super::table::DISCARD;
 use crate::admin::failure::problem::{InvalidInput, Origin};
 use crate::{source, url};
 
-#[derive(Debug)]
-pub(crate) struct Source {
+#[derive(Debug, Clone)]
+pub(crate) struct Consumer {
     pub(crate) name: String,
     pub(crate) url: SecretSource,
     pub(crate) max_backlog: u64,
@@ -49,7 +49,7 @@ pub(super) fn read(
     routes: &[RouteSettings],
     all: Option<&Routes>,
     problems: &mut Vec<InvalidInput>,
-) -> Option<Source> {
+) -> Option<Consumer> {
     if !is_present(lookup.layers) {
         let tables = routes.iter().flat_map(|route| &route.destinations).map(|destination| &destination.broker);
         for table in tables.filter(|table| table.discards()) {
@@ -77,7 +77,7 @@ pub(super) fn read(
     }
     problems.extend(url_problems(&url).into_iter().map(|problem| lookup.problem(&path("url"), problem)));
     let url = lookup.source(&path("url")).unwrap_or_else(|| SecretSource::new(move || url.clone()));
-    Some(Source { name, url, max_backlog, inbox_retention })
+    Some(Consumer { name, url, max_backlog, inbox_retention })
 }
 
 fn url_problems(url: &str) -> Vec<String> {

@@ -5,7 +5,7 @@ use outbox_pg::PgConfig;
 use crate::cli::settings::{DestinationSettings, RouteSettings, Settings};
 
 pub(crate) fn all(settings: &Settings) -> Vec<String> {
-    let mut warnings = of_routes(&settings.routes);
+    let mut warnings: Vec<_> = settings.with_routes().flat_map(|outbox| of_routes(&outbox.routes)).collect();
     warnings.extend(of_database_tls(settings));
     warnings.extend_from_slice(&settings.trace_warnings);
     warnings.extend(settings.outboxes.iter().flat_map(|outboxes| outboxes.warnings.clone()));

@@ -12,7 +12,7 @@ use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::{self, InvalidInput, RouteSettings};
 use crate::source::{Source, SourceConfig, derived_id};
 
-fn subscriber(settings: &settings::Source) -> Result<Reloading, CommandError> {
+fn subscriber(settings: &settings::Consumer) -> Result<Reloading, CommandError> {
     Reloading::new(settings.url.clone()).map_err(|errors| {
         CommandError::Config(
             errors.into_iter().map(|error| InvalidInput::new("source.url", error.to_string())).collect(),
@@ -29,7 +29,7 @@ fn handler(routes: &[RouteSettings]) -> String {
 }
 
 pub(super) fn build(
-    settings: &settings::Source,
+    settings: &settings::Consumer,
     routes: &[RouteSettings],
     database: &PgConfig,
 ) -> Result<Source, CommandError> {
@@ -64,7 +64,7 @@ pub(super) fn roles_sql(schema: &SchemaName) -> String {
 
 /// Provisions the subscription. The outer error is an invalid URL.
 pub(super) async fn provision(
-    settings: &settings::Source,
+    settings: &settings::Consumer,
     mode: Provision,
 ) -> Result<Result<Vec<BrokerObject>, ProvisionError>, CommandError> {
     let mut subscriber = subscriber(settings)?;
@@ -73,29 +73,31 @@ pub(super) async fn provision(
     Ok(result)
 }
 
-/// Checks the inbox and the schema's owner, if there is a database to check, and the subscription.
-pub(super) async fn check(
-    settings: &settings::Source,
+/// Checks the inbox and the schema's owner.
+pub(super) async fn check_database(
+    settings: &settings::Consumer,
     routes: &[RouteSettings],
-    database: Option<&PgConfig>,
+    database: &PgConfig,
 ) -> Result<Vec<Finding>, CommandError> {
-    let mut findings = Vec::new();
-    if let Some(database) = database {
-        findings.extend(check_inbox(database).await.err().map(|text| Finding::new("database", "error", text)));
-        let source = build(settings, routes, database)?;
-        match source.refusal().await {
-            Ok(refusal) => findings.extend(refusal.map(|text| Finding::new("source", "error", text))),
-            Err(text) => findings.push(Finding::new("database", "error", text)),
-        }
+    let mut findings =
+        Vec::from_iter(check_inbox(database).await.err().map(|text| Finding::new("database", "error", text)));
+    match build(settings, routes, database)?.refusal().await {
+        Ok(refusal) => findings.extend(refusal.map(|text| Finding::new("source", "error", text))),
+        Err(text) => findings.push(Finding::new("database", "error", text)),
     }
+    Ok(findings)
+}
+
+/// Checks the subscription.
+pub(super) async fn check(settings: &settings::Consumer) -> Result<Finding, CommandError> {
     let mut subscriber = subscriber(settings)?;
     let subscription = subscriber.subscription().unwrap_or_default();
-    findings.push(match subscriber.check_subscription().await {
+    let finding = match subscriber.check_subscription().await {
         Ok(()) => Finding::new("source", "ok", format!("{subscription} is reachable")),
         Err(error) => Finding::new("source", "error", format!("{subscription}: {error}")),
-    });
+    };
     subscriber.close().await;
-    Ok(findings)
+    Ok(finding)
 }
 
 async fn check_inbox(database: &PgConfig) -> Result<(), String> {

@@ -30,7 +30,7 @@ fn load(table: &str, env: &[(&str, &str)]) -> Result<Settings, String> {
 }
 
 fn parsed(settings: &Settings) -> Config {
-    config(&settings.routes[0].destinations[0].broker).unwrap()
+    config(&settings.served[0].routes[0].destinations[0].broker).unwrap()
 }
 
 #[test]
@@ -78,7 +78,8 @@ fn secrets_are_reread_from_files_and_never_shown() {
     std::fs::write(&file, "hunter-one\n").unwrap();
     let table = "url = 'tcp://user:hunter-two@localhost'\npassword = 'hunter-three'";
     let settings = load(table, &[("PIN_FILE", file.path().to_str().unwrap())]).unwrap();
-    let output = format!("{:?} {:?}", settings.shown, crate::cli::brokers::connect(&settings).unwrap_err());
+    let output =
+        format!("{:?} {:?}", settings.shown, crate::cli::brokers::connect(settings.destinations()).unwrap_err());
     assert!(output.contains("localhost refused ***") && !output.contains("hunter"), "{output}");
     std::fs::write(&file, "rotated").unwrap();
     assert_eq!(parsed(&settings).pin.unwrap().expose(), "rotated");
@@ -93,7 +94,7 @@ fn format_reaches_only_a_publisher_that_supports_it() {
         settings::load(&Inputs { file: None, env: Vec::new(), flags }, Needs { database: false, route: true }, brokers)
     };
     assert!(load(Formats::Plain).unwrap_err()[0].to_string().contains("supports only `plain`"));
-    let built = crate::cli::brokers::connect(&load(Formats::All).unwrap()).unwrap_err();
+    let built = crate::cli::brokers::connect(load(Formats::All).unwrap().destinations()).unwrap_err();
     assert!(format!("{built:?}").contains("built with CloudEvents"), "{built:?}");
 }
 

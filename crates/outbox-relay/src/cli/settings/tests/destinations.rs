@@ -26,7 +26,7 @@ fn destinations_inherit_the_format_of_their_route() {
     assert_eq!(shown(&settings, "route[0].destination[1].name"), Some("new"));
     assert_eq!(shown(&settings, "route[0].destination[1].stdout"), Some("{}"));
     assert_eq!(shown(&settings, "route[0].rabbitmq.topic"), None);
-    assert!(!format!("{:?}{:?}", settings.shown, settings.routes).contains("geheim"));
+    assert!(!format!("{:?}{:?}", settings.shown, settings.served[0].routes).contains("geheim"));
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn variables_flags_and_secret_files_select_a_destination_by_its_index() {
     ];
     let flags = ["route[0].destination[0].rabbitmq.exchange=y", "route.destination.1.name=newer"];
     let settings = load_text(&format!("{ROUTE}{OLD}"), &env, &flags).unwrap();
-    let [old, new] = &settings.routes[0].destinations[..] else { panic!("{:?}", settings.routes) };
+    let [old, new] = &settings.served[0].routes[0].destinations[..] else { panic!("{:?}", settings.served[0].routes) };
     assert_eq!(old.broker.text("url").as_deref(), Some("amqp://rotated"));
     assert_eq!((old.broker.text("exchange").as_deref(), new.name.as_deref()), (Some("y"), Some("newer")));
 
@@ -115,7 +115,7 @@ fn cloudevents_source_of_the_route_needs_one_cloudevents_destination() {
 
 #[test]
 fn identity_of_a_route_does_not_depend_on_the_order_of_its_destinations() {
-    let route = |text: &str| load_text(text, &[], &[]).unwrap().routes.remove(0);
+    let route = |text: &str| load_text(text, &[], &[]).unwrap().served[0].routes.remove(0);
     let (one, other) = (route(&format!("{ROUTE}{OLD}{NEW}")), route(&format!("{ROUTE}{NEW}{OLD}")));
     assert_eq!(one.destination(), other.destination());
     assert_eq!(route(VALID).destination(), "stdout     ");
@@ -125,7 +125,10 @@ fn identity_of_a_route_does_not_depend_on_the_order_of_its_destinations() {
 fn queue_is_refused_where_it_cannot_work() {
     let queued = NEW.replace("name", "queue = true\nname");
     let settings = load_text(&format!("{ROUTE}{OLD}{queued}"), &[], &[]).unwrap();
-    assert_eq!(Vec::from_iter(settings.queues.iter().map(|queue| queue.schema().as_str())), ["outbox_queue_new"]);
+    assert_eq!(
+        Vec::from_iter(settings.served[0].queues.iter().map(|queue| queue.schema().as_str())),
+        ["outbox_queue_new"]
+    );
     assert_eq!(shown(&settings, "route[0].destination[1].queue"), Some("true"));
     for (text, expected) in [
         (format!("{queued}[outboxes]\nschemas = ['t_*']\n"), "cannot be combined with `[outboxes]`, because"),
@@ -157,7 +160,7 @@ fn route_has_larger_defaults_if_all_destinations_are_kafka() {
         (format!("{ROUTE}{NEW}{queued}"), 2_000, None),
     ] {
         let settings = load_text_for(&text, &[], &[], &["stdout", "kafka"]).unwrap();
-        assert_eq!(settings.routes[0].config.window, window, "{text}");
+        assert_eq!(settings.served[0].routes[0].config.window, window, "{text}");
         assert_eq!(shown(&settings, "route[0].window"), line, "{text}");
     }
 }

@@ -15,7 +15,7 @@ fn names(settings: &Settings) -> Vec<(&str, String, &str)> {
         let RouteSettings { config, destinations, .. } = route;
         (config.name.clone(), config.filter.to_string(), destinations[0].broker.name())
     };
-    let routes = settings.routes.iter();
+    let routes = settings.served[0].routes.iter();
     routes.map(|it| (it.config.name.as_str(), route(it).1, route(it).2)).collect()
 }
 
@@ -26,7 +26,7 @@ fn routes_keep_their_order_and_filters() {
     let settings = load_text(&format!("{DATABASE}{text}{REST}"), &[], &[]).unwrap();
     let match_a = r#"aggregate_type = ["order"], event_type = ["order.*", "paid"]"#.to_owned();
     assert_eq!(names(&settings), [("a", match_a, "stdout"), ("rest", "everything".to_owned(), "rabbitmq")]);
-    let windows: Vec<usize> = settings.routes.iter().map(|route| route.config.window).collect();
+    let windows: Vec<usize> = settings.served[0].routes.iter().map(|route| route.config.window).collect();
     assert_eq!(windows, [9, 7]);
     let shown = |key: &str| {
         let line = settings.shown.iter().find(|shown| shown.key == key);
@@ -54,7 +54,7 @@ fn environment_variables_and_flags_select_a_route_by_its_index() {
     let settings = load_text(&format!("{DATABASE}{CARTS}"), &env, &flags).unwrap();
     let (carts, late) = (r#"aggregate_type = ["cart", "bag"]"#, r#"event_type = ["a,b", "*.late"]"#);
     assert_eq!(names(&settings), [("carts", carts.into(), "stdout"), ("later", late.into(), "rabbitmq")]);
-    assert_eq!(settings.routes[1].config.window, 3);
+    assert_eq!(settings.served[0].routes[1].config.window, 3);
 
     let found = problems(&format!("{DATABASE}{CARTS}{REST}"), &[], &["route.window=3"]);
     assert_eq!(found, ["route.window (--set): needs a route index; write `route[0].window`, counted from 0"]);
@@ -198,7 +198,7 @@ fn kafka_route_has_larger_defaults_unless_a_key_is_set() {
     let settings = load_text_for(&text, &[], &[], &["stdout", "kafka"]).unwrap();
     let limits = |route: &RouteSettings| (route.config.window, route.config.batch_size, route.config.queue_events);
     assert_eq!(
-        settings.routes.iter().map(limits).collect::<Vec<_>>(),
+        settings.served[0].routes.iter().map(limits).collect::<Vec<_>>(),
         [(2_000, 1_000, 10_000), (6_000, 1_000, 10_000)]
     );
     let shown = |key: &str| settings.shown.iter().find(|shown| shown.key == key).map(|shown| shown.value.as_str());

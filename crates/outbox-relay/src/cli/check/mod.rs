@@ -1,16 +1,20 @@
 //! `check`: validates the configuration and, with `--connect`, the database and brokers.
 
+mod database;
+mod lines;
+
 use outbox_core::{
     BrokerObject, Envelope, ErrorKind, NewEvent, ObjectState, Payload, Provision, ProvisionError, Publisher, Routes,
 };
 use serde::Serialize;
 
 use super::output::{Output, print_report};
-use crate::admin::AdminService;
+use super::selection::Selection;
+use super::source;
 use crate::admin::check::Finding;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::State;
-use crate::cli::settings::{DestinationSettings, RouteSettings, Settings, Shown, for_admin, joined};
+use crate::cli::settings::{DestinationSettings, Outbox, RouteSettings, Shown, joined};
 
 /// The maximum number of routes that one warning names.
 const MAX_NAMES: usize = 5;
@@ -22,43 +26,36 @@ struct Report {
     findings: Vec<Finding>,
 }
 
-pub(crate) async fn run(
-    mut admin: AdminService,
-    settings: &Settings,
+pub(super) async fn run(
+    selection: &Selection<'_>,
     connect: bool,
     show: bool,
     output: Output,
 ) -> Result<(), CommandError> {
+    let settings = selection.settings;
+    let destinations = || selection.with_routes().flat_map(Outbox::destinations);
     let mut report = Report { config: show.then(|| settings.shown.clone()), findings: Vec::new() };
     // Publishers validate their own configuration, so they are built even without --connect.
-    let publishers = crate::cli::brokers::connect(settings)?;
+    let publishers = crate::cli::brokers::connect(destinations())?;
     report.findings.push(Finding::new("config", "ok", "the configuration is valid".to_owned()));
-    report.splits(settings);
+    for outbox in selection.with_routes() {
+        report.splits(outbox);
+    }
     let warnings = crate::cli::settings::warnings::all(settings);
     report.findings.extend(warnings.into_iter().map(|text| Finding::new("config", "warning", text)));
-    for (destination, publisher) in settings.destinations().zip(&publishers) {
+    for (destination, publisher) in destinations().zip(&publishers) {
         let Some(topic) = sample_topic(destination, publisher.as_ref()) else { continue };
         let text = format!("{}: sample topic for event `order.placed` of order 42: `{topic}`", destination.label());
         report.findings.push(Finding::new("config", "ok", text));
     }
     if connect {
-        report.findings.extend(match settings.outboxes {
-            Some(_) => super::outboxes::check(settings).await?,
-            None => admin.check(&for_admin::requirements(settings), true).await,
-        });
-        // Check capture only if the database check passed. Otherwise it would only repeat the connection error.
-        let is_reachable = |finding: &Finding| (finding.about, finding.severity) == ("database", "ok");
-        if settings.outboxes.is_none() && report.findings.iter().any(is_reachable) {
-            report.findings.extend(for_admin::capture_service(settings)?.check().await);
-            report.findings.extend(Box::pin(super::queues::check(&mut admin, settings)).await);
-        }
-        if let Some(source) = &settings.source {
-            let database = settings.database.pg.as_ref().filter(|_| report.findings.iter().any(is_reachable));
-            report.findings.extend(Box::pin(super::source::check(source, &settings.routes, database)).await?);
-            let warnings = object_warnings(super::source::provision(source, Provision::Inspect).await?);
+        report.findings.extend(Box::pin(database::check(selection)).await?);
+        for source in selection.configured().iter().filter_map(Outbox::consumer) {
+            report.findings.push(source::check(source).await?);
+            let warnings = object_warnings(source::provision(source, Provision::Inspect).await?);
             report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", "warning", text)));
         }
-        for (destination, publisher) in settings.destinations().zip(&publishers) {
+        for (destination, publisher) in destinations().zip(&publishers) {
             if destination.broker.discards() {
                 continue;
             }
@@ -116,12 +113,12 @@ fn object_warnings(inspected: Result<Vec<BrokerObject>, ProvisionError>) -> Vec<
 impl Report {
     /// Warns about routes that may split an aggregate's events between them, because order is not preserved across
     /// routes.
-    fn splits(&mut self, settings: &Settings) {
+    fn splits(&mut self, outbox: &Outbox) {
         // Discarded events have no order to keep.
         let delivers =
             |route: &&RouteSettings| !route.destinations.iter().all(|destination| destination.broker.discards());
         let names =
-            settings.routes.iter().filter(delivers).map(|route| (&route.config.name, route.config.filter.clone()));
+            outbox.routes.iter().filter(delivers).map(|route| (&route.config.name, route.config.filter.clone()));
         let Ok(routes) = Routes::new(names) else { return }; // configuration loading reports this error
         let name = |place: usize| routes.iter().nth(place).map(|(name, _)| name).unwrap_or_default();
         for same_first in routes.splits().chunk_by(|one, other| one.0 == other.0) {
@@ -148,10 +145,13 @@ impl Report {
             (checked, _) => checked.map(|()| Vec::new()),
         };
         let mut warnings = checked.clone().unwrap_or_default();
+        let mut lacks_objects = false;
         if checked.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Misconfigured) {
-            warnings.extend(object_warnings(publisher.provision(Provision::Inspect).await));
+            let inspected = publisher.provision(Provision::Inspect).await;
+            lacks_objects = inspected.iter().flatten().any(|object| object.state == ObjectState::Missing);
+            warnings.extend(object_warnings(inspected));
         }
-        if checked.is_ok() && !warnings.iter().any(|warning| warning.contains("outbox-relay provision")) {
+        if checked.is_ok() && !lacks_objects {
             warnings.extend(missing_sample(settings, publisher).await);
         }
         self.findings.extend(warnings.iter().map(|text| Finding::new("broker", "warning", format!("{label}: {text}"))));
@@ -168,7 +168,6 @@ impl Report {
     fn text(&self) -> String {
         let shown = self.config.iter().flatten();
         let shown = shown.map(|Shown { key, value, origin }| format!("{key} = {value}  # {origin}\n"));
-        let findings = self.findings.iter().map(|item| format!("{}: {}: {}\n", item.about, item.severity, item.text));
-        shown.chain(findings).collect()
+        shown.chain([lines::text(&self.findings)]).collect()
     }
 }

@@ -1,0 +1,108 @@
+//! One of the outboxes that a configuration serves.
+
+use outbox_pg::queues::Queue;
+use outbox_pg::{PgConfig, SchemaName};
+
+use super::{Consumer, Database, DestinationSettings, History, RouteSettings};
+use crate::admin::failure::CommandError;
+use crate::pg_relay::destination::queue_route;
+
+#[derive(Debug, Clone)]
+pub(crate) enum OutboxKind {
+    /// The outbox that the service writes to.
+    Main,
+    /// The local queue of a consumer.
+    Consumer(Consumer),
+    /// The queue of a destination with `queue = true`.
+    Queue(Queue),
+    /// A queue that only the database knows of. It is active while other relays fill it.
+    RecordedQueue { is_active: bool },
+    /// One of `[outboxes]`. Until they are discovered, one entry stands for all.
+    Tenant,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Outbox {
+    /// The name for `--outbox`, the console and metrics.
+    pub(crate) name: String,
+    pub(crate) kind: OutboxKind,
+    pub(crate) database: Database,
+    /// The routes in configuration order. Empty if none is configured and the command requires none.
+    pub(crate) routes: Vec<RouteSettings>,
+    /// The queues of its destinations. Each is an outbox too.
+    pub(crate) queues: Vec<Queue>,
+    /// Retention of published events; `None` disables history.
+    pub(crate) history: Option<History>,
+}
+
+impl Outbox {
+    /// The destinations of all routes, in configuration order.
+    pub(crate) fn destinations(&self) -> impl Iterator<Item = &DestinationSettings> {
+        self.routes.iter().flat_map(|route| &route.destinations)
+    }
+
+    pub(crate) fn destination(&self, name: &str) -> Option<&DestinationSettings> {
+        self.destinations().find(|destination| destination.name.as_deref() == Some(name))
+    }
+
+    pub(crate) fn has_route(&self, name: &str) -> bool {
+        self.routes.iter().any(|route| route.config.name == name)
+    }
+
+    pub(crate) const fn schema(&self) -> &SchemaName {
+        &self.database.schema
+    }
+
+    pub(crate) fn pg(&self) -> Result<&PgConfig, CommandError> {
+        self.database.pg.as_ref().ok_or_else(|| CommandError::Usage("database.url: is missing".to_owned()))
+    }
+
+    pub(crate) const fn consumer(&self) -> Option<&Consumer> {
+        if let OutboxKind::Consumer(consumer) = &self.kind { Some(consumer) } else { None }
+    }
+
+    pub(crate) const fn is_queue(&self) -> bool {
+        matches!(self.kind, OutboxKind::Queue(_) | OutboxKind::RecordedQueue { .. })
+    }
+
+    pub(crate) const fn is_tenant(&self) -> bool {
+        matches!(self.kind, OutboxKind::Tenant)
+    }
+
+    /// What messages call it.
+    pub(crate) const fn noun(&self) -> &'static str {
+        match self.kind {
+            OutboxKind::Main | OutboxKind::Tenant => "outbox",
+            OutboxKind::Consumer(_) => "consumer",
+            OutboxKind::Queue(_) | OutboxKind::RecordedQueue { .. } => "queue",
+        }
+    }
+
+    /// Returns one of its queues. The queue's only route has the destination's name, and it keeps no history.
+    pub(crate) fn queue(&self, queue: &Queue) -> Self {
+        let route = self.destination(queue.name()).map(|destination| RouteSettings {
+            index: 0,
+            config: queue_route(&destination.route, queue.name()),
+            destinations: vec![destination.clone()],
+        });
+        Self {
+            name: queue.name().to_owned(),
+            kind: OutboxKind::Queue(queue.clone()),
+            database: self.database.with_schema(queue.schema()),
+            routes: Vec::from_iter(route),
+            queues: Vec::new(),
+            history: None,
+        }
+    }
+
+    /// Returns a discovered outbox with these settings.
+    pub(crate) fn tenant(&self, name: String, pg: PgConfig) -> Self {
+        Self { name, database: Database { schema: pg.schema.clone(), pg: Some(pg) }, ..self.clone() }
+    }
+
+    pub(super) fn followed_by_queues(self) -> Vec<Self> {
+        let mut all: Vec<Self> = self.queues.iter().map(|queue| self.queue(queue)).collect();
+        all.insert(0, self);
+        all
+    }
+}

@@ -1,0 +1,56 @@
+//! Reads the status of one outbox.
+
+use serde::Serialize;
+
+use crate::admin::AdminService;
+use crate::admin::failure::CommandError;
+use crate::admin::response::Status;
+use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
+use crate::cli::source;
+use crate::problems::{Code, Problem};
+use crate::publishers::fan_out::DESCRIPTION_PREFIX;
+
+#[derive(Serialize)]
+pub(super) struct Report {
+    #[serde(flatten)]
+    pub(super) status: Status,
+    /// Why the state of a configured capture could not be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) capture_error: Option<String>,
+    /// Each route that fans out, with its destinations.
+    #[serde(skip)]
+    pub(super) fan_outs: Vec<String>,
+}
+
+pub(super) async fn read(
+    mut admin: AdminService,
+    settings: &Settings,
+    outbox: &Outbox,
+) -> Result<Report, CommandError> {
+    // Fail after one connection timeout, not two, if the database is unreachable.
+    admin.connect().await?;
+    let capture = match outbox.kind {
+        OutboxKind::Main => Some(for_admin::capture_service(settings, outbox)?.status_if_used().await),
+        _ => None,
+    };
+    let capture_error = capture.as_ref().and_then(|capture| capture.as_ref().err()).map(ToString::to_string);
+    let (mut status, routes) = Box::pin(admin.overview_with(capture)).await?;
+    if let Some(refusal) = Box::pin(refusal(outbox)).await {
+        // These are the schema's owners, which the problem does not concern.
+        status.sources.clear();
+        status.problems.insert(0, Problem::new(Code::IntakeFailing, refusal));
+    }
+    let mut fan_outs = Vec::new();
+    for route in &routes.items {
+        let lists = route.destinations.iter().filter_map(|description| description.strip_prefix(DESCRIPTION_PREFIX));
+        fan_outs.extend(lists.map(|destinations| format!("{}: {destinations}", route.name)));
+    }
+    Ok(Report { status, capture_error, fan_outs })
+}
+
+/// Returns why a consumer is refused its schema. Its relay has no lease with which to report that.
+/// A failure to find out must not hide the rest of the status; `check --connect` reports it.
+async fn refusal(outbox: &Outbox) -> Option<String> {
+    let source = source::build(outbox.consumer()?, &outbox.routes, outbox.pg().ok()?).ok()?;
+    source.refusal().await.ok().flatten()
+}
