@@ -3,6 +3,9 @@
 #
 # One cause pages once: a rule with `unless ... ALERTS` stays silent while the alert for its cause is active. Causes
 # come first, because the rules of a group are evaluated in order.
+#
+# A process with queues or consumers gives each part's series the label `outbox`. The rules keep that label and match on
+# it, so that an alert for one part never silences another part.
 groups:
   - name: outbox
     rules:
@@ -10,63 +13,88 @@ groups:
       - record: job_code:outbox_affected_outboxes:max
         expr: max by (job, code) (outbox_affected_outboxes) > 0 or clamp_max(max by (job, code) (outbox_problems) > 0, 1)
 
+      - record: job_outbox_code:outbox_affected_outboxes:max
+        expr: max by (job, outbox, code) (outbox_affected_outboxes) > 0 or clamp_max(max by (job, outbox, code) (outbox_problems) > 0, 1)
+
+      # Present while every part has a database error, which is then one cause.
+      - record: job:outbox_all_without_database:count
+        expr: |
+          count by (job) (max by (job, outbox) (outbox_problems{code="database_error",outbox!=""}) > 0)
+          == count by (job) (max by (job, outbox) (outbox_problems{code="database_error",outbox!=""}))
+          > 1
+
       # If only one of many outboxes fails, OutboxFailing names it instead of the alert for its cause.
       - record: job:outbox_named_failing:count
         expr: count by (job) (max by (job, outbox) (outbox_named_failing))
 
       - alert: OutboxDatabaseError
         expr: |
-          max by (job) (job_code:outbox_affected_outboxes:max{code="database_error"})
-          unless on (job) job:outbox_named_failing:count == 1
+          job:outbox_all_without_database:count
+          or on (job) (
+            max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="database_error"})
+            unless on (job, outbox) job:outbox_named_failing:count == 1
+          )
         for: 1m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxDatabaseError.md
-          summary: "The relay cannot use its database (outboxes: {{ $value }})"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The relay cannot use its database (outboxes: {{ $value }})"
           description: Events wait in the outbox. See /readyz for the error, and run `outbox-relay check --connect`.
+
+      # The parts that OutboxDatabaseError covers, by name or all together.
+      - record: job_outbox:outbox_database_alerts:max
+        expr: |
+          max by (job, outbox, alertstate) (
+            ALERTS{alertname="OutboxDatabaseError"}
+            or job_outbox_code:outbox_affected_outboxes:max{code="database_error"}
+              * on (job) group_left (alertstate) topk by (job) (1, ALERTS{alertname="OutboxDatabaseError",outbox=""})
+          )
 
       - alert: OutboxNoRelay
         # The first part covers a job whose relays have all disappeared within the last day.
         expr: |
           (count by (job) (last_over_time(outbox_events_published_total[1d])) unless count by (job) (outbox_events_published_total))
-          or (max by (job) (job_code:outbox_affected_outboxes:max{code="no_relay"}) unless on (job) job:outbox_named_failing:count == 1)
+          or (max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="no_relay"}) unless on (job, outbox) job:outbox_named_failing:count == 1)
         for: 90s
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxNoRelay.md
-          summary: No relay is running, or none serves a route
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}No relay is running, or none serves a route"
           description: Events wait in the outbox. Check that the relays are running and scraped, then run `outbox-relay status`.
 
       - alert: OutboxNoOwner
+        # The second line covers a deploy that adds a part, during which only the new relays have the label `outbox`.
         expr: |
-          sum by (job, route) (outbox_buckets_owned) < 64
-          unless on (job) ALERTS{alertname=~"Outbox(DatabaseError|NoRelay)"}
+          sum by (job, outbox, route) (outbox_buckets_owned) < 64
+          unless on (job, route) (outbox_buckets_owned{outbox=""} and on (job, route) sum by (job, route) (outbox_buckets_owned) >= 64)
+          unless on (job, outbox) job_outbox:outbox_database_alerts:max
+          unless on (job, outbox) ALERTS{alertname="OutboxNoRelay"}
         for: 2m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxNoOwner.md
-          summary: "Route {{ $labels.route }}: only {{ $value }} of 64 buckets have an owner"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: only {{ $value }} of 64 buckets have an owner"
           description: Events in unowned buckets are waiting. Check that every relay is running, scraped and not on standby (outbox_config_standby).
 
       - alert: OutboxBreakerOpen
-        expr: max by (job, route) (outbox_breaker_state) > 0
+        expr: max by (job, outbox, route) (outbox_breaker_state) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxBreakerOpen.md
-          summary: "Route {{ $labels.route }}: destination unavailable"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: destination unavailable"
           description: >-
             Events remain in the outbox without consuming attempts. See /readyz for the error.
             {{- with printf `job_code:outbox_affected_outboxes:max{job=%q,code="broker_unavailable"}` $labels.job | query }}
             Outboxes affected: {{ . | first | value }}.{{ end }}
 
       - alert: OutboxTopicsPaused
-        expr: max by (job, route) (outbox_paused_topics) > 0
+        expr: max by (job, outbox, route) (outbox_paused_topics) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxTopicsPaused.md
-          summary: "Route {{ $labels.route }}: {{ $value }} topics are paused"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: {{ $value }} topics are paused"
           description: >-
             A topic is missing, denies writes or does not acknowledge. See /readyz. Delivery resumes automatically once it is fixed.
             {{- with printf `job_code:outbox_affected_outboxes:max{job=%q,code="topic_paused"}` $labels.job | query }}
@@ -74,29 +102,29 @@ groups:
 
       - alert: OutboxStalled
         expr: |
-          max by (job) (job_code:outbox_affected_outboxes:max{code="stalled"})
-          unless on (job) job:outbox_named_failing:count == 1
+          max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="stalled"})
+          unless on (job, outbox) job:outbox_named_failing:count == 1
         for: 1m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxStalled.md
-          summary: "Delivery has stalled (outboxes: {{ $value }})"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Delivery has stalled (outboxes: {{ $value }})"
           description: Events wait without a known cause. `outbox-relay status` names the route.
 
       - alert: OutboxBlocked
         expr: |
-          max by (job) (job_code:outbox_affected_outboxes:max{code="blocked"})
+          max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="blocked"})
         for: 1m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxBlocked.md
-          summary: "Events wait for an operator (outboxes: {{ $value }})"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Events wait for an operator (outboxes: {{ $value }})"
           description: Run `outbox-relay blocked list`, then retry or skip each event.
 
       - alert: OutboxNotDiscovered
         expr: |
           max by (job) (job_code:outbox_affected_outboxes:max{code="discovery_failing"})
-          unless on (job) ALERTS{alertname=~"Outbox(DatabaseError)"}
+          unless on (job) ALERTS{outbox="",alertname=~"Outbox(DatabaseError)"}
         for: 90s
         labels: { severity: critical }
         annotations:
@@ -107,7 +135,7 @@ groups:
       - alert: OutboxFailing
         expr: |
           max by (job, outbox) (outbox_named_failing) == 1
-          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|NoRelay|BreakerOpen|TopicsPaused|Stalled|NotDiscovered)"}
+          unless on (job) ALERTS{outbox="",alertstate="firing",alertname=~"Outbox(DatabaseError|NoRelay|BreakerOpen|TopicsPaused|Stalled|NotDiscovered)"}
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -117,136 +145,138 @@ groups:
 
       - alert: OutboxCaptureHalted
         expr: |
-          (max by (job) (outbox_capture_halted) == 1 or max by (job) (job_code:outbox_affected_outboxes:max{code="capture_halted"}))
-          unless on (job) ALERTS{alertname=~"Outbox(DatabaseError)"}
+          (max by (job, outbox) (outbox_capture_halted) == 1 or max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="capture_halted"}))
+          unless on (job, outbox) job_outbox:outbox_database_alerts:max
         for: 1m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxCaptureHalted.md
-          summary: Change data capture is halted
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Change data capture is halted"
           description: Capture cannot run, or events may be missing. /readyz and `outbox-relay wal status` give the reason.
 
       - alert: OutboxCaptureStopped
         expr: |
-          (max by (job) (outbox_wal_slot_active) == 0 or max by (job) (job_code:outbox_affected_outboxes:max{code="capture_stopped"}))
-          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|CaptureHalted)"}
+          (max by (job, outbox) (outbox_wal_slot_active) == 0 or max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="capture_stopped"}))
+          unless on (job, outbox) job_outbox:outbox_database_alerts:max{alertstate="firing"}
+          unless on (job, outbox) ALERTS{alertstate="firing",alertname="OutboxCaptureHalted"}
         for: 4m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxCaptureStopped.md
-          summary: No relay is reading the capture slot
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}No relay is reading the capture slot"
           description: Events are waiting and WAL is accumulating. Run `outbox-relay check --connect`.
 
       - alert: OutboxNotReceiving
         expr: |
-          max by (job) (outbox_problems{code="intake_failing"}) > 0
-          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|BreakerOpen)"}
+          max by (job, outbox) (outbox_problems{code="intake_failing"}) > 0
+          unless on (job, outbox) job_outbox:outbox_database_alerts:max{alertstate="firing"}
         for: 2m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxNotReceiving.md
-          summary: A consumer is not receiving events
-          description: Messages wait at the broker. `outbox-relay status` on the consumer's schema gives the cause.
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer is not receiving events"
+          description: Messages wait at the broker. `outbox-relay status` gives the cause.
 
       - alert: OutboxQueueStuck
         expr: |
-          max by (job) (outbox_problems{code="queue_stuck"}) > 0
-          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|BreakerOpen)"}
+          max by (job, outbox) (outbox_problems{code="queue_stuck"}) > 0
+          unless on (job, outbox) job_outbox:outbox_database_alerts:max{alertstate="firing"}
         for: 2m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxQueueStuck.md
-          summary: A former queue cannot be delivered
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A former queue cannot be delivered"
           description: Its events wait. `outbox-relay status` gives the cause.
 
       - alert: OutboxOldestPendingOld
         expr: |
-          max by (job) (outbox_oldest_pending_age_seconds) > 60
-          unless on (job) ALERTS{alertstate="firing",alertname=~"Outbox(DatabaseError|NoRelay|NoOwner|BreakerOpen|TopicsPaused|Stalled|Blocked|Failing|QueueStuck)"}
+          max by (job, outbox) (outbox_oldest_pending_age_seconds) > 60
+          unless on (job, outbox) job_outbox:outbox_database_alerts:max{alertstate="firing"}
+          unless on (job, outbox) ALERTS{alertstate="firing",alertname=~"Outbox(NoRelay|NoOwner|BreakerOpen|TopicsPaused|Stalled|Blocked|Failing|QueueStuck)"}
         for: 2m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxOldestPendingOld.md
-          summary: "The oldest pending event is {{ $value | humanizeDuration }} old"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The oldest pending event is {{ $value | humanizeDuration }} old"
           description: Delivery has stopped or an aggregate is stuck. Check outbox-relay status and outbox-relay retries list.
 
       - alert: OutboxRelayYielded
         expr: |
-          max by (job) (outbox_problems{code="relay_yielded"}) > 0
-          unless on (job) ALERTS{alertname="OutboxBreakerOpen",alertstate="firing"}
+          max by (job, outbox) (outbox_problems{code="relay_yielded"}) > 0
+          unless on (job, outbox) ALERTS{alertname="OutboxBreakerOpen",alertstate="firing"}
         for: 2m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxRelayYielded.md
-          summary: A relay cannot deliver, and the others have its buckets
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A relay cannot deliver, and the others have its buckets"
           description: Events still flow. `outbox-relay status` names the relay and the cause.
 
       - alert: OutboxPendingHigh
-        expr: max by (job) (outbox_events_pending) > 1000
+        expr: max by (job, outbox) (outbox_events_pending) > 1000
         for: 2m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxPendingHigh.md
-          summary: "{{ $value }} events are pending"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} events are pending"
           description: The backlog has exceeded 1,000 events for two minutes. Check outbox-relay status and broker throughput.
 
       - alert: OutboxPendingGrowing
         # The threshold of 1,000 excludes normal fluctuation.
-        expr: max by (job) (deriv(outbox_events_pending[10m])) > 0 and max by (job) (outbox_events_pending) > 1000
+        expr: max by (job, outbox) (deriv(outbox_events_pending[10m])) > 0 and max by (job, outbox) (outbox_events_pending) > 1000
         for: 10m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxPendingGrowing.md
-          summary: The outbox backlog is growing
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The outbox backlog is growing"
           description: The backlog has grown for ten minutes. Check outbox_publish_duration_seconds and the broker. Add relays only if they are the bottleneck.
 
       - alert: OutboxDeadLetters
-        expr: max by (job) (outbox_dead_letters) > 0
+        expr: max by (job, outbox) (outbox_dead_letters) > 0
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxDeadLetters.md
-          summary: "{{ $value }} dead letters"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} dead letters"
           description: Events failed permanently. Run outbox-relay dead-letters list, fix the cause, then redrive or discard them.
 
       - alert: OutboxBatchSlow
-        expr: histogram_quantile(0.95, sum by (job, route, le) (rate(outbox_batch_duration_seconds_bucket[5m]))) > 5
+        expr: histogram_quantile(0.95, sum by (job, outbox, route, le) (rate(outbox_batch_duration_seconds_bucket[5m]))) > 5
         for: 5m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxBatchSlow.md
-          summary: "Route {{ $labels.route }}: p95 batch duration is {{ $value | humanizeDuration }}"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: p95 batch duration is {{ $value | humanizeDuration }}"
           description: Compare outbox_publish_duration_seconds (broker) with outbox_read_duration_seconds (database).
 
       - alert: OutboxBlockedAggregates
-        expr: max by (job) (outbox_blocked_aggregates) > 0
+        expr: max by (job, outbox) (outbox_blocked_aggregates) > 0
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxBlockedAggregates.md
-          summary: "{{ $value }} aggregates are blocked"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} aggregates are blocked"
           description: A permanently failed event is blocking its successors. Run outbox-relay blocked list, then retry or skip it.
 
       - alert: OutboxLookBackMissed
         # Not increase(): it needs two samples, and a single missed event already indicates a bug.
-        expr: sum by (job, route) (outbox_late_events_total{found_by="full_sweep"}) > 0
+        expr: sum by (job, outbox, route) (outbox_late_events_total{found_by="full_sweep"}) > 0
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxLookBackMissed.md
-          summary: "Route {{ $labels.route }}: normal reads missed {{ $value }} events"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: normal reads missed {{ $value }} events"
           description: The full sweep delivered them, possibly out of order. Report a bug unless the table or sequence was changed manually.
 
       - alert: OutboxUnrouted
-        expr: max by (job) (outbox_unrouted_oldest_age_seconds) > 60
+        expr: max by (job, outbox) (outbox_unrouted_oldest_age_seconds) > 60
         for: 1m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxUnrouted.md
-          summary: "An event has matched no route for {{ $value | humanizeDuration }}"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}An event has matched no route for {{ $value | humanizeDuration }}"
           description: The event remains in the outbox and is identified in /readyz. Add a route or delete the event.
 
       - alert: OutboxListenerDown
         expr: |
           min by (job, instance) (outbox_listener_up) == 0
-          unless on (job) ALERTS{alertname="OutboxDatabaseError"}
+          unless on (job) ALERTS{outbox="",alertname="OutboxDatabaseError"}
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -255,75 +285,75 @@ groups:
           description: Delivery continues by polling every 50 ms. Behind a pooler, set database.listen_url to a direct connection.
 
       - alert: OutboxHistoryLost
-        expr: sum by (job, route) (increase(outbox_history_lost_total[15m])) > 0
+        expr: sum by (job, outbox, route) (increase(outbox_history_lost_total[15m])) > 0
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxHistoryLost.md
-          summary: "Route {{ $labels.route }}: history writes failed"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: history writes failed"
           description: The events were delivered but cannot be replayed. See the relay log for the database error.
 
       - alert: OutboxOldWriter
-        expr: max by (job) (outbox_oldest_writer_age_seconds) > 600
+        expr: max by (job, outbox) (outbox_oldest_writer_age_seconds) > 600
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxOldWriter.md
-          summary: "A producer transaction has been open for {{ $value | humanizeDuration }}"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A producer transaction has been open for {{ $value | humanizeDuration }}"
           description: The transaction delays its events and blocks vacuum. Find it in pg_stat_activity or pg_prepared_xacts.
 
       - alert: OutboxGaugesMissing
-        expr: (count by (job) (outbox_buckets_owned) > 0) unless (count by (job) (outbox_events_pending) > 0)
+        expr: (count by (job, outbox) (outbox_buckets_owned) > 0) unless (count by (job, outbox) (outbox_events_pending) > 0)
         for: 5m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxGaugesMissing.md
-          summary: Outbox database gauges are missing
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Outbox database gauges are missing"
           description: Backlog alerts cannot fire. Check the relay log and /readyz for database errors.
 
       - alert: OutboxCaptureLagging
         expr: |
-          max by (job) (resets(outbox_capture_lag_bytes[10m]) == 0 and delta(outbox_capture_lag_bytes[10m]) > 0)
-          and max by (job) (outbox_wal_slot_active) == 1
+          max by (job, outbox) (resets(outbox_capture_lag_bytes[10m]) == 0 and delta(outbox_capture_lag_bytes[10m]) > 0)
+          and max by (job, outbox) (outbox_wal_slot_active) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxCaptureLagging.md
-          summary: Capture lag is growing
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Capture lag is growing"
           description: Capture is connected but stalled or too slow. Run `outbox-relay wal status`.
 
       - alert: OutboxSlotAtRisk
-        expr: min by (job) (outbox_wal_safe_bytes) * 3 < max by (job) (outbox_wal_retained_bytes)
+        expr: min by (job, outbox) (outbox_wal_safe_bytes) * 3 < max by (job, outbox) (outbox_wal_retained_bytes)
         for: 1m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxSlotAtRisk.md
-          summary: The capture slot is close to max_slot_wal_keep_size
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The capture slot is close to max_slot_wal_keep_size"
           description: Events can be lost if the slot is invalidated. Raise the limit.
 
       - alert: OutboxWalRetained
-        expr: max by (job) (outbox_wal_retained_bytes) > 5 * 1024^3
+        expr: max by (job, outbox) (outbox_wal_retained_bytes) > 5 * 1024^3
         for: 15m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxWalRetained.md
-          summary: "The capture slot retains {{ $value | humanize1024 }}B of WAL"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The capture slot retains {{ $value | humanize1024 }}B of WAL"
           description: The database disk can fill up. Run `outbox-relay wal status`.
 
       - alert: OutboxReplicationAtRisk
-        expr: max by (job) (outbox_problems{code="replication_at_risk"}) > 0
+        expr: max by (job, outbox) (outbox_problems{code="replication_at_risk"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxReplicationAtRisk.md
-          summary: A new history partition would stop logical replication
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A new history partition would stop logical replication"
           description: Run `outbox-relay status`, which names the publication and the steps.
 
       - alert: OutboxQueueStranded
-        expr: max by (job) (outbox_problems{code="queue_stranded"}) > 0
+        expr: max by (job, outbox) (outbox_problems{code="queue_stranded"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxQueueStranded.md
-          summary: The queue of a former destination is not empty
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The queue of a former destination is not empty"
           description: Nothing delivers or expires its events. `outbox-relay status` names the queue.
 
       - alert: OutboxDiscoveryFailing

@@ -233,3 +233,55 @@ tests:
               runbook: docs/operations/OutboxBreakerOpen.md
               summary: "Route orders: destination unavailable"
               description: "Events remain in the outbox without consuming attempts. See /readyz for the error. Outboxes affected: 30."
+
+  - name: one part's page hides no other part's
+    interval: 15s
+    input_series:
+      - { series: 'outbox_breaker_state{job="partner",instance="a",outbox="partner",route="partner"}', values: '2x80' }
+      - { series: 'outbox_oldest_pending_age_seconds{job="partner",instance="a",outbox="partner",route="*"}', values: '0+15x80' }
+      - { series: 'outbox_problems{job="partner",instance="a",outbox="consumer_billing",route="*",code="intake_failing",severity="error"}', values: '0x20 1x60' }
+      - { series: 'outbox_problems{job="partner",instance="a",outbox="consumer_mail",route="*",code="intake_failing",severity="error"}', values: '0x20 1x60' }
+      - { series: 'outbox_problems{job="partner",instance="a",outbox="outbox",route="*",code="queue_stuck",severity="error"}', values: '0x20 1x60' }
+      - { series: 'outbox_oldest_pending_age_seconds{job="partner",instance="a",outbox="consumer_mail",route="*"}', values: '0x20 0+15x60' }
+      - { series: 'outbox_breaker_state{job="source",instance="a",route="default"}', values: '2x80' }
+      - { series: 'outbox_problems{job="source",instance="a",route="*",code="intake_failing",severity="error"}', values: '0x20 1x60' }
+      - { series: 'outbox_problems{job="grant",instance="a",outbox="consumer_billing",route="*",code="database_error",severity="error"}', values: '1x80' }
+      - { series: 'outbox_problems{job="grant",instance="a",outbox="consumer_billing",route="*",code="intake_failing",severity="error"}', values: '1x80' }
+      - { series: 'outbox_problems{job="grant",instance="a",outbox="consumer_mail",route="*",code="database_error",severity="error"}', values: '0x80' }
+      - { series: 'outbox_problems{job="grant",instance="a",outbox="consumer_mail",route="*",code="intake_failing",severity="error"}', values: '0x20 1x60' }
+      - { series: 'outbox_problems{job="grant",instance="a",outbox="outbox",route="*",code="database_error",severity="error"}', values: '0x20 1x60' }
+      - { series: 'outbox_buckets_owned{job="owner",instance="a",outbox="consumer_billing",route="default"}', values: '64x80' }
+      - { series: 'outbox_buckets_owned{job="owner",instance="a",outbox="consumer_mail",route="default"}', values: '32x80' }
+      - { series: 'outbox_events_pending{job="owner",instance="a",outbox="consumer_billing",route="*"}', values: '0x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job, outbox) (max_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="OutboxBreakerOpen",job="partner",outbox="partner"}', value: 1 }
+          - { labels: '{alertname="OutboxNotReceiving",job="partner",outbox="consumer_billing"}', value: 1 }
+          - { labels: '{alertname="OutboxNotReceiving",job="partner",outbox="consumer_mail"}', value: 1 }
+          - { labels: '{alertname="OutboxQueueStuck",job="partner",outbox="outbox"}', value: 1 }
+          - { labels: '{alertname="OutboxOldestPendingOld",job="partner",outbox="consumer_mail"}', value: 1 }
+          - { labels: '{alertname="OutboxBreakerOpen",job="source"}', value: 1 }
+          - { labels: '{alertname="OutboxNotReceiving",job="source"}', value: 1 }
+          - { labels: '{alertname="OutboxDatabaseError",job="grant",outbox="consumer_billing"}', value: 1 }
+          - { labels: '{alertname="OutboxDatabaseError",job="grant",outbox="outbox"}', value: 1 }
+          - { labels: '{alertname="OutboxNotReceiving",job="grant",outbox="consumer_mail"}', value: 1 }
+          - { labels: '{alertname="OutboxNoOwner",job="owner",outbox="consumer_mail"}', value: 1 }
+          - { labels: '{alertname="OutboxGaugesMissing",job="owner",outbox="consumer_mail"}', value: 1 }
+
+  - name: a database that all parts lose pages once, and adding a part pages nobody
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="database",instance="a",outbox="outbox",route="*",code="database_error",severity="error"}', values: '1x80' }
+      - { series: 'outbox_problems{job="database",instance="a",outbox="consumer_billing",route="*",code="database_error",severity="error"}', values: '0 0 1x78' }
+      - { series: 'outbox_problems{job="database",instance="a",outbox="consumer_billing",route="*",code="intake_failing",severity="error"}', values: '1x80' }
+      - { series: 'outbox_buckets_owned{job="database",instance="a",outbox="consumer_billing",route="default"}', values: '0x80' }
+      - { series: 'outbox_oldest_pending_age_seconds{job="database",instance="a",outbox="outbox",route="*"}', values: '0+15x80' }
+      - { series: 'outbox_buckets_owned{job="deploy",instance="a",route="default"}', values: '32x80' }
+      - { series: 'outbox_buckets_owned{job="deploy",instance="b",outbox="outbox",route="default"}', values: '32x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job, outbox) (max_over_time(ALERTS{alertstate="firing",severity="critical"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="OutboxDatabaseError",job="database"}', value: 1 }

@@ -68,8 +68,8 @@ fn unknown(query: &str) -> Vec<String> {
     let text_after =
         |name: &str| query.match_indices(name).map(|(at, _)| &query[at + name.len()..]).collect::<Vec<_>>();
     let is_known = |family: Option<&Family>, label: &str| {
-        // Prometheus adds these two labels itself.
-        ["job", "instance"].contains(&label)
+        // Prometheus adds the first two labels, and a service adds the third to every family.
+        ["job", "instance", "outbox"].contains(&label)
             || family.is_some_and(|family| family.labels.contains(&label))
             || family.is_some_and(|family| family.kind == FamilyKind::Histogram && label == "le")
     };
