@@ -89,7 +89,10 @@ groups:
             Outboxes affected: {{ . | first | value }}.{{ end }}
 
       - alert: OutboxTopicsPaused
-        expr: max by (job, outbox, route) (outbox_paused_topics) > 0
+        # The gauge also counts topics that another problem explains, such as an outage of the whole destination.
+        expr: |
+          max by (job, outbox, route) (outbox_paused_topics) > 0
+          unless on (job, outbox) max by (job, outbox) (outbox_problems{code="topic_paused"}) == 0
         for: 1m
         labels: { severity: critical }
         annotations:

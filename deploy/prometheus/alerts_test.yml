@@ -285,3 +285,17 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="OutboxDatabaseError",job="database"}', value: 1 }
+
+  - name: a handler that answers 503 pages once, without a break
+    interval: 15s
+    input_series:
+      - { series: 'outbox_breaker_state{job="relay",instance="a",outbox="consumer_billing",route="default"}', values: '2 1x9 2 2 1x30 2 1x40' }
+      - { series: 'outbox_paused_topics{job="relay",instance="a",outbox="consumer_billing",route="default"}', values: '3x80' }
+      - { series: 'outbox_problems{job="relay",instance="a",outbox="consumer_billing",route="*",code="topic_paused",severity="error"}', values: '0x80' }
+      - { series: 'outbox_oldest_pending_age_seconds{job="relay",instance="a",outbox="consumer_billing",route="*"}', values: '0+15x80' }
+    # Every evaluation from the first minute on.
+    promql_expr_test:
+      - expr: sum by (alertname, job, outbox) (count_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="OutboxBreakerOpen",job="relay",outbox="consumer_billing"}', value: 77 }

@@ -97,7 +97,7 @@ families! {
     UNROUTED = "outbox_unrouted_oldest_age_seconds", Gauge, ["route"],
         "Age of the first event that matches no route, or 0 if none was found. Omitted if this relay owns no buckets.";
     BREAKER = "outbox_breaker_state", Gauge, ["route"],
-        "Circuit breaker state: 0 closed, 1 half-open, 2 open. Omitted if this relay owns none of the route's buckets.";
+        "Circuit breaker state: 0 closed, 1 half-open, 2 open. It stays above 0 until the outage ends. Omitted if this relay owns none of the route's buckets.";
     PAUSED_TOPICS = "outbox_paused_topics", Gauge, ["route"],
         "Topics paused because their destination is missing or refuses events.";
     ROUTE_PAUSED = "outbox_route_paused", Gauge, ["route"],

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Envelope, EventId};
+use outbox_core::{BreakerState, Envelope, EventId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -224,7 +224,7 @@ pub struct Gauges {
     pub refused_write_backs: AtomicU64,
     /// Paused topics, counted even while the whole destination is paused.
     pub paused_topics: AtomicU64,
-    /// The destination's breaker: 0 closed, 1 half-open (a probe is in flight), 2 open.
+    /// The destination's breaker: 0 closed, 1 half-open (a probe or an event is testing the destination), 2 open.
     pub breaker: AtomicU64,
     /// The route waits for the store to grant its lease, to open its reader or to answer a read.
     pub(crate) awaits_store: AtomicBool,
@@ -237,6 +237,13 @@ pub struct Gauges {
 impl Gauges {
     pub(crate) fn set(gauge: &AtomicU64, value: usize) {
         gauge.store(value as u64, Relaxed);
+    }
+
+    /// The breaker closes to let events test a failing destination. That counts as half-open, or else each test would
+    /// end the alert.
+    pub(crate) fn set_breaker(&self, state: BreakerState, is_failing: bool) {
+        let state = if is_failing && state == BreakerState::Closed { BreakerState::HalfOpen } else { state };
+        self.breaker.store(state as u64, Relaxed);
     }
 
     /// Adds the exported gauges of `other`.

@@ -713,7 +713,7 @@ impl<'a> Dispatch<'a> {
             _ => self.destination.state(),
         });
         Gauges::set(&cx.reporter.gauges.paused_topics, self.topics.len());
-        Gauges::set(&cx.reporter.gauges.breaker, self.destination.breaker.state() as usize);
+        cx.reporter.gauges.set_breaker(self.destination.breaker.state(), self.destination.error().is_some());
     }
 }
 

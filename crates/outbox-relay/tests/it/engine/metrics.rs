@@ -153,6 +153,26 @@ async fn metrics_report_an_outage_and_a_paused_topic() {
     assert!(scrape.contains(&format!("outbox_events_in_flight{{route=\"{ROUTE}\"}} 0\n")));
 }
 
+#[tokio::test(start_paused = true)]
+async fn breaker_gauge_is_steady_while_a_slow_destination_passes_checks_and_refuses_events() {
+    for latency in [SECOND * 3 / 10, SECOND * 3] {
+        let store = MemoryStore::new();
+        let publisher = Arc::new(MemoryPublisher::new().with_latency(latency));
+        publisher.set_script(|_, _| Scripted::Fail(PublishError::new(ErrorKind::Throttled, "503")));
+        let running = Running::start(config().with_publish_timeout(SECOND * 10), &store, &publisher);
+        insert(&store, ["a"]);
+        running.wait(|status| matches!(status.destination, DestinationState::Paused(_))).await;
+        for _ in 0..120 {
+            assert!(running.of_route("outbox_breaker_state") >= Some(1.0), "{latency:?}");
+            elapse(SECOND / 4).await;
+        }
+        publisher.set_script(|_, _| Scripted::Confirm);
+        running.wait(|status| status.destination == DestinationState::Up).await;
+        assert_eq!(running.of_route("outbox_breaker_state"), Some(0.0));
+        running.stop().await;
+    }
+}
+
 /// Uses 100,000 aggregates with distinct IDs and payloads, and 10,000 event types that fail with distinct messages.
 #[tokio::test(start_paused = true)]
 async fn series_count_is_bounded() {
