@@ -191,6 +191,22 @@ groups:
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A former queue cannot be delivered"
           description: Its events wait. `outbox-relay status` gives the cause.
 
+      - alert: OutboxRejecting
+        # A fifth of the events, because a route may serve several handlers. The second part covers a quiet route.
+        expr: |
+          sum by (job, outbox, route) (increase(outbox_dead_letters_total{kind!="undecodable"}[5m]))
+            >= clamp_min(sum by (job, outbox, route) (increase(outbox_events_published_total[5m])) / 4, 10)
+          or (
+            sum by (job, outbox, route) (increase(outbox_dead_letters_total{kind!="undecodable"}[1h])) >= 5
+            and sum by (job, outbox, route) (increase(outbox_events_published_total[1h])) == 0
+          )
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxRejecting.md
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: many events are becoming dead letters"
+          description: Run `outbox-relay dead-letters reasons`. Pause the route to keep further events in order.
+
       - alert: OutboxOldestPendingOld
         expr: |
           max by (job, outbox) (outbox_oldest_pending_age_seconds) > 60

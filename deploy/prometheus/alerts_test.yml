@@ -299,3 +299,28 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="OutboxBreakerOpen",job="relay",outbox="consumer_billing"}', value: 77 }
+
+  - name: a handler that rejects its events pages, and a few bad events do not
+    interval: 15s
+    input_series:
+      - { series: 'outbox_dead_letters_total{job="all",instance="a",outbox="consumer_billing",route="default",kind="rejected"}', values: '0x68 15+15x12' }
+      - { series: 'outbox_events_published_total{job="all",instance="a",outbox="consumer_billing",route="default"}', values: '0+15x68 1020x12' }
+      - { series: 'outbox_dead_letters_total{job="all",instance="a",outbox="consumer_mail",route="default",kind="rejected"}', values: '0x80' }
+      - { series: 'outbox_events_published_total{job="all",instance="a",outbox="consumer_mail",route="default"}', values: '0+900x80' }
+      - { series: 'outbox_dead_letters_total{job="half",instance="a",route="default",kind="failed"}', values: '0+5x80' }
+      - { series: 'outbox_events_published_total{job="half",instance="a",route="default"}', values: '0+5x80' }
+      - { series: 'outbox_dead_letters_total{job="quiet",instance="a",route="default",kind="rejected"}', values: '0x9 1x9 2x9 3x9 4x9 5x9 6x20' }
+      - { series: 'outbox_events_published_total{job="quiet",instance="a",route="default"}', values: '7x80' }
+      - { series: 'outbox_dead_letters_total{job="few",instance="a",route="default",kind="rejected"}', values: '0+1x80' }
+      - { series: 'outbox_events_published_total{job="few",instance="a",route="default"}', values: '0+100x80' }
+      - { series: 'outbox_dead_letters_total{job="one",instance="a",route="default",kind="rejected"}', values: '0x70 1x10' }
+      - { series: 'outbox_events_published_total{job="one",instance="a",route="default"}', values: '7x80' }
+      - { series: 'outbox_dead_letters_total{job="repaired",instance="a",route="default",kind="rejected"}', values: '0+15x20 300x60' }
+      - { series: 'outbox_events_published_total{job="repaired",instance="a",route="default"}', values: '0x20 0+15x60' }
+    promql_expr_test:
+      - expr: count by (alertname, job, outbox) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="OutboxRejecting",job="all",outbox="consumer_billing"}', value: 1 }
+          - { labels: '{alertname="OutboxRejecting",job="half"}', value: 1 }
+          - { labels: '{alertname="OutboxRejecting",job="quiet"}', value: 1 }
