@@ -97,9 +97,9 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxTopicsPaused.md
-          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: {{ $value }} topics are paused"
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: some deliveries are paused"
           description: >-
-            A topic is missing, denies writes or does not acknowledge. See /readyz. Delivery resumes automatically once it is fixed.
+            A topic, endpoint or handler refuses events or does not respond. /readyz names it. Delivery resumes automatically once it is fixed.
             {{- with printf `job_code:outbox_affected_outboxes:max{job=%q,code="topic_paused"}` $labels.job | query }}
             Outboxes affected: {{ . | first | value }}.{{ end }}
 

@@ -324,3 +324,20 @@ tests:
           - { labels: '{alertname="OutboxRejecting",job="all",outbox="consumer_billing"}', value: 1 }
           - { labels: '{alertname="OutboxRejecting",job="half"}', value: 1 }
           - { labels: '{alertname="OutboxRejecting",job="quiet"}', value: 1 }
+
+  - name: the page for a hung handler names its consumer
+    interval: 15s
+    input_series:
+      - { series: 'outbox_paused_topics{job="relay",instance="a",outbox="consumer_billing",route="default"}', values: '1x20' }
+      - { series: 'outbox_problems{job="relay",instance="a",outbox="consumer_billing",route="*",code="topic_paused",severity="error"}', values: '1x20' }
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: OutboxTopicsPaused
+        exp_alerts:
+          - exp_labels: { job: relay, outbox: consumer_billing, route: default, severity: critical }
+            exp_annotations:
+              runbook: docs/operations/OutboxTopicsPaused.md
+              summary: "consumer_billing: Route default: some deliveries are paused"
+              description: >-
+                A topic, endpoint or handler refuses events or does not respond. /readyz names it.
+                Delivery resumes automatically once it is fixed. Outboxes affected: 1.

@@ -128,10 +128,10 @@ async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11()
     load::fill(&db, 10, 10).await;
     until(WAIT_TIMEOUT, "the stream is full", async || db.count("events").await == 0).await;
     load::fill(&db, 5, 5).await;
-    until(WAIT_TIMEOUT, "the topic pauses", async || relay.reason().await.contains("topics paused")).await;
+    until(WAIT_TIMEOUT, "the topic pauses", async || relay.reason().await.contains("deliveries paused: topic")).await;
     admin.get_stream("order").await.unwrap().purge().await.unwrap();
     until(WAIT_TIMEOUT, "the error code is logged", async || relay.logged("10158") > 0).await;
-    assert!(relay.reason().await.contains("topics paused"));
+    assert!(relay.reason().await.contains("deliveries paused: topic"));
     assert_eq!((db.count("events").await, db.count("dead_letters").await), (5, 0));
 }
 

@@ -80,8 +80,8 @@ impl Diagnosis {
             ),
             Cause::Backoff => ("Waiting to retry", "It is retried automatically. If the cause is fixed, retry it now."),
             Cause::TopicPaused => (
-                "A topic of the route is paused",
-                "If this event or an earlier one of its aggregate uses a paused topic, fix that topic at the broker. \
+                Code::TopicPaused.summary(),
+                "If this event or an earlier one of its aggregate goes to a paused topic, endpoint or handler, fix that. \
                  If the destination refuses only that event, remove it with `events discard` or wait for \
                  `blame_after`. Otherwise the event is only queued.",
             ),

@@ -74,12 +74,12 @@ codes! {
         "Fix the source of outboxes. Those that it listed before are still served.";
     NoRelay = "no_relay", Error, "No relay",
         "Start a relay with this route. If one is running, it takes over within one lease period.";
-    BrokerUnavailable = "broker_unavailable", Error, "Broker unavailable",
+    BrokerUnavailable = "broker_unavailable", Error, "Destination unavailable",
         "Restore the destination. If the cause names a missing exchange, queue or stream, `outbox-relay provision --apply` creates it. Delivery resumes automatically and uses no attempts.";
     DatabaseError = "database_error", Error, "Database error",
         "Run `outbox-relay check --connect` with the relay's configuration.";
-    TopicPaused = "topic_paused", Error, "A topic of the route is paused",
-        "Fix the topic or the endpoint that the cause names. `outbox-relay provision --apply` creates a missing topic. If it refuses only one event, remove that with `events discard`.";
+    TopicPaused = "topic_paused", Error, "Some deliveries are paused",
+        "Fix the topic, endpoint or handler that the cause names. `outbox-relay provision --apply` creates a missing topic. If it refuses only one event, remove that with `events discard`.";
     CaptureHalted = "capture_halted", Error, "Capture halted",
         "Fix the cause; `outbox-relay wal status` shows the slot, which retains WAL meanwhile.";
     CaptureStopped = "capture_stopped", Error, "Capture not running",

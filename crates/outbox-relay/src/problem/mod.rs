@@ -60,7 +60,7 @@ impl Problem {
     /// `first` is the name of one of the topics, with the reason.
     pub(crate) fn of_paused_topics(count: u64, first: &str) -> Self {
         let code = if first.contains(WAITING_FOR_HANDLER) { Code::HandlerMissing } else { Code::TopicPaused };
-        Self::new(code, if count > 1 { format!("{first} (one of {count} paused topics)") } else { first.to_owned() })
+        Self::new(code, if count > 1 { format!("{first} (one of {count} that are paused)") } else { first.to_owned() })
     }
 
     /// The rule for readiness: a process is ready unless it has such a problem of its own. Yielding is only a warning
@@ -91,6 +91,12 @@ impl Problem {
     pub(crate) fn starting(self, since: Option<SystemTime>) -> Self {
         Self { since, ..self }
     }
+}
+
+/// Names a paused topic, with the reason. The topic of a webhook or an HTTP handler is its URL.
+pub(crate) fn describe_pause(topic: &str, reason: &str) -> String {
+    let noun = if topic.starts_with("http://") || topic.starts_with("https://") { "endpoint" } else { "topic" };
+    format!("{noun} `{topic}`: {reason}")
 }
 
 impl fmt::Display for Scope {

@@ -94,7 +94,7 @@ impl RouteStatus {
     pub(crate) fn reason(&self, problem: &Problem) -> String {
         match (problem.code, &self.destination) {
             (Code::DatabaseError, _) => format!("database: {}", problem.cause),
-            (_, DestinationState::TopicsPaused(count, first)) => format!("{count} topics paused: {first}"),
+            (_, DestinationState::TopicsPaused(..)) => format!("deliveries paused: {}", problem.cause),
             _ => format!("destination: {}", problem.cause),
         }
     }
@@ -362,5 +362,24 @@ impl RouteHealth {
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::problem::describe_pause;
+
+    #[test]
+    fn failing_webhook_is_called_neither_a_broker_nor_a_topic() {
+        let dead = DestinationState::Paused("no connection".to_owned());
+        let hung = DestinationState::TopicsPaused(2, describe_pause("http://localhost/events", "no response"));
+        for (destination, code) in [(dead, "broker_unavailable"), (hung, "topic_paused")] {
+            let status = RouteStatus { owner: true, destination, ..RouteStatus::default() };
+            let problem = status.first_error().unwrap();
+            assert_eq!(problem.code.as_str(), code);
+            let words = format!("{} {}", problem.code.summary(), status.reason(&problem)).to_lowercase();
+            assert!(!words.contains("broker") && !words.contains("topic"), "{words}");
+        }
     }
 }

@@ -8,6 +8,7 @@ use outbox_core::Backoff;
 use tokio::time::Instant;
 
 use crate::engine::command::Pause;
+use crate::problem::describe_pause;
 
 /// The first pause of a topic; doubles up to the route's `probe_max`.
 const INITIAL_PAUSE: Duration = Duration::from_millis(250);
@@ -219,7 +220,7 @@ impl Topics {
 
     /// Each paused topic with the reason.
     pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
-        self.paused.iter().map(|(name, paused)| format!("topic `{name}`: {}", paused.reason))
+        self.paused.iter().map(|(name, paused)| describe_pause(name, &paused.reason))
     }
 }
 
