@@ -41,6 +41,38 @@ async fn service_migrates_and_runs_the_queue_as_another_outbox() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_destination_is_reported_with_its_own_state_and_count() {
+    let db = Database::shared("queues_state").await;
+    let partner = Arc::new(MemoryPublisher::new());
+    partner.set_down();
+    let to = [Destination::queued("partner", Arc::clone(&partner))];
+    let relay = PgRelay::builder(PgConfig::new(db.url())).fan_out("orders", to);
+    let service = Service::builder().relay(relay).build().unwrap();
+    service.migrate().await.unwrap();
+    db.psql("SELECT outbox.enqueue('order', '1', 'placed', '{}')");
+    let health = service.health();
+    let shows = |family: &str, value: u64| {
+        let labels = r#"outbox="outbox",route="orders",destination="partner""#;
+        health.metrics().contains(&format!("outbox_destination_{family}{{{labels}}} {value}\n"))
+    };
+    let is_stored_as_down = async || {
+        let routing = outbox_pg::routes::list(&mut db.connect().await, &SchemaName::default()).await.unwrap();
+        let reports = routing.members.into_iter().filter_map(|member| member.report);
+        reports
+            .flat_map(|report| report.destinations)
+            .any(|to| to.is_up == Some(false) && to.acknowledged_per_minute == 0)
+    };
+    let outage = Box::pin(async {
+        until(LIMIT, "the event is queued", async || db.count("events").await == 0).await;
+        until(LIMIT, "it is down", async || shows("up", 0) && shows("acknowledged_total", 0)).await;
+        until(LIMIT, "the route's report says so", is_stored_as_down).await;
+        partner.set_up();
+        until(LIMIT, "it is up", async || shows("up", 1) && !shows("acknowledged_total", 0)).await;
+    });
+    Box::pin(service.run(outage)).await.unwrap();
+}
+
 /// Returns a store whose route `orders` sends to `partner`, and the publisher that fills the queue if there is one.
 fn store(db: &Database, is_queued: bool) -> (PgStore, Option<Arc<dyn Publisher>>) {
     let mut store = PgStore::new(&PgConfig::new(db.url()), "relay").unwrap();

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use outbox_core::{Condition, DestinationReport, Publisher, RouteReport};
 use tokio::time::Instant;
 
-use crate::telemetry::Counters;
+use crate::telemetry::{Counters, DestinationFigures};
 use crate::{Ordering, RouteConfig};
 
 /// Supplies problems and other facts from outside the engine, for a route to store with its report.
@@ -34,7 +34,7 @@ impl<'a> Reports<'a> {
             is_ordered: config.ordering == Ordering::Aggregate,
             counters,
             previous: (now, counters.published.load(Relaxed)),
-            acknowledged: counters.recorded.destinations().iter().map(|stats| stats.acknowledged()).collect(),
+            acknowledged: DestinationFigures::all(counters).iter().map(|stats| stats.acknowledged).collect(),
             failing_since: None,
         }
     }
@@ -47,9 +47,9 @@ impl<'a> Reports<'a> {
             u64::try_from(rate).unwrap_or(u64::MAX)
         };
         report.published_per_minute = per_minute(published, before);
-        for (stats, before) in self.counters.recorded.destinations().iter().zip(&mut self.acknowledged) {
-            let (mut destination, count) = (DestinationReport::default(), stats.acknowledged());
-            (destination.name, destination.is_up) = (stats.name().to_owned(), stats.is_up());
+        for (stats, before) in DestinationFigures::all(self.counters).into_iter().zip(&mut self.acknowledged) {
+            let (mut destination, count) = (DestinationReport::default(), stats.acknowledged);
+            (destination.name, destination.is_up) = (stats.name, stats.is_up);
             destination.acknowledged_per_minute = per_minute(count, std::mem::replace(before, count));
             report.destinations.push(destination);
         }

@@ -77,7 +77,7 @@ families! {
     DESTINATION_ERRORS = "outbox_destination_errors_total", Counter, ["route", "destination", "kind"],
         "With fan-out: publish failures at each destination, by error kind.";
     DESTINATION_UP = "outbox_destination_up", Gauge, ["route", "destination"],
-        "With fan-out: 0 if the destination accepted nothing in the latest publish, through no fault of the events, or has failed a health check since. Omitted until this relay has used it.";
+        "With fan-out: 0 if the destination accepted nothing in the latest publish, through no fault of the events, or has failed a health check since. For a queued destination, 0 while it is unavailable or has a paused topic. Omitted until this relay has used it.";
     PENDING = "outbox_events_pending", Gauge, ["route"],
         "Committed events not yet acknowledged, across all routes. Estimated above 10,000.";
     PENDING_ESTIMATED = "outbox_events_pending_estimated", Gauge, ["route"],

@@ -27,7 +27,7 @@ pub use self::families::{FAMILIES, Family, FamilyKind};
 use self::text::Text;
 use crate::telemetry::recorded::Recorded;
 pub use crate::telemetry::recorded::{MAX_EVENT_TYPES, OTHER};
-use crate::telemetry::{DestinationState, histogram};
+use crate::telemetry::{DestinationFigures, DestinationState, histogram};
 use crate::{RelayHealth, RouteHealth};
 
 /// The `Content-Type` of the response.
@@ -301,25 +301,25 @@ fn counters(text: &mut Text, routes: &[RouteHealth]) {
 fn destinations(text: &mut Text, routes: &[RouteHealth]) {
     let mut all = Vec::new();
     for route in routes {
-        all.extend(route.counters().recorded.destinations().iter().map(|stats| (route.name(), stats)));
+        all.extend(DestinationFigures::all(route.counters()).into_iter().map(|stats| (route.name(), stats)));
     }
     if all.is_empty() {
         return;
     }
     text.family(&families::DESTINATION_ACKS);
-    for &(route, stats) in &all {
-        text.count(&families::DESTINATION_ACKS, &[route, stats.name()], stats.acknowledged());
+    for (route, stats) in &all {
+        text.count(&families::DESTINATION_ACKS, &[*route, stats.name.as_str()], stats.acknowledged);
     }
     text.family(&families::DESTINATION_ERRORS);
-    for &(route, stats) in &all {
-        for (kind, count) in stats.errors() {
-            text.count(&families::DESTINATION_ERRORS, &[route, stats.name(), kind], count);
+    for (route, stats) in &all {
+        for (&kind, &count) in &stats.errors {
+            text.count(&families::DESTINATION_ERRORS, &[*route, stats.name.as_str(), kind], count);
         }
     }
     text.family(&families::DESTINATION_UP);
-    for &(route, stats) in &all {
-        if let Some(is_up) = stats.is_up() {
-            text.count(&families::DESTINATION_UP, &[route, stats.name()], is_up.into());
+    for (route, stats) in &all {
+        if let Some(is_up) = stats.is_up {
+            text.count(&families::DESTINATION_UP, &[*route, stats.name.as_str()], is_up.into());
         }
     }
 }

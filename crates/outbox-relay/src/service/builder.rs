@@ -105,6 +105,7 @@ impl ServiceBuilder {
         if !self.errors.is_empty() {
             return Err(self.errors.into());
         }
+        watch_queues(&members);
         Ok(Service {
             relays,
             connections,
@@ -122,6 +123,17 @@ fn conflict(name: &str, relay: &PgRelayBuilder, (other_name, other): &(String, P
     }
     let advice = "two outboxes have this name; give one relay all routes, or use `named_relay` for another database";
     (name == other_name).then(|| advice.to_owned())
+}
+
+/// Lets each outbox report the state of its queued destinations. Its queues follow it in `members`.
+fn watch_queues(members: &[Member]) {
+    for (outbox, queues) in members.chunk_by(|_, next| next.queue.is_some()).filter_map(<[Member]>::split_first) {
+        for route in outbox.health.relay().routes() {
+            for queue in queues {
+                route.counters().watch_queues(queue.health.relay().routes());
+            }
+        }
+    }
 }
 
 /// Gives the relay the connections of an earlier one with the same settings, or else adds new ones to `all`.

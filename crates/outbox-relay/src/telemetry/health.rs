@@ -1,7 +1,7 @@
 //! A route's readiness, counters and gauges.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{BreakerState, Envelope, EventId};
@@ -156,11 +156,24 @@ pub struct Counters {
     pub outages: AtomicU64,
     /// Labelled counters and histograms, rendered by [`metrics`](crate::metrics).
     pub(crate) recorded: Recorded,
+    /// The routes that deliver the outbox's queues. Each has its destination's name.
+    queues: Mutex<Vec<RouteHealth>>,
 }
 
 impl Counters {
     pub(crate) fn add(counter: &AtomicU64, count: usize) {
         counter.fetch_add(count as u64, Relaxed);
+    }
+
+    #[cfg(feature = "postgres")]
+    pub(crate) fn watch_queues(&self, routes: &[RouteHealth]) {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(routes);
+    }
+
+    /// Returns the route that delivers a destination's queue, if it has one.
+    pub(super) fn queue(&self, destination: &str) -> Option<RouteHealth> {
+        let queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        queues.iter().find(|route| route.name() == destination).cloned()
     }
 
     /// Adds the counts of `other`.
@@ -189,6 +202,7 @@ impl Counters {
             spilled,
             outages,
             recorded: _,
+            queues: _,
         } = self;
         [
             published,

@@ -1,6 +1,7 @@
 //! Counters, status and throttled logging for routes.
 
 mod batch_timer;
+mod destinations;
 mod health;
 pub(crate) mod histogram;
 mod log_limit;
@@ -9,6 +10,7 @@ pub(crate) mod recorded;
 mod reporter;
 
 pub(crate) use self::batch_timer::BatchTimer;
+pub(crate) use self::destinations::DestinationFigures;
 pub use self::health::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 #[cfg(feature = "postgres")]
 pub(crate) use self::log_limit::LINES;
