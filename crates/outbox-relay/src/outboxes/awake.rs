@@ -207,7 +207,7 @@ pub(super) fn problem(relay: &RelayHealth) -> Option<String> {
         let standby =
             status.standby.as_ref().map(|difference| format!("other relays have different routes: {difference}"));
         let failure =
-            status.first_error().filter(|problem| problem.is_error() && !problem.is_start_up() && !status.ended);
+            status.first_error().filter(|problem| problem.is_error() && !problem.is_start_up && !status.ended);
         let reason = standby.or_else(|| Some(status.reason(&failure?)))?;
         Some(format!("route `{}`: {reason}", route.name()))
     };

@@ -13,9 +13,6 @@ pub use self::code::{Code, Severity};
 /// A route's database error until the first response.
 pub(crate) const UNREACHED: &str = "not connected yet";
 
-/// The error of a destination, or a source of outboxes, until its first check.
-pub(crate) const NOT_CHECKED: &str = "not checked yet";
-
 /// The reason with which a consumer pauses a type that only another version handles. It is recognized by its text,
 /// which is all that replicas store, including those of earlier releases.
 #[doc(hidden)]
@@ -33,6 +30,8 @@ pub struct Problem {
     pub since: Option<SystemTime>,
     /// The underlying error or observation.
     pub cause: String,
+    /// It says only that the process has just started. That makes it unready, but is not listed as a failure.
+    pub(crate) is_start_up: bool,
 }
 
 /// What a problem affects. An absent field means all of them.
@@ -54,7 +53,7 @@ pub struct Scope {
 impl Problem {
     /// Creates a problem of the whole outbox. The cause is stored and shown to operators, so it must contain no secret.
     pub fn new(code: Code, cause: impl Into<String>) -> Self {
-        Self { code, scope: Scope::default(), since: None, cause: cause.into() }
+        Self { code, scope: Scope::default(), since: None, cause: cause.into(), is_start_up: false }
     }
 
     /// `first` is the name of one of the topics, with the reason.
@@ -73,9 +72,9 @@ impl Problem {
         self.code.severity() == Severity::Error
     }
 
-    /// Whether it says only that the process has just started. That makes it unready, but is not listed as a failure.
-    pub(crate) fn is_start_up(&self) -> bool {
-        self.cause == UNREACHED || self.cause == NOT_CHECKED
+    /// The problem of a destination, or a source of outboxes, until its first check.
+    pub(crate) fn not_checked(code: Code) -> Self {
+        Self { is_start_up: true, ..Self::new(code, "not checked yet") }
     }
 
     pub(crate) fn on_route(mut self, route: &str) -> Self {
@@ -135,7 +134,7 @@ pub(crate) struct ProblemJson {
 
 impl Serialize for Problem {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { code, scope, since, cause } = self.clone();
+        let Self { code, scope, since, cause, .. } = self.clone();
         let (severity, summary, remedy) = (code.severity().as_str(), code.summary(), code.remedy());
         let since = since.map(rfc3339_micros);
         ProblemJson { code: code.as_str(), severity, scope, since, summary, cause, remedy }.serialize(serializer)

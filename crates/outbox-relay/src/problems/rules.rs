@@ -234,7 +234,7 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
 
 /// Returns the problems of a route in this process. Having just started is not one.
 fn of_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
-    let own = status.problems().filter(|problem| !problem.is_start_up()).chain(of_locks(relay, status.locked as u64));
+    let own = status.problems().filter(|problem| !problem.is_start_up).chain(of_locks(relay, status.locked as u64));
     let own = own.map(|problem| problem.on_route(route).on_relay(relay));
     own.chain(status.standby.as_ref().map(|difference| standby(relay, difference))).collect()
 }
@@ -359,6 +359,10 @@ mod tests {
         let held = || Stored { retrying: 1, backlog: vec![group("order", 0)], ..waiting(61) };
         let overdue = || Stored { overdue: Duration::from_secs(80), ..waiting(0) };
         let down = |status: &mut RouteStatus| status.destination = DestinationState::Paused("refused".to_owned());
+        let connecting = |status: &mut RouteStatus| {
+            status.store_error = Some(UNREACHED.to_owned());
+            status.is_connecting = true;
+        };
         let cases: [(Stored, Local, &[Code]); 19] = [
             (waiting(59), relay(|_| ()), &[]),
             (waiting(61), relay(|_| ()), &[Stalled]),
@@ -369,7 +373,7 @@ mod tests {
             (waiting(61), relay(down), &[BrokerUnavailable]),
             (waiting(61), relay_with("users", down), &[BrokerUnavailable, Stalled]),
             (waiting(61), relay(|status| status.locked = 1), &[RowsLocked]),
-            (waiting(0), relay(|status| status.store_error = Some(UNREACHED.to_owned())), &[]),
+            (waiting(0), relay(connecting), &[]),
             (waiting(0), relay(|status| status.buckets = 32), &[Rebalancing]),
             (waiting(0), relay(|status| status.standby = Some(String::new())), &[NoRelay, Standby]),
             (overdue(), relay(|_| ()), &[Stalled]),

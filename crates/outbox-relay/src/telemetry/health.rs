@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::recorded::Recorded;
-use crate::problem::{Code, NOT_CHECKED, Problem};
+use crate::problem::{Code, Problem};
 
 /// The state of the route's destination.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -55,6 +55,8 @@ pub struct RouteStatus {
     pub yielded: Option<String>,
     /// It has yielded, and another relay can deliver.
     pub(crate) is_replaced: bool,
+    /// `store_error` says only that the database has not responded yet.
+    pub(crate) is_connecting: bool,
 }
 
 impl RouteStatus {
@@ -69,10 +71,13 @@ impl RouteStatus {
 
     /// Returns the problems of the database and the destination, without a scope.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
-        let database = self.store_error.as_ref().map(|error| Problem::new(Code::DatabaseError, error));
+        let database = self
+            .store_error
+            .as_ref()
+            .map(|error| Problem { is_start_up: self.is_connecting, ..Problem::new(Code::DatabaseError, error) });
         let destination = match &self.destination {
             DestinationState::Up => None,
-            DestinationState::Unknown => Some(Problem::new(Code::BrokerUnavailable, NOT_CHECKED)),
+            DestinationState::Unknown => Some(Problem::not_checked(Code::BrokerUnavailable)),
             DestinationState::Paused(reason) => Some(Problem::new(Code::BrokerUnavailable, reason)),
             // A paused route does not probe its topics, so their errors may be out of date.
             DestinationState::TopicsPaused(..) if self.paused || !self.owner => None,

@@ -92,7 +92,8 @@ impl Reporter {
     pub(crate) fn new(route: &str) -> Self {
         // Start with an error, so that the route is not ready until the database has responded once.
         let unreached = UNREACHED.to_owned();
-        let connecting = RouteStatus { store_error: Some(unreached.clone()), ..RouteStatus::default() };
+        let connecting =
+            RouteStatus { store_error: Some(unreached.clone()), is_connecting: true, ..RouteStatus::default() };
         Self {
             route: route.to_owned(),
             status: watch::Sender::new(connecting),
@@ -275,7 +276,11 @@ impl Reporter {
         if error.is_none() {
             self.store_log.works(Instant::now());
         }
-        self.update(|status| status.store_error = error);
+        self.update(|status| {
+            // The first result replaces or removes the initial error.
+            status.is_connecting &= status.store_error == error;
+            status.store_error = error;
+        });
     }
 
     /// Returns whether the rate limit allows another message of this kind.
@@ -315,6 +320,17 @@ mod tests {
         }
         reporter.store_succeeded(StoreCall::Read);
         assert_eq!(error(), None);
+    }
+
+    #[test]
+    fn only_the_initial_error_counts_as_starting() {
+        let mut reporter = Reporter::new("orders");
+        let health = reporter.health();
+        assert!(health.status().problems().all(|problem| problem.is_start_up));
+        for text in ["connection refused", UNREACHED] {
+            reporter.store_failed(StoreCall::Own, &StoreError::new(StoreErrorKind::Unavailable, text));
+            assert!(!health.status().first_error().unwrap().is_start_up, "{text}");
+        }
     }
 
     #[test]

@@ -16,7 +16,6 @@ use super::status::{OutboxState, OutboxStatus};
 use crate::metrics::RetentionFigures;
 use crate::outboxes::awake::{self, End, Id};
 use crate::outboxes::discovery::Finder;
-use crate::problem::NOT_CHECKED;
 use crate::problems::rules::{self, Local};
 use crate::problems::{Code, Problem};
 use crate::telemetry::{LINES, LogLimit, Reporter};
@@ -30,7 +29,7 @@ type Places = HashMap<Id, (Arc<str>, Database, SchemaName)>;
 
 #[derive(Debug)]
 struct Source {
-    error: Option<String>,
+    error: Option<Problem>,
     is_empty: bool,
     found_nothing: String,
 }
@@ -39,7 +38,7 @@ struct Source {
 struct Route {
     /// The counters of all relays that have stopped.
     ended: RouteHealth,
-    problem: Option<String>,
+    problem: Option<Problem>,
     /// It is paused on every outbox, so its problem does not affect readiness.
     is_paused: bool,
 }
@@ -69,13 +68,13 @@ impl Board {
         poll_interval: Duration,
     ) -> Self {
         let source = |finder: &Finder| Source {
-            error: Some(NOT_CHECKED.to_owned()),
+            error: Some(Problem::not_checked(Code::DiscoveryFailing)),
             is_empty: true,
             found_nothing: finder.found_nothing(),
         };
         let route = |name| Route {
             ended: Reporter::new(name).health(),
-            problem: Some(NOT_CHECKED.to_owned()),
+            problem: Some(Problem::not_checked(Code::BrokerUnavailable)),
             is_paused: false,
         };
         Self {
@@ -124,7 +123,7 @@ impl Board {
 
     pub(in crate::outboxes) fn set_discovery(&mut self, source: usize, problem: Option<String>, is_empty: bool) {
         self.discovery[source].is_empty = is_empty;
-        match change(&mut self.discovery[source].error, problem) {
+        match change(&mut self.discovery[source].error, Code::DiscoveryFailing, problem) {
             Some(Some(error)) => tracing::warn!(error, "discovery failed; keeping the previous outboxes"),
             Some(None) => tracing::info!("discovery has recovered"),
             None => {}
@@ -139,7 +138,7 @@ impl Board {
     pub(in crate::outboxes) fn set_destination(&mut self, route: usize, problem: Option<String>, is_paused: bool) {
         self.routes[route].is_paused = is_paused;
         let Route { ended, problem: current, .. } = &mut self.routes[route];
-        match change(current, problem) {
+        match change(current, Code::BrokerUnavailable, problem) {
             Some(Some(error)) => tracing::warn!(route = ended.name(), error, "the destination is unavailable"),
             Some(None) => tracing::info!(route = ended.name(), "the destination has recovered"),
             None => {}
@@ -207,7 +206,7 @@ impl Board {
     /// Whether no destination is known to fail for this process.
     pub(in crate::outboxes) fn can_deliver(&self) -> bool {
         let fails =
-            |route: &Route| !route.is_paused && route.problem.as_deref().is_some_and(|text| text != NOT_CHECKED);
+            |route: &Route| !route.is_paused && route.problem.as_ref().is_some_and(|problem| !problem.is_start_up);
         !self.routes.iter().any(fails) && !self.relays.values().flat_map(RelayHealth::routes).any(awake::has_fault)
     }
 
@@ -245,8 +244,8 @@ impl Board {
         let problem = match (replaced, &route.problem) {
             _ if route.is_paused => return None,
             (Some(cause), _) => Problem::new(Code::RelayYielded, cause),
-            (None, Some(cause)) if is_served_elsewhere() => Problem::new(Code::RelayYielded, cause),
-            (None, cause) => Problem::new(Code::BrokerUnavailable, cause.as_ref()?),
+            (None, Some(problem)) if is_served_elsewhere() => Problem { code: Code::RelayYielded, ..problem.clone() },
+            (None, problem) => problem.clone()?,
         };
         Some(problem.on_route(route.ended.name()).on_relay(&self.relay))
     }
@@ -254,7 +253,7 @@ impl Board {
     /// Returns the problems of discovery, the destinations and the budget.
     fn own_problems(&self) -> impl Iterator<Item = Problem> {
         let sources = self.discovery.iter().filter_map(|source| match &source.error {
-            Some(error) => Some(Problem::new(Code::DiscoveryFailing, error)),
+            Some(error) => Some(error.clone()),
             None => source.is_empty.then(|| Problem::new(Code::DiscoveryEmpty, &source.found_nothing)),
         });
         let destinations = (0..self.routes.len()).filter_map(|index| self.problem_of_route(index));
@@ -264,7 +263,7 @@ impl Board {
     /// Returns the problems that belong to no single outbox, as they are listed.
     pub(super) fn shared_problems(&self) -> Vec<Problem> {
         let listed =
-            |problem: Problem| if problem.is_start_up() { Problem { code: Code::Stale, ..problem } } else { problem };
+            |problem: Problem| if problem.is_start_up { Problem { code: Code::Stale, ..problem } } else { problem };
         let mut problems: Vec<_> = self.own_problems().map(listed).collect();
         rules::sort(&mut problems);
         problems
@@ -329,8 +328,8 @@ impl Board {
 }
 
 /// Stores a problem, and returns it if it is the start or the end of a failure.
-fn change(current: &mut Option<String>, problem: Option<String>) -> Option<Option<String>> {
-    let was_failing = current.as_deref().is_some_and(|current| current != NOT_CHECKED);
-    current.clone_from(&problem);
+fn change(current: &mut Option<Problem>, code: Code, problem: Option<String>) -> Option<Option<String>> {
+    let was_failing = current.as_ref().is_some_and(|current| !current.is_start_up);
+    *current = problem.as_ref().map(|cause| Problem::new(code, cause));
     (was_failing != problem.is_some()).then_some(problem)
 }
