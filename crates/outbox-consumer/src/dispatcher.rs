@@ -112,7 +112,10 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         let names = (&*event.aggregate_type, &*event.event_type);
         let (kind, detail) = match recorded.iter().find(|known| (&*known.aggregate_type, &*known.event_type) == names) {
             _ if self.types.is_retired(names) => (ErrorKind::Rejected, "the event's handler is retired"),
-            Some(known) if known.is_live => (ErrorKind::Misconfigured, WAITING_FOR_HANDLER),
+            Some(known) if known.is_live => {
+                let error = PublishError::new(ErrorKind::Misconfigured, WAITING_FOR_HANDLER);
+                return Err(error.with_topic(self.topic(event)).awaiting_handler());
+            }
             Some(_) => (
                 ErrorKind::Rejected,
                 "no running version of the consumer has the handler; restore it and redrive, or `retire` the type",

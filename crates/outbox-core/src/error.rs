@@ -65,6 +65,7 @@ pub struct PublishError {
     detail: String,
     topic: Option<String>,
     destination_topic: Option<Box<str>>,
+    awaits_handler: bool,
     is_ambiguous: bool,
     is_deferred: bool,
     source: Option<Arc<dyn Error + Send + Sync>>,
@@ -80,6 +81,7 @@ impl PublishError {
             detail: sanitize(detail.into(), MAX_ERROR_BYTES),
             topic: None,
             destination_topic: None,
+            awaits_handler: false,
             is_ambiguous: false,
             is_deferred: false,
             source: None,
@@ -115,6 +117,21 @@ impl PublishError {
     #[must_use]
     pub const fn is_deferred(&self) -> bool {
         self.is_deferred
+    }
+
+    /// Marks the pause of an event type that only another version of the consumer handles.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn awaiting_handler(mut self) -> Self {
+        self.awaits_handler = true;
+        self
+    }
+
+    /// Whether the error is marked with [`awaiting_handler`](Self::awaiting_handler).
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn awaits_handler(&self) -> bool {
+        self.awaits_handler
     }
 
     /// Attaches the underlying cause.

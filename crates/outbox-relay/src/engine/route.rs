@@ -310,7 +310,7 @@ impl Route {
                     let ability = destination.ability(Instant::now());
                     self.yielding.stand_by(&ability, Instant::now());
                     self.yielding.report(&ability, &self.reporter);
-                    self.reporter.destination(destination.state());
+                    self.reporter.destination(destination.state(), false);
                 }
                 Ok(Acquisition::Lost) => {}
                 Err(error) => self.reporter.store_failed(StoreCall::Own, &error),

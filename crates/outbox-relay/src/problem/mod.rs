@@ -13,8 +13,8 @@ pub use self::code::{Code, Severity};
 /// A route's database error until the first response.
 pub(crate) const UNREACHED: &str = "not connected yet";
 
-/// The reason with which a consumer pauses a type that only another version handles. It is recognized by its text,
-/// which is all that replicas store, including those of earlier releases.
+/// The reason with which a consumer pauses a type that only another version handles. Releases before 0.1.5 store
+/// and recognize only this text, so it must not change.
 #[doc(hidden)]
 pub const WAITING_FOR_HANDLER: &str = "waiting for a version of the consumer that has the handler";
 
@@ -57,8 +57,8 @@ impl Problem {
     }
 
     /// `first` is the name of one of the topics, with the reason.
-    pub(crate) fn of_paused_topics(count: u64, first: &str) -> Self {
-        let code = if first.contains(WAITING_FOR_HANDLER) { Code::HandlerMissing } else { Code::TopicPaused };
+    pub(crate) fn of_paused_topics(count: u64, first: &str, awaits_handler: bool) -> Self {
+        let code = if awaits_handler { Code::HandlerMissing } else { Code::TopicPaused };
         Self::new(code, if count > 1 { format!("{first} (one of {count} that are paused)") } else { first.to_owned() })
     }
 

@@ -6,7 +6,7 @@ use outbox_core::Buckets;
 use outbox_pg::routes::{Backlog, Member, Routing};
 use outbox_pg::status::COUNT_LIMIT;
 
-use crate::problem::{Code, Problem};
+use crate::problem::{Code, Problem, WAITING_FOR_HANDLER};
 use crate::{RelayHealth, RouteStatus};
 
 /// An event that has waited this long is a problem, even if no cause is known.
@@ -193,6 +193,9 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
     let is_paused = member.supports_pause && routing.pause_of(route).is_some();
     // A paused route does not probe its topics, so their errors may be out of date.
     let topic = condition.paused_topic.as_ref().filter(|_| !is_paused);
+    // Releases before 0.1.5 store only the text.
+    let awaits_handler =
+        report.awaits_handler.unwrap_or_else(|| topic.is_some_and(|first| first.contains(WAITING_FOR_HANDLER)));
     // A relay on trial reports its earlier fault, and no current error.
     let works = |other: &Member| other.report.as_ref().is_some_and(|report| report.fault.is_none());
     let is_on_trial = report.is_refused
@@ -205,7 +208,7 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
         outage.map(|error| Problem::new(Code::BrokerUnavailable, error)),
         condition.database_error.as_ref().map(|error| Problem::new(Code::DatabaseError, error)),
         yielded.map(|cause| Problem::new(Code::RelayYielded, cause)),
-        topic.map(|first| Problem::of_paused_topics(condition.paused_topics, first)),
+        topic.map(|first| Problem::of_paused_topics(condition.paused_topics, first, awaits_handler)),
         of_locks(name, report.locked),
     ];
     let mut problems: Vec<_> =

@@ -57,6 +57,8 @@ pub struct RouteStatus {
     pub(crate) is_replaced: bool,
     /// `store_error` says only that the database has not responded yet.
     pub(crate) is_connecting: bool,
+    /// The paused topics only wait for another version of the consumer.
+    pub(crate) awaits_handler: bool,
 }
 
 impl RouteStatus {
@@ -81,7 +83,9 @@ impl RouteStatus {
             DestinationState::Paused(reason) => Some(Problem::new(Code::BrokerUnavailable, reason)),
             // A paused route does not probe its topics, so their errors may be out of date.
             DestinationState::TopicsPaused(..) if self.paused || !self.owner => None,
-            DestinationState::TopicsPaused(count, first) => Some(Problem::of_paused_topics(*count as u64, first)),
+            DestinationState::TopicsPaused(count, first) => {
+                Some(Problem::of_paused_topics(*count as u64, first, self.awaits_handler))
+            }
         };
         let yielded = self.yielded.as_ref().map(|cause| Problem::new(Code::RelayYielded, cause));
         database.into_iter().chain(yielded.or(destination))

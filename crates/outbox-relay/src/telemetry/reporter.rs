@@ -170,8 +170,11 @@ impl Reporter {
         self.update(|status| status.ended = true);
     }
 
-    pub(crate) fn destination(&self, state: DestinationState) {
-        self.update(|status| status.destination = state);
+    pub(crate) fn destination(&self, state: DestinationState, awaits_handler: bool) {
+        self.update(|status| {
+            status.destination = state;
+            status.awaits_handler = awaits_handler;
+        });
     }
 
     pub(crate) fn store_failed(&mut self, call: StoreCall, error: &StoreError) {

@@ -597,12 +597,14 @@ impl<'a> Dispatch<'a> {
         pause: Pause,
         error: &PublishError,
     ) {
+        let awaits_handler = error.awaits_handler();
         if self.topics.has_room_for(topic) {
             let error = error.report();
             let is_new = self.topics.pause(topic, pause, &error, cx.now, cx.rng.f64());
             if is_new && cx.reporter.may_log(Lines::Topics, cx.now) {
                 tracing::warn!(route = cx.config.name, topic, error, "topic paused until the error is resolved");
             }
+            self.topics.set_awaits_handler(topic, awaits_handler);
             // The broker responded, so this event did not break the connection.
             flight.event.suspicion.failed_on_topic();
         } else {
@@ -698,6 +700,10 @@ impl<'a> Dispatch<'a> {
         }
     }
 
+    pub(super) fn awaits_handler(&self) -> bool {
+        self.topics.awaits_handler()
+    }
+
     pub(super) fn paused_topics(&self) -> impl Iterator<Item = String> {
         self.topics.reasons()
     }
@@ -708,10 +714,11 @@ impl<'a> Dispatch<'a> {
             // No event is left whose acknowledgement could end the outage, so stop reporting it.
             self.destination.cleared(cx.now);
         }
-        cx.reporter.destination(match (self.destination.error(), self.topics.summary()) {
+        let state = match (self.destination.error(), self.topics.summary()) {
             (None, Some((count, reason))) => DestinationState::TopicsPaused(count, reason),
             _ => self.destination.state(),
-        });
+        };
+        cx.reporter.destination(state, self.topics.awaits_handler());
         Gauges::set(&cx.reporter.gauges.paused_topics, self.topics.len());
         cx.reporter.gauges.set_breaker(self.destination.breaker.state(), self.destination.error().is_some());
     }

@@ -6,7 +6,6 @@ use outbox_core::{ErrorKind, PublishError};
 
 use super::topics::Topics;
 use crate::engine::shared::SharedRoute;
-use crate::problem::WAITING_FOR_HANDLER;
 
 /// Failures that a bad event could cause count against the relay once this many events have had one.
 const FAILING_EVENTS: usize = 3;
@@ -42,7 +41,7 @@ impl Streak {
             ErrorKind::Throttled if error.topic().is_some() => self.end(),
             // For the whole destination, the next probe shows such a wait and ends the streak.
             ErrorKind::Throttled => self.was_refused = true,
-            ErrorKind::Misconfigured if error.report().contains(WAITING_FOR_HANDLER) => {}
+            ErrorKind::Misconfigured if error.awaits_handler() => {}
             ErrorKind::Unavailable | ErrorKind::Misconfigured if !error.is_ambiguous() => self.was_refused = true,
             // A wrong path in a new configuration is more likely than a bad first event.
             ErrorKind::Misconfigured if !self.has_ever_delivered() => self.was_refused = true,

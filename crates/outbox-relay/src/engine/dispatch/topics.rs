@@ -35,6 +35,7 @@ struct Paused {
     /// because they may be at fault instead of the topic.
     holds_all: bool,
     reason: String,
+    awaits_handler: bool,
 }
 
 /// Paused topics that await a probe, ordered by its due time, so that only the first entry needs checking.
@@ -72,8 +73,15 @@ impl Topics {
     /// Pauses a topic or prolongs its pause after a probe. Returns `true` if the pause is new or has changed its kind.
     pub(super) fn pause(&mut self, topic: &str, why: Pause, reason: &str, now: Instant, random: f64) -> bool {
         let Some(paused) = self.paused.get(topic) else {
-            let paused =
-                Paused { until: now, streak: 1, probing: false, why, holds_all: false, reason: reason.to_owned() };
+            let paused = Paused {
+                until: now,
+                streak: 1,
+                probing: false,
+                why,
+                holds_all: false,
+                reason: reason.to_owned(),
+                awaits_handler: false,
+            };
             self.wait(topic.into(), paused, now, random);
             return true;
         };
@@ -213,6 +221,23 @@ impl Topics {
         due.filter(|until| *until > now).min()
     }
 
+    pub(super) fn set_awaits_handler(&mut self, topic: &str, awaits_handler: bool) {
+        if let Some(paused) = self.paused.get_mut(topic) {
+            paused.awaits_handler = awaits_handler;
+        }
+    }
+
+    /// Whether the topic in the [`summary`](Self::summary) waits for another version of the consumer.
+    pub(super) fn awaits_handler(&self) -> bool {
+        self.sorted().next().is_some_and(|(_, paused)| paused.awaits_handler)
+    }
+
+    /// The paused topics. Those that wait for a handler come last, so that they hide no failure.
+    fn sorted(&self) -> impl Iterator<Item = (&Arc<str>, &Paused)> {
+        let failing = self.paused.iter().filter(|(_, paused)| !paused.awaits_handler);
+        failing.chain(self.paused.iter().filter(|(_, paused)| paused.awaits_handler))
+    }
+
     /// The number of paused topics and the reason for one of them.
     pub(super) fn summary(&self) -> Option<(usize, String)> {
         Some((self.paused.len(), self.reasons().next()?))
@@ -220,7 +245,7 @@ impl Topics {
 
     /// Each paused topic with the reason.
     pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
-        self.paused.iter().map(|(name, paused)| describe_pause(name, &paused.reason))
+        self.sorted().map(|(name, paused)| describe_pause(name, &paused.reason))
     }
 }
 
@@ -251,6 +276,17 @@ mod tests {
         assert_eq!(topics.next_due(now), Some(now + 2 * INITIAL_PAUSE));
         assert_eq!(topics.summary(), Some((1, "topic `a`: still no route".to_owned())));
         assert!(topics.resume("a") && topics.paused("a").is_none() && topics.is_empty());
+    }
+
+    #[test]
+    fn topic_that_waits_for_a_handler_hides_no_failing_one() {
+        let mut topics = Topics::new(MAX);
+        topics.pause("a", Pause::Refused, "no handler", Instant::now(), 1.0);
+        topics.set_awaits_handler("a", true);
+        assert!(topics.awaits_handler());
+        topics.pause("b", Pause::Refused, "denied", Instant::now(), 1.0);
+        assert!(!topics.awaits_handler());
+        assert_eq!(topics.summary(), Some((2, "topic `b`: denied".to_owned())));
     }
 
     #[test]

@@ -229,6 +229,7 @@ impl<'a> Pipeline<'a> {
         let mut report = RouteReport::default();
         report.locked = self.cx.reporter.locked_events() as u64;
         report.paused_topics = self.dispatch.paused_topics().take(RouteReport::MAX_TOPICS).collect();
+        report.awaits_handler = Some(self.dispatch.awaits_handler());
         self.yielding.describe(&self.dispatch.ability(self.cx.now), &mut report);
         report
     }
