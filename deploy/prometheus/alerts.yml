@@ -28,8 +28,9 @@ groups:
         expr: count by (job) (max by (job, outbox) (outbox_named_failing))
 
       - alert: OutboxDatabaseError
+        # The range keeps an intermittent error in one part from changing the labels, which would restart `for`.
         expr: |
-          job:outbox_all_without_database:count
+          (last_over_time(job:outbox_all_without_database:count[1m]) and on (job) outbox_problems{code="database_error"} > 0)
           or on (job) (
             max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="database_error"})
             unless on (job, outbox) job:outbox_named_failing:count == 1

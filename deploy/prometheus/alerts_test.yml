@@ -341,3 +341,13 @@ tests:
               description: >-
                 A topic, endpoint or handler refuses events or does not respond. /readyz names it.
                 Delivery resumes automatically once it is fixed. Outboxes affected: 1.
+
+  - name: an intermittent database error in one part does not delay the page for another
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="intermittent",instance="a",outbox="outbox",route="*",code="database_error",severity="error"}', values: '1x12' }
+      - { series: 'outbox_problems{job="intermittent",instance="a",outbox="partner",route="*",code="database_error",severity="error"}', values: '1 0 0 1 0 0 1 0 0 1 0 0 1' }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{ labels: '{alertname="OutboxDatabaseError"}', value: 1 }]
