@@ -1,34 +1,34 @@
-//! An embedded relay with an in-memory broker, its mounted router, a standalone console and the command line.
+//! A relay with an in-memory broker, its own console, a standalone console and the command line.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::body::{Body, to_bytes};
-use axum::http::Request;
-use outbox_consumer::{Consumer, Context, HandlerResult};
-use outbox_core::{Envelope, NewEvent, Payload, Publisher};
+use outbox_consumer::Consumer;
+use outbox_core::Publisher;
 use outbox_pg::inbox::Inbox;
 use outbox_pg::operator::Operator;
+use outbox_pg::queues::Queue;
 use outbox_pg::wal::{CaptureAdmin, CaptureConfig, Start, TableMapping};
 use outbox_pg::{PgConfig, SchemaName, migrate, routes};
-use outbox_relay::http::{AdminRouter, Auth, User};
+use outbox_relay::http::{AdminRouter, Auth};
 use outbox_relay::outboxes::{Discovery, PgOutboxes, PgOutboxesBuilder};
 use outbox_relay::problems::{Code, Severity};
-use outbox_relay::{FanOut, Filter, OnDead, Pattern, PgRelay, RouteConfig};
+use outbox_relay::{Destination, FanOut, Filter, OnDead, Pattern, PgRelay, RouteConfig, Service};
 use outbox_testkit::memory::{MemoryPublisher, MemoryQueue};
+use outbox_testkit::proxy::Mode;
+use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
-use tower_service::Service as _;
 
+use super::handlers::{HttpConsumer, handle};
+use super::server::Server;
 use crate::fixtures::database::{number, run};
 use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::relay::RelayConfig;
 
 pub(super) const LOGIN: &str = "CREATE ROLE relay LOGIN REPLICATION PASSWORD 'relay'";
 
-/// The schema of a consumer named `orders`. The other kinds use it too.
+/// The schema of a consumer named `orders`. The other kinds use it too, except for a queue.
 const SCHEMA: &str = "consumer_orders";
 const SETUP: &str = "
     CREATE TABLE public.outboxevent (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text DEFAULT 'order',
@@ -46,101 +46,167 @@ pub(super) enum Kind {
     FanOut,
     Capture,
     Consumer,
+    /// The queued destination `orders` of an embedded relay.
+    Queue,
+    /// A Rust consumer in a `Service`, beside a relay and another consumer.
+    Service,
+    /// A `[[consumer]]` of the binary, beside a main route.
+    Binary,
 }
 
-#[derive(serde::Deserialize, outbox_core::Event)]
-#[event(aggregate_type = "order", event_type = "placed")]
-struct Placed {
-    #[event(aggregate_id)]
-    order: i64,
-}
+impl Kind {
+    /// Returns the name of the part that fails, if the process has several.
+    const fn part(self) -> Option<&'static str> {
+        match self {
+            Self::Queue => Some("orders"),
+            Self::Service | Self::Binary => Some(SCHEMA),
+            _ => None,
+        }
+    }
 
-/// Fails whenever the in-memory broker does.
-async fn handle(_: Placed, cx: &mut Context<Arc<MemoryPublisher>>) -> HandlerResult {
-    let event =
-        Envelope::new(1, uuid::Uuid::now_v7().into(), NewEvent::new("order", "1", "placed", Payload::raw_json("{}")));
-    Ok(cx.state().publish(&[event]).await.into_outcomes(1).remove(0).map(drop)?)
+    /// Whether the command line and the standalone console are configured with all parts.
+    const fn has_file_with_parts(self) -> bool {
+        matches!(self, Self::Queue | Self::Binary)
+    }
 }
 
 pub(super) struct Deployment {
     pub(super) kind: Kind,
+    /// Has the schema of the part that fails.
     database: PgConfig,
+    config: RelayConfig,
     capture: CaptureConfig,
     on_dead: OnDead,
     pub(super) broker: Arc<MemoryPublisher>,
-    pub(super) queue: MemoryQueue,
-    relay: Option<(Router, CancellationToken, AbortOnDropHandle<()>)>,
-    console: Router,
-    _observer: Option<AbortOnDropHandle<()>>,
+    source: MemoryQueue,
+    http_consumer: Option<HttpConsumer>,
+    relay: Option<Server>,
+    console: Server,
 }
 
 impl Deployment {
     pub(super) async fn new(kind: Kind, url: String, name: &str, on_dead: OnDead) -> Self {
-        let database = PgConfig::new(url).with_schema(SchemaName::new(SCHEMA).unwrap());
-        let mut conn = database.connect().await.unwrap();
-        run(&mut conn, SETUP).await;
-        migrate::up(&mut conn, &database.schema).await.unwrap();
-        Inbox::default().create(&mut conn).await.unwrap();
+        let database = Box::pin(create_schemas(kind, url)).await;
         let table = TableMapping::new("public.outboxevent").with_retention(Duration::ZERO);
         let capture = CaptureConfig::new(name).with_table(table).with_idle_checkpoint(seconds(1));
         if kind == Kind::Capture {
             let admin = CaptureAdmin::new(&database, &capture).unwrap();
-            run(&mut conn, &admin.setup_sql().unwrap()).await;
+            run(&mut database.connect().await.unwrap(), &admin.setup_sql().unwrap()).await;
             admin.init(&Start::Now, &Operator::default(), drop).await.unwrap();
         }
-        let observer = (kind == Kind::Many).then(|| many(database.clone()).build_observer().unwrap());
-        let console = match &observer {
-            Some(observer) => AdminRouter::for_outboxes(observer, Auth::from_extension()),
-            None => AdminRouter::without_relay(database.clone(), Auth::from_extension()).unwrap(),
+        let broker = Arc::new(MemoryPublisher::new());
+        let mut http_consumer = None;
+        let config = RelayConfig::new(&database.url);
+        let config = match kind {
+            Kind::Many => config.with("outboxes.schemas", SCHEMA),
+            Kind::Queue => config
+                .with("route.0.name", "main")
+                .with("route.0.destination.0.name", "orders")
+                .with("route.0.destination.0.queue", "true")
+                .with("route.0.destination.0.stdout", "{}"),
+            Kind::Binary => {
+                let config = config.with("route.0.name", "main").with("route.0.stdout", "{}");
+                let (consumer, config) = Box::pin(HttpConsumer::start(config, Arc::clone(&broker))).await;
+                http_consumer = Some(consumer);
+                let migrated = config.call(&["migrate", "up"]);
+                assert!(migrated.status.success(), "{migrated:?}");
+                if on_dead == OnDead::Block { config.with("consumer.0.route.0.on_dead", "block") } else { config }
+            }
+            _ => config.with("database.schema", SCHEMA),
         };
-        let _observer = observer.map(|observer| spawn(observer.run(std::future::pending::<()>())));
-        let (broker, queue) = (Arc::default(), MemoryQueue::new());
-        Self { kind, database, capture, on_dead, broker, queue, relay: None, console: console.build(), _observer }
+        let console = Box::pin(console(kind, &database, &config)).await;
+        let source = MemoryQueue::new();
+        Self { kind, database, config, capture, on_dead, broker, source, http_consumer, relay: None, console }
     }
 
-    pub(super) fn start(&mut self) {
-        let (mut database, auth, stop) = (self.database.clone(), Auth::from_extension(), CancellationToken::new());
+    pub(super) async fn start(&mut self) {
+        let mut database = self.database.clone();
         database.url = format!("postgres://relay:relay@{}", database.url.rsplit_once('@').unwrap().1);
-        self.broker = Arc::default();
-        let (mut publisher, stopped) = (Arc::clone(&self.broker) as Arc<dyn Publisher>, stop.clone().cancelled_owned());
+        if self.kind == Kind::Binary {
+            let config = self.config.clone().with("database.url", &database.url);
+            self.relay = Some(Server::Process(Box::new(config.start_with(&[]).await)));
+        } else {
+            // A relay closes its publisher when it stops.
+            self.broker = Arc::default();
+            self.relay = Some(self.embed(database));
+        }
+    }
+
+    fn embed(&self, database: PgConfig) -> Server {
+        let auth = Auth::from_extension();
+        let stop = CancellationToken::new();
+        let stopped = stop.clone().cancelled_owned();
+        let mut publisher = Arc::clone(&self.broker) as Arc<dyn Publisher>;
         if self.kind == Kind::FanOut {
             publisher = Arc::new(FanOut::new([("old", publisher), ("new", Arc::new(MemoryPublisher::new()))]).unwrap());
         }
-        let route = RouteConfig::new("orders").with_filter(Filter::default().aggregate_types(["order"]).unwrap());
-        let route = route.with_on_dead(self.on_dead).with_max_attempts(1).with_publish_timeout(seconds(3_600));
-        let (router, task) = match self.kind {
+        let route = |name: &str| {
+            let route = RouteConfig::new(name).with_filter(Filter::default().aggregate_types(["order"]).unwrap());
+            route.with_on_dead(self.on_dead).with_max_attempts(1).with_publish_timeout(seconds(3_600))
+        };
+        let consumer = |name: &str, source: &MemoryQueue| {
+            let database = database.clone().with_schema(SchemaName::default());
+            let consumer = Consumer::builder_with_state(name, database, source.subscriber(), Arc::clone(&self.broker));
+            let route = route(name);
+            consumer.on(handle).with_route(|_| route).without_migrations()
+        };
+        let main = || PgRelay::builder(database.clone().with_schema(SchemaName::default()));
+        match self.kind {
             Kind::Many => {
-                let relay = many(database).route(route, publisher).build().unwrap();
-                (AdminRouter::for_outboxes(&relay, auth), spawn(relay.run(stopped)))
+                let relay = many(database).route(route("orders"), publisher).build().unwrap();
+                Server::embedded(AdminRouter::for_outboxes(&relay, auth), stop, relay.run(stopped))
             }
             Kind::Consumer => {
-                let consumer =
-                    Consumer::builder_with_state("orders", database, self.queue.subscriber(), Arc::clone(&self.broker));
-                let consumer = consumer.on(handle).with_route(|_| route).without_migrations().build().unwrap();
-                (AdminRouter::new(consumer.relay(), auth), spawn(consumer.run(stopped)))
+                let consumer = consumer("orders", &self.source).build().unwrap();
+                Server::embedded(AdminRouter::new(consumer.relay(), auth), stop, consumer.run(stopped))
+            }
+            Kind::Queue => {
+                let relay = main().fan_out(route("main"), [Destination::queued("orders", Arc::clone(&self.broker))]);
+                let service = Service::builder().relay(relay).build().unwrap();
+                Server::embedded(AdminRouter::for_service(&service, auth), stop, Box::pin(service.run(stopped)))
+            }
+            Kind::Service => {
+                let service = Service::builder()
+                    .relay(main().route(route("main"), Arc::new(MemoryPublisher::new())))
+                    .consumer(consumer("orders", &self.source))
+                    .consumer(consumer("mail", &MemoryQueue::new()))
+                    .build()
+                    .unwrap();
+                Server::embedded(AdminRouter::for_service(&service, auth), stop, Box::pin(service.run(stopped)))
             }
             kind => {
-                let relay = PgRelay::builder(database).route(route, publisher);
+                let relay = PgRelay::builder(database).route(route("orders"), publisher);
                 let relay = if kind == Kind::Capture { relay.with_capture(self.capture.clone()) } else { relay };
                 let relay = relay.build().unwrap();
-                (AdminRouter::new(&relay, auth), spawn(relay.run(stopped)))
+                Server::embedded(AdminRouter::new(&relay, auth), stop, relay.run(stopped))
             }
-        };
-        self.relay = Some((router.build(), stop, task));
+        }
     }
 
     pub(super) async fn stop(&mut self) {
-        let (_, stop, task) = self.relay.take().unwrap();
-        stop.cancel();
-        task.await.unwrap();
+        self.relay.take().unwrap().stop().await;
+    }
+
+    pub(super) fn set_source_down(&self, is_down: bool) {
+        match &self.http_consumer {
+            Some(consumer) => consumer.proxy.set_mode(if is_down { Mode::Refuse } else { Mode::Pass }),
+            None => self.source.set_down(is_down),
+        }
     }
 
     pub(super) async fn sql(&self, sql: &str) {
-        run(&mut self.database.connect().await.unwrap(), &format!("SET search_path = {SCHEMA}, public; {sql}")).await;
+        let sql = format!("SET search_path = {}, public; {sql}", self.database.schema.as_str());
+        run(&mut self.database.connect().await.unwrap(), &sql).await;
+    }
+
+    /// The schema into which events are written.
+    fn entry(&self) -> &'static str {
+        if self.kind == Kind::Queue { "outbox" } else { SCHEMA }
     }
 
     pub(super) async fn enqueue(&self, aggregate_type: &str) {
-        self.sql(&format!(r#"SELECT enqueue('{aggregate_type}', '1', 'placed', '{{"order": 1}}')"#)).await;
+        let entry = self.entry();
+        self.sql(&format!(r#"SELECT {entry}.enqueue('{aggregate_type}', '1', 'placed', '{{"order": 1}}')"#)).await;
     }
 
     /// Causes a harmless warning, by pausing a route that has no events.
@@ -155,20 +221,20 @@ impl Deployment {
     }
 
     pub(super) async fn scrape(&self) -> Vec<(&'static str, String)> {
-        let Some((router, ..)) = &self.relay else { return Vec::new() };
-        vec![("a", get(router, "/metrics").await.1)]
+        let Some(relay) = &self.relay else { return Vec::new() };
+        vec![("a", relay.get("/metrics").await.1)]
     }
 
     pub(super) async fn await_delivery(&self) {
-        let (mut conn, pending) =
-            (self.database.connect().await.unwrap(), format!("SELECT count(*) FROM {SCHEMA}.events"));
-        until(DEADLINE, "the outbox is empty", async || number(&mut conn, &pending).await == 0).await;
-        // A consumer's relay still runs its own DELETE after the handler has removed the event.
-        let router = &self.relay.as_ref().unwrap().0;
-        let is_settled = async || get(router, "/metrics").await.1.contains("in_flight{route=\"orders\"} 0");
-        until(DEADLINE, "nothing is in flight", is_settled).await;
+        let mut conn = self.database.connect().await.unwrap();
+        for schema in [self.entry(), self.database.schema.as_str()] {
+            let pending = format!("SELECT count(*) FROM {schema}.events");
+            until(DEADLINE, "the outbox is empty", async || number(&mut conn, &pending).await == 0).await;
+        }
+        let relay = self.relay.as_ref().unwrap();
+        until(DEADLINE, "the relay is ready", async || relay.get("/readyz").await.0).await;
         // A recording repeats its last scrape, which must not hold a sample from the start-up.
-        until(DEADLINE, "the sample is healthy", async || is_healthy(&get(router, "/metrics").await.1)).await;
+        until(DEADLINE, "the sample is healthy", async || is_healthy(&relay.get("/metrics").await.1)).await;
     }
 
     /// Renames the aggregate ID in the table and the mapping, once the status of capture names the missing column.
@@ -181,7 +247,7 @@ impl Deployment {
         self.sql(&format!("ALTER TABLE outboxevent RENAME {from} TO {to}")).await;
         self.capture = CaptureConfig::new(&self.capture.slot)
             .with_table(TableMapping::new("public.outboxevent").with_aggregate_id(to));
-        self.start();
+        self.start().await;
     }
 
     pub(super) async fn command(&self, arguments: &'static str) -> String {
@@ -191,21 +257,18 @@ impl Deployment {
     }
 
     async fn run(&self, arguments: &'static str) -> std::process::Output {
-        let is_many = self.kind == Kind::Many && arguments.starts_with("status");
-        let config = RelayConfig::new(&self.database.url)
-            .with(if is_many { "outboxes.schemas" } else { "database.schema" }, SCHEMA);
-        let mut command = tokio::process::Command::from(
-            config.command(&arguments.split(' ').collect::<Vec<_>>(), &std::env::temp_dir()),
-        );
-        command.output().await.unwrap()
+        let mut arguments: Vec<&str> = arguments.split(' ').collect();
+        if arguments[0] != "status" && (self.kind == Kind::Many || self.kind.has_file_with_parts()) {
+            arguments.extend(["--outbox", self.kind.part().unwrap_or(SCHEMA)]);
+        }
+        tokio::process::Command::from(self.config.command(&arguments, &std::env::temp_dir())).output().await.unwrap()
     }
 
     /// Waits until each interface has `code` as its most urgent problem.
     pub(super) async fn expect(&self, code: Option<Code>, is_ready: bool) {
-        let mounted = self.relay.as_ref().map(|(router, ..)| router);
-        for (router, is_mounted) in mounted.map(|router| (router, true)).into_iter().chain([(&self.console, false)]) {
-            let paths: &[&str] = match (self.kind, is_mounted) {
-                (Kind::Many, _) => &[
+        for (server, is_relay) in self.relay.iter().map(|relay| (relay, true)).chain([(&self.console, false)]) {
+            let paths: &[&str] = match (self.kind, is_relay) {
+                (Kind::Many, _) | (Kind::Service, true) => &[
                     "/metrics",
                     "/ui/",
                     "/api/v1/outboxes",
@@ -216,7 +279,7 @@ impl Deployment {
                 (_, false) => &["/ui/", "/api/v1/status"],
             };
             for path in paths {
-                self.await_code(code, async || get(router, path).await).await;
+                self.await_code(code, async || server.get(path).await).await;
             }
         }
         for command in ["status", "status --output json"] {
@@ -228,14 +291,41 @@ impl Deployment {
             self.run("status --exit-code").await.status.code() == Some(exit_code)
         })
         .await;
-        if let Some(router) = mounted {
-            until(DEADLINE, &format!("readiness with {code:?}"), async || get(router, "/readyz").await.0 == is_ready)
+        if let Some(relay) = &self.relay {
+            until(DEADLINE, &format!("readiness with {code:?}"), async || relay.get("/readyz").await.0 == is_ready)
                 .await;
             assert_eq!(
-                get(router, "/metrics").await.1.contains("outbox_consumer_receiving"),
-                self.kind == Kind::Consumer
+                relay.get("/metrics").await.1.contains("outbox_consumer_receiving"),
+                matches!(self.kind, Kind::Consumer | Kind::Service | Kind::Binary)
             );
         }
+        if let Some((code, part)) = code.zip(self.kind.part()) {
+            Box::pin(self.expect_only_in(part, code)).await;
+        }
+    }
+
+    /// Waits until the problem is attributed to `part`, and the other parts are healthy.
+    async fn expect_only_in(&self, part: &str, code: Code) {
+        let is_listed = |json: String| {
+            let status: Value = serde_json::from_str(&json).unwrap();
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            problems.any(|problem| problem["code"] == code.as_str() && problem["scope"]["outbox"] == part)
+        };
+        if self.kind.has_file_with_parts() {
+            until(DEADLINE, "status names the part", async || is_listed(self.command("status --output json").await))
+                .await;
+            for server in self.relay.iter().chain([&self.console]) {
+                until(DEADLINE, "the API names the part", async || is_listed(server.get("/api/v1/status").await.1))
+                    .await;
+            }
+        }
+        let Some(relay) = &self.relay else { return };
+        let label = format!("outbox=\"{part}\"");
+        until(DEADLINE, "the other parts are healthy", async || {
+            let metrics = relay.get("/metrics").await.1;
+            is_healthy(&metrics.split_inclusive('\n').filter(|line| !line.contains(&label)).collect::<String>())
+        })
+        .await;
     }
 
     async fn await_code(&self, expected: Option<Code>, ask: impl AsyncFn() -> (bool, String)) {
@@ -260,7 +350,13 @@ impl Deployment {
 
 /// Whether the metrics show no waiting event, no idle capture slot and no problem.
 fn is_healthy(metrics: &str) -> bool {
-    metrics.contains("outbox_oldest_pending_age_seconds{route=\"*\"} 0\n")
+    let is_zero = |family: &str| {
+        let mut samples = metrics.lines().filter(|line| line.starts_with(family)).peekable();
+        samples.peek().is_some() && samples.all(|line| line.ends_with(" 0"))
+    };
+    is_zero("outbox_oldest_pending_age_seconds{")
+        // A consumer's relay still runs its own DELETE after the handler has removed the event.
+        && is_zero("outbox_events_in_flight{")
         && !metrics.contains("outbox_wal_slot_active{route=\"*\"} 0")
         && Code::ALL.iter().all(|code| !names(metrics, *code))
 }
@@ -277,17 +373,43 @@ fn names(text: &str, code: Code) -> bool {
     is_counted || has_remedy || forms.iter().any(|form| text.contains(form))
 }
 
-async fn get(router: &Router, path: &str) -> (bool, String) {
-    let request = Request::get(path).header("host", "localhost").extension(User::reader("test"));
-    let response = router.clone().call(request.body(Body::empty()).unwrap()).await.unwrap();
-    let is_success = response.status().is_success();
-    (is_success, String::from_utf8(to_bytes(response.into_body(), usize::MAX).await.unwrap().into()).unwrap())
+/// Returns the settings of the part that fails. The binary migrates for itself.
+async fn create_schemas(kind: Kind, url: String) -> PgConfig {
+    let queue = Queue::new(&SchemaName::default(), "orders").unwrap();
+    let schema = if kind == Kind::Queue { queue.schema().as_str() } else { SCHEMA };
+    let database = PgConfig::new(url).with_schema(SchemaName::new(schema).unwrap());
+    let mut conn = database.connect().await.unwrap();
+    run(&mut conn, SETUP).await;
+    let schemas = match kind {
+        Kind::Binary => return database,
+        Kind::Queue => vec!["outbox", schema],
+        Kind::Service => vec!["outbox", schema, "consumer_mail"],
+        _ => vec![schema],
+    };
+    for schema in schemas {
+        migrate::up(&mut conn, &SchemaName::new(schema).unwrap()).await.unwrap();
+    }
+    Inbox::default().create(&mut conn).await.unwrap();
+    if kind == Kind::Queue {
+        queue.set_up(&mut conn).await.unwrap();
+    }
+    database
+}
+
+async fn console(kind: Kind, database: &PgConfig, config: &RelayConfig) -> Server {
+    if kind.has_file_with_parts() {
+        return Server::Process(Box::new(config.start_console().await));
+    }
+    let auth = Auth::from_extension();
+    let stop = CancellationToken::new();
+    let stopped = stop.clone().cancelled_owned();
+    if kind == Kind::Many {
+        let observer = many(database.clone()).build_observer().unwrap();
+        return Server::embedded(AdminRouter::for_outboxes(&observer, auth), stop, observer.run(stopped));
+    }
+    Server::embedded(AdminRouter::without_relay(database.clone(), auth).unwrap(), stop, stopped)
 }
 
 fn many(database: PgConfig) -> PgOutboxesBuilder {
     PgOutboxes::builder().discover(Discovery::schemas(database, [Pattern::new(SCHEMA).unwrap()]))
-}
-
-fn spawn(task: impl Future + Send + 'static) -> AbortOnDropHandle<()> {
-    AbortOnDropHandle::new(tokio::spawn(async { drop(task.await) }))
 }

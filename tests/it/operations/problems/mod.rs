@@ -3,7 +3,9 @@
 
 mod alerts;
 mod deployment;
+mod handlers;
 mod recording;
+mod server;
 
 use outbox_core::{ErrorKind, PublishError};
 use outbox_relay::OnDead;
@@ -11,45 +13,49 @@ use outbox_relay::problems::Code;
 use outbox_testkit::memory::{Hold, Scripted};
 use outbox_testkit::services::postgres::Options;
 
-use self::deployment::Kind::{self, Capture, Consumer, FanOut, Many, One};
+use self::deployment::Kind::{self, Binary, Capture, Consumer, FanOut, Many, One, Queue, Service};
 use self::deployment::{Deployment, LOGIN};
 use self::recording::{Recording, alert_of};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::is_full;
 
 /// Each failure, the deployments that can have it, and whether their relay stays ready.
 const FAILURES: [(Code, &[Kind], bool); 12] = [
-    (Code::BrokerUnavailable, &[One, Many, FanOut, Capture], false),
-    (Code::TopicPaused, &[One, Many, FanOut, Capture, Consumer], false),
-    (Code::DatabaseError, &[One, Many, FanOut, Capture], false),
-    (Code::NoRelay, &[One, Many, FanOut, Capture, Consumer], false),
-    (Code::Stalled, &[One, Many, FanOut], true),
+    (Code::BrokerUnavailable, &[One, Many, FanOut, Capture, Queue, Binary], false),
+    (Code::TopicPaused, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], false),
+    (Code::DatabaseError, &[One, Many, FanOut, Capture, Queue, Binary], false),
+    (Code::NoRelay, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], false),
+    (Code::Stalled, &[One, Many, FanOut, Queue, Service, Binary], true),
     (Code::NoRoute, &[One, Many, FanOut, Capture], true),
-    (Code::RoutePaused, &[One, Many, FanOut, Capture, Consumer], true),
-    (Code::Blocked, &[One, Many, FanOut, Capture, Consumer], true),
-    (Code::DeadLetters, &[One, Many, FanOut, Capture, Consumer], true),
+    (Code::RoutePaused, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], true),
+    (Code::Blocked, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], true),
+    (Code::DeadLetters, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], true),
     (Code::CaptureHalted, &[Capture], false),
     (Code::CleanupFailing, &[Capture], true),
-    (Code::IntakeFailing, &[Consumer], false),
+    (Code::IntakeFailing, &[Consumer, Service, Binary], false),
 ];
 
-/// `--full` runs every combination. Otherwise one outbox has all of its failures, and the other deployments have those
-/// that they detect or report differently.
-fn is_selected(code: Code, kind: Kind) -> bool {
-    let is_distinct = match kind {
-        One => true,
-        Many => matches!(code, Code::DatabaseError | Code::NoRelay | Code::Stalled),
-        FanOut => matches!(code, Code::BrokerUnavailable | Code::TopicPaused),
-        Capture => matches!(code, Code::CaptureHalted | Code::CleanupFailing),
-        Consumer => matches!(code, Code::TopicPaused | Code::DeadLetters | Code::IntakeFailing),
-    };
-    is_distinct || is_full()
-}
+/// `--full` runs every combination. These cover each failure and each deployment.
+const REQUIRED: [(Kind, Code); 14] = [
+    (One, Code::Stalled),
+    (One, Code::NoRoute),
+    (Many, Code::DatabaseError),
+    (Many, Code::NoRelay),
+    (FanOut, Code::TopicPaused),
+    (Capture, Code::CaptureHalted),
+    (Capture, Code::CleanupFailing),
+    (Consumer, Code::DeadLetters),
+    (Queue, Code::BrokerUnavailable),
+    (Queue, Code::Blocked),
+    (Service, Code::IntakeFailing),
+    (Service, Code::RoutePaused),
+    (Binary, Code::BrokerUnavailable),
+    (Binary, Code::IntakeFailing),
+];
 
 async fn inject(code: Code, deployment: &mut Deployment, hold: &Hold) {
     match code {
         Code::BrokerUnavailable => deployment.broker.set_down(),
-        Code::TopicPaused if deployment.kind != Consumer => {
+        Code::TopicPaused if !matches!(deployment.kind, Consumer | Service) => {
             deployment
                 .broker
                 .set_script(|_, _| Scripted::Fail(PublishError::new(ErrorKind::Failed, "500").ambiguous()));
@@ -58,7 +64,7 @@ async fn inject(code: Code, deployment: &mut Deployment, hold: &Hold) {
         Code::DatabaseError | Code::TopicPaused => deployment.sql("REVOKE DELETE ON events FROM relay").await,
         Code::NoRelay => deployment.stop().await,
         // A scheduled event cannot be moved.
-        Code::Stalled if deployment.kind != One => {
+        Code::Stalled if !matches!(deployment.kind, One | Queue) => {
             let overdue = "REVOKE DELETE ON scheduled FROM relay;
                 INSERT INTO scheduled (aggregate_type, aggregate_id, event_type, payload, created_at, due_at)
                 VALUES ('order', '1', 'placed', '{}', now() - interval '80 s', now() - interval '80 s')";
@@ -86,7 +92,7 @@ async fn inject(code: Code, deployment: &mut Deployment, hold: &Hold) {
                          WITH row AS (INSERT INTO outboxevent DEFAULT VALUES RETURNING id) INSERT INTO child TABLE row";
             return deployment.sql(child).await;
         }
-        Code::IntakeFailing => return deployment.queue.set_down(true),
+        Code::IntakeFailing => return deployment.set_source_down(true),
         _ => unreachable!(),
     }
     deployment.enqueue("order").await;
@@ -95,10 +101,10 @@ async fn inject(code: Code, deployment: &mut Deployment, hold: &Hold) {
 async fn repair(code: Code, deployment: &mut Deployment) {
     deployment.broker.set_up();
     deployment.broker.set_script(|_, _| Scripted::Confirm);
-    deployment.queue.set_down(false);
+    deployment.set_source_down(false);
     match code {
         Code::DatabaseError | Code::TopicPaused => deployment.sql("GRANT DELETE ON events TO relay").await,
-        Code::NoRelay => deployment.start(),
+        Code::NoRelay => deployment.start().await,
         Code::Stalled => deployment.sql("GRANT DELETE ON scheduled TO relay").await,
         Code::NoRoute => deployment.sql("DELETE FROM events").await,
         Code::RoutePaused => drop(deployment.command("routes resume orders").await),
@@ -116,20 +122,23 @@ fn expected_alert(code: Code, kind: Kind) -> Option<&'static str> {
 }
 
 /// The failures run concurrently, each in its own database, because the gauge follows a sample that is 15 s apart.
-async fn interfaces_agree(kind: Kind) {
+async fn interfaces_agree(is_selected: impl Fn(Kind, Code) -> bool) {
     let options = Options::default().with_setting("wal_level", "logical").with_setting("max_connections", "300");
     let options = options.with_setting("max_wal_senders", "40").with_setting("max_replication_slots", "40");
     let mut db = Database::own_with(options).await;
     db.psql(LOGIN);
     let mut cases = Vec::new();
-    let failures = FAILURES.into_iter().filter(|(code, kinds, _)| kinds.contains(&kind) && is_selected(*code, kind));
-    for (code, _, is_ready) in failures {
-        let name = code.as_str();
+    let failures =
+        FAILURES.into_iter().flat_map(|(code, kinds, is_ready)| kinds.iter().map(move |kind| (*kind, code, is_ready)));
+    for (kind, code, is_ready) in failures.filter(|(kind, code, _)| is_selected(*kind, *code)) {
+        // The outage of a queued destination must not stop a deploy.
+        let is_ready = is_ready || kind == Queue && code != Code::DatabaseError;
+        let name = format!("{kind:?}_{}", code.as_str()).to_lowercase();
         db.psql(&format!("CREATE DATABASE {name}"));
         let on_dead = if code == Code::Blocked { OnDead::Block } else { OnDead::default() };
-        let mut deployment = Box::pin(Deployment::new(kind, db.server().url_of(name), name, on_dead)).await;
+        let mut deployment = Box::pin(Deployment::new(kind, db.server().url_of(&name), &name, on_dead)).await;
         cases.push(Box::pin(async move {
-            deployment.start();
+            deployment.start().await;
             deployment.enqueue("order").await;
             deployment.await_delivery().await;
             let (hold, mut recording) = (Hold::new(), Recording::default());
@@ -138,28 +147,42 @@ async fn interfaces_agree(kind: Kind) {
             if code != Code::RoutePaused {
                 deployment.warn_elsewhere().await;
             }
-            inject(code, &mut deployment, &hold).await;
-            recording.during(async || deployment.scrape().await, deployment.expect(Some(code), is_ready)).await;
+            Box::pin(inject(code, &mut deployment, &hold)).await;
+            recording
+                .during(async || deployment.scrape().await, Box::pin(deployment.expect(Some(code), is_ready)))
+                .await;
             if let Some(alert) = expected_alert(code, kind) {
                 recording.complete(async || deployment.scrape().await).await;
-                recording.assert_pages(name, &[alert]);
+                recording.assert_pages(&name, &[alert]);
             }
             hold.release();
             deployment.end_warning().await;
-            repair(code, &mut deployment).await;
+            Box::pin(repair(code, &mut deployment)).await;
             deployment.expect(None, true).await;
         }));
     }
     futures_util::future::join_all(cases).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn selected_failures_of_embedded_relays() {
+    Box::pin(interfaces_agree(|kind, code| kind != Binary && REQUIRED.contains(&(kind, code)))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn selected_failures_of_the_binary_on_nats() {
+    Box::pin(interfaces_agree(|kind, code| kind == Binary && REQUIRED.contains(&(kind, code)))).await;
+}
+
 macro_rules! on_kinds {
     ($($test:ident: $kind:ident),*) => {$(
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "runs with --full"]
         async fn $test() {
-            Box::pin(interfaces_agree($kind)).await;
+            Box::pin(interfaces_agree(|kind, code| kind == $kind && !REQUIRED.contains(&(kind, code)))).await;
         }
     )*};
 }
 
 on_kinds!(one_outbox: One, many_outboxes: Many, fan_out: FanOut, capture: Capture, consumer: Consumer);
+on_kinds!(queue: Queue, service: Service, binary_on_nats: Binary);
