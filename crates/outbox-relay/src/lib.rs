@@ -84,8 +84,6 @@ mod observer;
 pub mod outboxes;
 #[cfg(feature = "postgres")]
 mod pg_relay;
-#[cfg_attr(not(feature = "postgres"), allow(dead_code, unreachable_pub, reason = "`problems` exports it"))]
-mod problem;
 #[cfg(feature = "postgres")]
 pub mod problems;
 mod publishers;
@@ -119,6 +117,7 @@ pub use problem::WAITING_FOR_HANDLER;
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};
 #[cfg(feature = "postgres")]
 pub use service::{Service, shutdown_signal};
+use telemetry::problem;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use wakeup::PollWakeup;
 

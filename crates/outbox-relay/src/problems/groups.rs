@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::problem::{Code, Problem};
+use crate::telemetry::problem::{Code, Problem};
 
 /// One cause.
 #[derive(Debug, Clone, PartialEq, Eq)]

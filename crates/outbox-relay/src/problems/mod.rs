@@ -15,5 +15,5 @@ pub(crate) mod rules;
 pub use self::component::Component;
 pub(crate) use self::component::Components;
 #[cfg(feature = "admin")]
-pub(crate) use crate::problem::ProblemJson;
-pub use crate::problem::{Code, Problem, Scope, Severity};
+pub(crate) use crate::telemetry::problem::ProblemJson;
+pub use crate::telemetry::problem::{Code, Problem, Scope, Severity};

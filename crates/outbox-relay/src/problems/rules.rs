@@ -6,7 +6,7 @@ use outbox_core::Buckets;
 use outbox_pg::routes::{Backlog, Member, Routing};
 use outbox_pg::status::COUNT_LIMIT;
 
-use crate::problem::{Code, Problem, WAITING_FOR_HANDLER};
+use crate::telemetry::problem::{Code, Problem, WAITING_FOR_HANDLER};
 use crate::{RelayHealth, RouteStatus};
 
 /// An event that has waited this long is a problem, even if no cause is known.
@@ -319,7 +319,7 @@ mod tests {
 
     use super::*;
     use crate::DestinationState;
-    use crate::problem::UNREACHED;
+    use crate::telemetry::problem::UNREACHED;
 
     fn group(aggregate_type: &str, seconds: u64) -> Backlog {
         let mut group = Backlog::default();

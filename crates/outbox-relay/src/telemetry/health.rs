@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::recorded::Recorded;
-use crate::problem::{Code, Problem};
+use crate::telemetry::problem::{Code, Problem};
 
 /// The state of the route's destination.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -391,7 +391,7 @@ impl RouteHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::problem::describe_pause;
+    use crate::telemetry::problem::describe_pause;
 
     #[test]
     fn failing_webhook_is_called_neither_a_broker_nor_a_topic() {

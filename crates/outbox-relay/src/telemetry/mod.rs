@@ -1,4 +1,4 @@
-//! Counters, status and throttled logging for routes.
+//! Counters, status, problems and throttled logging for routes.
 
 mod batch_timer;
 mod destinations;
@@ -6,6 +6,8 @@ mod health;
 pub(crate) mod histogram;
 mod log_limit;
 mod outage_log;
+#[cfg_attr(not(feature = "postgres"), allow(dead_code, unreachable_pub, reason = "`problems` exports it"))]
+pub(crate) mod problem;
 pub(crate) mod recorded;
 mod reporter;
 

@@ -13,7 +13,7 @@ use super::health::{Counters, DestinationState, Gauges, Heartbeat, RouteHealth, 
 use super::log_limit::{LINES, LogLimit};
 use super::outage_log::OutageLog;
 use crate::observer::Observers;
-use crate::problem::UNREACHED;
+use crate::telemetry::problem::UNREACHED;
 
 /// Kinds of store calls, tracked separately because a missing privilege, a lock or a corrupt index can affect only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

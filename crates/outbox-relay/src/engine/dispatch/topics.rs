@@ -8,7 +8,7 @@ use outbox_core::Backoff;
 use tokio::time::Instant;
 
 use crate::engine::command::Pause;
-use crate::problem::describe_pause;
+use crate::telemetry::problem::describe_pause;
 
 /// The first pause of a topic; doubles up to the route's `probe_max`.
 const INITIAL_PAUSE: Duration = Duration::from_millis(250);
