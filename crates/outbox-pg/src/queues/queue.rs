@@ -183,7 +183,8 @@ pub async fn recorded(conn: &mut PgConnection, outbox: &SchemaName) -> Result<Ve
     let mut tx = session::begin_query(conn).await?;
     let record = Record::read(&mut tx, outbox).await?.unwrap_or_default();
     let mut found = Vec::new();
-    for queue in record.names().filter_map(|name| Queue::new(outbox, name).ok()) {
+    let queues: Vec<Queue> = record.names().filter_map(|name| Queue::new(outbox, name).ok()).collect();
+    for queue in queues {
         if queue.exists(&mut tx).await? {
             found.push(RecordedQueue { is_active: record.is_active(queue.name()), queue });
         }
