@@ -3,6 +3,7 @@
 mod backfill;
 mod changes;
 mod commands;
+mod console;
 mod library;
 mod outage;
 mod released;

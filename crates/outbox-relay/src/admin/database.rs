@@ -63,6 +63,14 @@ impl Database {
         Self { config, connection: None, limits }
     }
 
+    /// Takes over the connection of `other` if it has the same database and login. Queries name their schema.
+    pub(super) fn reuse_connection(&mut self, other: Self) {
+        let key = |database: &Self| database.config.as_ref().map(outbox_pg::outboxes::Database::key);
+        if key(self) == key(&other) {
+            self.connection = other.connection;
+        }
+    }
+
     pub(super) async fn open(&mut self) -> Result<(&mut PgConnection, &SchemaName)> {
         let config = self.config.as_ref().ok_or_else(|| unavailable("database.url: is missing".to_owned()))?;
         let connection = match self.connection.take() {

@@ -24,7 +24,7 @@ pub(crate) enum ErrorCode {
     Unavailable,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct AdminError {
     pub(crate) code: ErrorCode,
     /// The request field at fault. The CLI shows it as a flag.

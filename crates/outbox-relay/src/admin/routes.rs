@@ -11,9 +11,9 @@ use utoipa::ToSchema;
 use super::diagnosis::{Cause, Diagnosis};
 use super::error::{AdminError, ErrorCode, Result};
 use super::local::{LocalConfig, reports};
-use super::response::Count;
+use super::response::{Count, Status};
 use crate::admin::escape::excerpt;
-use crate::problems::Problem;
+use crate::problems::{Code, Problem};
 
 const MAX_UNROUTED_TYPES: usize = 20;
 
@@ -65,6 +65,12 @@ pub(crate) struct Destination {
     pub(crate) up: Option<bool>,
     /// The acknowledgements of all relays together, as of their last lease renewals.
     pub(crate) events_per_second: f64,
+    /// The events that wait in its queue. Absent if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) queued: Option<Count>,
+    /// The most urgent problem of its queue.
+    #[serde(skip)]
+    pub(crate) problem: Option<Problem>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -116,6 +122,25 @@ impl RouteList {
         Self { items, unrouted: count(None), unrouted_types: unrouted.take(MAX_UNROUTED_TYPES).collect() }
     }
 
+    /// Gives a queued destination the state of its queue, which is `None` if it could not be read. The route's own
+    /// reports cover only the copying into that queue.
+    pub(crate) fn follow_queue(&mut self, name: &str, queue: Option<&(Status, Self)>, problems: &[Problem]) {
+        let mut destinations = self.items.iter_mut().flat_map(|route| &mut route.fan_out);
+        let Some(destination) = destinations.find(|destination| destination.name == name) else { return };
+        // A blocked event holds only its own aggregate.
+        if problems.iter().any(|problem| problem.is_error() && problem.code != Code::Blocked) {
+            destination.up = Some(false);
+        }
+        destination.events_per_second = queue.map_or(0.0, |(_, routes)| routes.events_per_second());
+        destination.queued = queue.map(|(status, _)| status.pending);
+        destination.problem = problems.first().cloned();
+    }
+
+    /// The rate of all routes together.
+    pub(crate) fn events_per_second(&self) -> f64 {
+        self.items.iter().filter_map(|route| route.events_per_second).fold(0.0, |a, b| a + b)
+    }
+
     /// Gives each route the most urgent of its problems.
     pub(super) fn explain(&mut self, problems: &[Problem], may_sleep: bool) {
         for route in &mut self.items {
@@ -128,6 +153,10 @@ impl RouteList {
 }
 
 impl Route {
+    pub(crate) fn fans_out_to(&self, name: &str) -> bool {
+        self.fan_out.iter().any(|destination| destination.name == name)
+    }
+
     fn new(routing: &Routing, name: &str, filter: Option<String>, pending: Count) -> Self {
         let members = || routing.members.iter().filter(|member| member.route == name && !member.is_standby);
         let pause = routing.pause_of(name).map(|pause| Pause {
@@ -170,7 +199,9 @@ impl Destination {
                     known.up = known.up.into_iter().chain(up).min();
                     known.events_per_second += events_per_second;
                 }
-                None => all.push(Self { name: report.name.clone(), up, events_per_second }),
+                None => {
+                    all.push(Self { name: report.name.clone(), up, events_per_second, queued: None, problem: None })
+                }
             }
         }
         all

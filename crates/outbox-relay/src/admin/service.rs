@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{EventId, NewEvent, Routes};
-use outbox_pg::events::Search;
+use outbox_pg::events::{Receipt, Search};
 use outbox_pg::migrate::{self, MigrationStatus};
 use outbox_pg::operator::{self, Operator, Selector};
 use outbox_pg::queues::{self, Contents, Queue, RecordedQueue};
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::database::{Database, Limits, query, read};
 use super::error::{AdminError, ErrorCode, Result};
-use super::events::{self, EventDetail, EventList};
+use super::events::{self, Event, EventDetail, EventList};
 use super::job::Job;
 use super::local::LocalConfig;
 use super::request::{
@@ -56,6 +56,11 @@ impl AdminService {
 
     pub(crate) fn with_relay(self, relay: Local) -> Self {
         Self { relay, ..self }
+    }
+
+    /// Continues on the connection of another outbox's service, if that is in the same database.
+    pub(crate) fn reuse_connection(&mut self, other: Self) {
+        self.database.reuse_connection(other.database);
     }
 
     pub(crate) async fn status(&mut self) -> Result<Status> {
@@ -141,6 +146,12 @@ impl AdminService {
         Ok(routes)
     }
 
+    /// Lists the routes with their destinations, but without backlogs or problems, which costs less.
+    pub(crate) async fn destinations(&mut self) -> Result<RouteList> {
+        let routing = read!(self.database, routes::list);
+        Ok(RouteList::new(&routing, &[], false))
+    }
+
     async fn read_routes(&mut self) -> Result<(RouteList, Stored)> {
         let routing = read!(self.database, routes::list);
         let (backlog, is_exact) = read!(self.database, routes::estimate_backlog);
@@ -203,6 +214,33 @@ impl AdminService {
     pub(crate) async fn event(&mut self, id: EventId, at: Option<&str>) -> Result<EventDetail> {
         let at = parse_cursor("at", at)?;
         Box::pin(events::show(&mut self.database, &self.local, id, at)).await
+    }
+
+    /// Returns an event without its content, or `None` if a complete search did not find it.
+    pub(crate) async fn find_event(&mut self, id: EventId) -> Result<Option<Event>> {
+        let search = Search::new(Selector::default().with_event_ids([id]), 1, self.database.limits.search_budget);
+        let mut found = Box::pin(events::list(&mut self.database, &self.local, &search)).await?;
+        match (found.items.pop(), found.warning) {
+            (None, _) if found.cut_short => Err(AdminError::new(ErrorCode::Busy, "the search was cut short")),
+            (None, Some(warning)) => Err(AdminError::new(ErrorCode::Denied, warning)),
+            (event, _) => Ok(event),
+        }
+    }
+
+    /// Returns when the consumer that fills this outbox received an event, according to its inbox.
+    pub(crate) async fn received_at(&mut self, id: EventId) -> Result<Option<SystemTime>> {
+        let receipt = read!(self.database, outbox_pg::events::receipt, id);
+        match receipt {
+            Receipt::At(time) => Ok(Some(time)),
+            Receipt::Missing => Ok(None),
+            Receipt::Unreadable(inbox) => {
+                let needs = format!("USAGE on schema {inbox} and SELECT on {inbox}.processed_events");
+                Err(AdminError::new(
+                    ErrorCode::Denied,
+                    format!("to search the inbox, this database login needs {needs}"),
+                ))
+            }
+        }
     }
 
     /// Groups dead letters by error, or by its pattern if `normalized`.

@@ -1,141 +1,204 @@
-//! The two kinds of process that serve several outboxes, behind one interface.
+//! The outboxes that a router serves, and what this process knows about them.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
 
 use outbox_pg::PgConfig;
-use outbox_pg::outboxes::Budget;
+use outbox_pg::queues::Queue;
 
-use crate::outboxes::{OutboxStatus, PgOutboxesHealth};
-use crate::problems::Problem;
-use crate::problems::rules::{self, Local};
+use crate::admin::{AdminService, Limits, LocalConfig};
+use crate::outboxes::PgOutboxesHealth;
 use crate::service::{Member, ServiceHealth};
 
-/// What the probes, the API and the console need to know about a list of outboxes.
-pub(crate) trait Directory: Send + Sync {
-    fn is_live(&self) -> bool;
+type Login = Arc<dyn Fn(PgConfig) -> PgConfig + Send + Sync>;
 
-    /// Returns why the process is not ready.
-    fn not_ready(&self) -> Option<String>;
-
-    /// Returns each route's name, and why it is not ready.
-    fn routes(&self) -> Vec<(String, Option<String>)>;
-
-    /// Returns every outbox, worst first.
-    fn outboxes(&self) -> Vec<OutboxStatus>;
-
-    /// Returns the problems that belong to no outbox and those of `outboxes`, the most urgent first.
-    fn problems_with(&self, outboxes: &[OutboxStatus]) -> Vec<Problem>;
-
-    fn metrics(&self) -> String;
-
-    fn config(&self, name: &str) -> Option<PgConfig>;
-
-    /// Returns what this process knows about an outbox.
-    fn local(&self, name: &str) -> Local;
-
-    /// Returns the budget that the API's connections count against.
-    fn budget(&self) -> Option<&Budget>;
-
-    /// Returns the one relay whose queues the other outboxes are. It is served as if it had none.
-    fn main(&self) -> Option<&Member>;
-
-    /// Returns the relays of the queues of [`main`](Self::main).
-    fn queues(&self) -> &[Member];
+/// One outbox of a service.
+#[derive(Debug, Clone)]
+pub(crate) struct Part {
+    pub(crate) name: String,
+    pub(crate) kind: PartKind,
+    pub(crate) database: PgConfig,
 }
 
-impl Directory for PgOutboxesHealth {
-    fn is_live(&self) -> bool {
-        Self::is_live(self)
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PartKind {
+    /// The application writes to it.
+    Main,
+    /// It holds the events of one destination.
+    Queue(Queue),
+    /// It holds received events until they are handled.
+    Consumer,
+}
+
+impl Part {
+    pub(super) fn of(member: &Member) -> Self {
+        let kind = match &member.queue {
+            Some(queue) => PartKind::Queue(queue.clone()),
+            None if member.is_consumer() => PartKind::Consumer,
+            None => PartKind::Main,
+        };
+        Self { name: member.name.clone(), kind, database: member.database.clone() }
     }
 
-    fn not_ready(&self) -> Option<String> {
-        self.problem()
+    pub(super) const fn is_queue(&self) -> bool {
+        matches!(self.kind, PartKind::Queue(_))
     }
 
-    fn routes(&self) -> Vec<(String, Option<String>)> {
-        self.destinations()
-    }
-
-    fn outboxes(&self) -> Vec<OutboxStatus> {
-        Self::outboxes(self)
-    }
-
-    fn problems_with(&self, outboxes: &[OutboxStatus]) -> Vec<Problem> {
-        Self::problems_with(self, outboxes)
-    }
-
-    fn metrics(&self) -> String {
-        Self::metrics(self)
-    }
-
-    fn config(&self, name: &str) -> Option<PgConfig> {
-        Self::config(self, name)
-    }
-
-    fn local(&self, name: &str) -> Local {
-        Self::local(self, name)
-    }
-
-    fn budget(&self) -> Option<&Budget> {
-        Some(Self::budget(self))
-    }
-
-    fn main(&self) -> Option<&Member> {
-        None
-    }
-
-    fn queues(&self) -> &[Member] {
-        &[]
+    /// The name alone is not enough, because a queue that only the database lists can have any.
+    pub(super) fn is(&self, other: &Self) -> bool {
+        self.name == other.name && self.kind == other.kind
     }
 }
 
-impl Directory for ServiceHealth {
-    fn is_live(&self) -> bool {
-        Self::is_live(self)
+/// The relays of a router's outboxes.
+#[derive(Debug)]
+pub(crate) enum Relays {
+    /// One for each part, in this process.
+    Here(ServiceHealth),
+    /// They take turns on outboxes that are discovered at run time.
+    Tenants(PgOutboxesHealth),
+    Elsewhere,
+}
+
+pub(crate) struct Directory {
+    /// Each outbox, followed by its queues. Empty with tenants.
+    pub(super) parts: Vec<Part>,
+    pub(super) relays: Relays,
+    /// There is one outbox, and its name appears in no path, parameter or label.
+    pub(super) is_single: bool,
+    /// Turns the relay's settings for an outbox into the API's.
+    pub(super) login: Option<Login>,
+    pub(super) local: Arc<LocalConfig>,
+    /// Overrides `local` for the outboxes with these names.
+    pub(super) local_by_name: HashMap<String, Arc<LocalConfig>>,
+}
+
+impl Directory {
+    pub(super) fn new(parts: Vec<Part>, relays: Relays) -> Self {
+        let local = LocalConfig { takes_turns: matches!(relays, Relays::Tenants(_)), ..LocalConfig::default() };
+        Self { parts, relays, is_single: false, login: None, local: Arc::new(local), local_by_name: HashMap::new() }
     }
 
-    fn not_ready(&self) -> Option<String> {
-        Self::not_ready(self)
+    pub(super) const fn tenants(&self) -> Option<&PgOutboxesHealth> {
+        if let Relays::Tenants(tenants) = &self.relays { Some(tenants) } else { None }
     }
 
-    fn routes(&self) -> Vec<(String, Option<String>)> {
-        let routes = self.members().iter().flat_map(|member| member.health.relay().routes());
-        routes.map(|route| (route.name().to_owned(), route.status().not_ready())).collect()
+    pub(super) const fn is_service(&self) -> bool {
+        !self.is_single && self.tenants().is_none()
     }
 
-    fn outboxes(&self) -> Vec<OutboxStatus> {
-        Self::outboxes(self)
+    /// Returns the relays of the parts, if they run in this process.
+    pub(super) fn members(&self) -> &[Member] {
+        if let Relays::Here(service) = &self.relays { service.members() } else { &[] }
     }
 
-    fn problems_with(&self, outboxes: &[OutboxStatus]) -> Vec<Problem> {
-        let mut problems: Vec<Problem> = outboxes.iter().flat_map(OutboxStatus::scoped_problems).collect();
-        rules::sort(&mut problems);
-        problems
+    pub(super) fn member(&self, part: &Part) -> Option<&Member> {
+        self.members().get(self.position(part)?)
     }
 
-    fn metrics(&self) -> String {
-        Self::metrics(self)
+    pub(super) fn serves(&self, part: &Part) -> bool {
+        self.position(part).is_some()
     }
 
-    fn config(&self, name: &str) -> Option<PgConfig> {
-        member(self, name).map(|member| member.database.clone())
+    pub(super) fn find(&self, name: &str) -> Option<Part> {
+        match self.tenants() {
+            Some(tenants) => {
+                Some(Part { name: name.to_owned(), kind: PartKind::Main, database: tenants.config(name)? })
+            }
+            None => self.parts.iter().find(|part| part.name == name).cloned(),
+        }
     }
 
-    fn local(&self, name: &str) -> Local {
-        member(self, name).map(|member| member.health.local()).unwrap_or_default()
+    /// Returns the parts that are not queues.
+    pub(super) fn origins(&self) -> Vec<&Part> {
+        self.parts.iter().filter(|part| !part.is_queue()).collect()
     }
 
-    fn budget(&self) -> Option<&Budget> {
-        None
+    /// Returns the configured queues of a part's destinations.
+    pub(super) fn queues_of(&self, part: &Part) -> Vec<Part> {
+        let Some(position) = self.position(part).filter(|_| !part.is_queue()) else { return Vec::new() };
+        self.parts[position + 1..].iter().take_while(|next| next.is_queue()).cloned().collect()
     }
 
-    fn main(&self) -> Option<&Member> {
-        Self::main(self)
+    /// Returns the outbox of a request that names none: the only main outbox, or else the only consumer.
+    pub(super) fn default_part(&self) -> Option<&Part> {
+        if self.is_single {
+            return self.parts.first();
+        }
+        let mut candidates = self.origins();
+        if candidates.len() > 1 {
+            candidates.retain(|part| part.kind == PartKind::Main);
+        }
+        if candidates.len() == 1 { candidates.pop() } else { None }
     }
 
-    fn queues(&self) -> &[Member] {
-        if self.main().is_some() { &self.members()[1..] } else { &[] }
+    /// Returns the outbox that stands for the service where only one can be reported.
+    pub(super) fn leading_part(&self) -> Option<&Part> {
+        self.default_part().or_else(|| self.parts.first())
+    }
+
+    pub(super) fn admin(&self, part: &Part) -> AdminService {
+        let database = match &self.login {
+            Some(login) => login(part.database.clone()),
+            None => part.database.clone(),
+        };
+        let local = match self.local_by_name.get(&part.name) {
+            Some(local) => Arc::clone(local),
+            // The process's routes and history are not those of a queue.
+            None if part.is_queue() => Arc::default(),
+            None => Arc::clone(&self.local),
+        };
+        let relay = match self.tenants() {
+            Some(tenants) => tenants.local(&part.name),
+            None => self.member(part).map(|member| member.health.local()).unwrap_or_default(),
+        };
+        AdminService::new(Some(database), Limits::HTTP, local).with_relay(relay)
+    }
+
+    fn position(&self, part: &Part) -> Option<usize> {
+        self.parts.iter().position(|own| own.is(part))
     }
 }
 
-fn member<'a>(service: &'a ServiceHealth, name: &str) -> Option<&'a Member> {
-    service.members().iter().find(|member| member.name == name)
+impl fmt::Debug for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Directory").field("parts", &self.parts).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_pg::SchemaName;
+
+    use super::*;
+
+    /// Each name starts with the first letter of its kind.
+    fn directory(names: &str) -> Directory {
+        let part = |name: &str| {
+            let kind = match &name[..1] {
+                "m" => PartKind::Main,
+                "c" => PartKind::Consumer,
+                _ => PartKind::Queue(Queue::new(&SchemaName::default(), name).unwrap()),
+            };
+            Part { name: name.to_owned(), kind, database: PgConfig::new("postgres://localhost/app") }
+        };
+        Directory::new(names.split(' ').map(part).collect(), Relays::Elsewhere)
+    }
+
+    #[test]
+    fn request_needs_no_name_unless_that_is_ambiguous() {
+        let cases =
+            [("m q c1 c2", Some("m")), ("c m", Some("m")), ("c q", Some("c")), ("c1 c2", None), ("m1 m2 c", None)];
+        for (names, expected) in cases {
+            assert_eq!(directory(names).default_part().map(|part| part.name.as_str()), expected, "{names}");
+        }
+    }
+
+    #[test]
+    fn queues_belong_to_the_outbox_before_them() {
+        let directory = directory("m q1 q2 c1 q3 c2");
+        let counts: Vec<usize> = directory.parts.iter().map(|part| directory.queues_of(part).len()).collect();
+        assert_eq!(counts, [2, 0, 0, 1, 0, 0]);
+    }
 }

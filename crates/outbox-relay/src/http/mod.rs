@@ -21,8 +21,11 @@ mod directory;
 mod outboxes;
 mod probes;
 mod router;
+mod survey;
 
 pub use self::auth::{Auth, User};
 #[cfg(feature = "cli")]
 pub(crate) use self::deadline::Deadline;
+#[cfg(feature = "cli")]
+pub(crate) use self::directory::{Part, PartKind};
 pub use self::router::AdminRouter;

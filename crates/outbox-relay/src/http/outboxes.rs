@@ -1,49 +1,14 @@
-//! The probes of a relay that serves many outboxes, and the selection of one outbox for a request.
+//! The API's list of outboxes.
 
-use std::fmt;
-use std::sync::Arc;
+use std::time::Duration;
 
-use axum::extract::State;
-use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
-use axum::routing::get;
-use axum::{Json, Router};
-use outbox_pg::PgConfig;
+use outbox_pg::outboxes::Backlog;
 use serde::Serialize;
-use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use super::directory::Directory;
-use crate::metrics::CONTENT_TYPE as METRICS_TYPE;
-use crate::metrics::outboxes::MAX_NAMED;
-use crate::outboxes::OutboxStatus;
+use super::survey::PartState;
+use crate::outboxes::{OutboxState, OutboxStatus};
 use crate::problems::{Problem, ProblemJson};
-
-type Login = Arc<dyn Fn(PgConfig) -> PgConfig + Send + Sync>;
-
-/// The outboxes that a router serves.
-#[derive(Clone)]
-pub(crate) struct Outboxes {
-    pub(crate) health: Arc<dyn Directory>,
-    /// Turns the relay's settings for an outbox into the API's.
-    pub(super) login: Option<Login>,
-}
-
-impl Outboxes {
-    pub(super) fn config(&self, name: &str) -> Option<PgConfig> {
-        let config = self.health.config(name)?;
-        Some(match &self.login {
-            Some(login) => login(config),
-            None => config,
-        })
-    }
-}
-
-impl fmt::Debug for Outboxes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Outboxes").finish_non_exhaustive()
-    }
-}
 
 /// One of many outboxes. Counts are capped at 10,000 and can be several seconds old.
 #[derive(Debug, Serialize, ToSchema)]
@@ -71,8 +36,14 @@ pub(super) struct OutboxList {
 }
 
 impl OutboxList {
-    pub(super) fn of(health: &dyn Directory) -> Self {
-        Self { items: health.outboxes().into_iter().map(Into::into).collect(), problems: health.problems_with(&[]) }
+    pub(super) fn new(outboxes: Vec<OutboxStatus>, problems: Vec<Problem>) -> Self {
+        Self { items: outboxes.into_iter().map(Into::into).collect(), problems }
+    }
+
+    /// Lists parts whose relays run in other processes.
+    pub(super) fn of_remote(states: &[PartState]) -> Self {
+        let outboxes = states.iter().flat_map(PartState::and_queues).map(remote_status).collect();
+        Self::new(OutboxStatus::worst_first(outboxes), Vec::new())
     }
 }
 
@@ -92,35 +63,15 @@ impl From<OutboxStatus> for OutboxSummary {
     }
 }
 
-pub(super) fn probes(health: Arc<dyn Directory>) -> Router {
-    let scrape = async |State(health): State<Arc<dyn Directory>>| ([(CONTENT_TYPE, METRICS_TYPE)], health.metrics());
-    Router::new()
-        .route("/livez", get(livez))
-        .route("/readyz", get(readyz))
-        .route("/metrics", get(scrape))
-        .with_state(health)
-}
-
-async fn livez(State(health): State<Arc<dyn Directory>>) -> (StatusCode, Json<Value>) {
-    let live = health.is_live();
-    (code(live), Json(json!({ "live": live, "routes": [] })))
-}
-
-async fn readyz(State(health): State<Arc<dyn Directory>>) -> (StatusCode, Json<Value>) {
-    let (reason, outboxes) = (health.not_ready(), health.outboxes());
-    let route = |(route, reason): (String, Option<String>)| json!({ "route": route, "ready": reason.is_none(), "reason": reason });
-    let failing = || outboxes.iter().filter(|outbox| outbox.problem.is_some());
-    let problems = failing().take(MAX_NAMED).map(|outbox| json!({ "name": outbox.name, "problem": outbox.problem }));
-    let body = json!({
-        "ready": reason.is_none(),
-        "reason": reason,
-        "problems": health.problems_with(&[]),
-        "routes": health.routes().into_iter().map(route).collect::<Value>(),
-        "outboxes": { "total": outboxes.len(), "failing": failing().count(), "problems": problems.collect::<Value>() },
-    });
-    (code(reason.is_none()), Json(body))
-}
-
-pub(super) const fn code(good: bool) -> StatusCode {
-    if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+fn remote_status(state: &PartState) -> OutboxStatus {
+    let mut backlog = Backlog::default();
+    if let Some(status) = state.status() {
+        let oldest = status.oldest_pending_age_seconds.unwrap_or_default();
+        backlog.pending = status.pending.rows;
+        backlog.oldest_age = Duration::try_from_secs_f64(oldest).unwrap_or_default();
+        backlog.retrying = status.retrying.rows;
+        backlog.blocked = status.blocked.rows;
+        backlog.dead_letters = status.dead_letters.rows;
+    }
+    OutboxStatus::new(&state.part.name, OutboxState::Elsewhere, backlog, None, state.problems())
 }

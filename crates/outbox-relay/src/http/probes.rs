@@ -11,45 +11,15 @@ use axum::routing::get;
 use axum::{Json, Router};
 use outbox_core::rfc3339_micros;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::api::{Api, Call};
-use super::directory::Directory;
-use super::outboxes::{self, code};
-use crate::metrics;
+use super::api::{Api, ApiError, ServiceCall};
+use super::directory::{Directory, Relays};
+use crate::metrics::outboxes::MAX_NAMED;
+use crate::outboxes::OutboxStatus;
 use crate::pg_relay::health::is_route_live;
-use crate::service::Member;
-use crate::{PgRelayHealth, RouteHealth, Unrouted};
-
-#[derive(Debug)]
-pub(super) struct Probes {
-    pub(super) relay: Option<PgRelayHealth>,
-    /// Whether anonymous callers get metrics and details.
-    pub(super) is_public: bool,
-    pub(super) api: Arc<Api>,
-}
-
-/// A relay in this process.
-struct Probed {
-    relay: PgRelayHealth,
-    /// Set if the relay has queued destinations.
-    directory: Option<Arc<dyn Directory>>,
-}
-
-impl Probed {
-    fn queues(&self) -> impl Iterator<Item = &Member> {
-        self.directory.iter().flat_map(|directory| directory.queues())
-    }
-
-    /// Returns the relay and the relays of its queues.
-    fn all(&self) -> impl Iterator<Item = &PgRelayHealth> {
-        std::iter::once(&self.relay).chain(self.queues().map(|queue| &queue.health))
-    }
-
-    fn routes(&self) -> impl Iterator<Item = &RouteHealth> {
-        self.all().flat_map(|health| health.relay.routes())
-    }
-}
+use crate::problems::Problem;
+use crate::{PgRelayHealth, RouteHealth, Unrouted, metrics};
 
 #[derive(Debug, Serialize)]
 struct Live {
@@ -111,20 +81,29 @@ struct RouteReady {
     reason: Option<String>,
 }
 
-pub(super) fn router(Probes { relay, is_public, api }: Probes) -> Router {
-    let directory = api.outboxes().map(|outboxes| Arc::clone(&outboxes.health));
-    let main = directory.as_ref().and_then(|directory| Some(directory.main()?.health.clone()));
-    let router = match (relay.or(main), directory) {
-        (Some(relay), directory) => {
-            let router = Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
-            router.route("/metrics", get(scrape)).with_state(Arc::new(Probed { relay, directory }))
+impl From<&RouteHealth> for RouteReady {
+    fn from(route: &RouteHealth) -> Self {
+        let status = route.status();
+        let reason = status.not_ready();
+        Self {
+            route: route.name().to_owned(),
+            ready: reason.is_none(),
+            owner: status.owner,
+            buckets: status.buckets,
+            standby: status.standby,
+            locked: (status.locked > 0).then_some(status.locked),
+            reason,
         }
-        (None, Some(directory)) => outboxes::probes(directory),
-        (None, None) => {
-            let live = async || Json(Live { live: true, routes: Vec::new() });
-            Router::new().route("/livez", get(live)).route("/readyz", get(database_ready)).with_state(Arc::clone(&api))
-        }
-    };
+    }
+}
+
+/// `is_public` is whether anonymous callers get metrics and details.
+pub(super) fn router(api: Arc<Api>, is_public: bool) -> Router {
+    let mut router = Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
+    if !matches!(api.directory.relays, Relays::Elsewhere) {
+        router = router.route("/metrics", get(scrape));
+    }
+    let router: Router = router.with_state(Arc::clone(&api));
     if is_public { router } else { router.route_layer(from_fn_with_state(api, hide_details)) }
 }
 
@@ -137,47 +116,115 @@ async fn hide_details(State(api): State<Arc<Api>>, request: Request, next: Next)
     }
 }
 
-/// Without a relay, readiness means that the outbox can be read.
-async fn database_ready(call: Call) -> (StatusCode, Json<serde_json::Value>) {
-    match call.run(call.admin().ping()).await {
-        Ok(_) => (StatusCode::OK, Json(json!({ "ready": true, "routes": [] }))),
-        Err(error) => (error.status, Json(json!({ "ready": false, "reason": error.error, "routes": [] }))),
+async fn livez(State(api): State<Arc<Api>>) -> (StatusCode, Json<Live>) {
+    let live = match &api.directory.relays {
+        Relays::Here(service) => service.is_live(),
+        Relays::Tenants(tenants) => tenants.is_live(),
+        Relays::Elsewhere => true,
+    };
+    let route = |route: &RouteHealth| RouteLive { route: route.name().to_owned(), live: is_route_live(route) };
+    (code(live), Json(Live { live, routes: routes(&api.directory).map(route).collect() }))
+}
+
+async fn readyz(call: ServiceCall) -> Response {
+    let directory = call.directory();
+    let reason = match &directory.relays {
+        Relays::Here(service) => service.not_ready(),
+        Relays::Tenants(tenants) => tenants.problem(),
+        Relays::Elsewhere => match Box::pin(ping(&call)).await {
+            Ok(()) => None,
+            Err(error) => return (error.status, readiness(directory, Some(error.error))).into_response(),
+        },
+    };
+    (code(reason.is_none()), readiness(directory, reason)).into_response()
+}
+
+/// Without a relay, readiness means that the outbox can be read. The console reports any other part that cannot.
+async fn ping(call: &ServiceCall) -> Result<(), ApiError> {
+    let mut admin = call.directory().admin(call.leading_part()?);
+    call.run(admin.ping()).await.map(drop)
+}
+
+/// Prints readiness in the shape that each kind of deployment has. `reason` is why the process is not ready.
+fn readiness(directory: &Directory, reason: Option<String>) -> Response {
+    let main = directory.leading_part().and_then(|part| directory.member(part)).map(|member| &member.health);
+    let ready = Ready {
+        ready: reason.is_none(),
+        reason,
+        routes: routes(directory).map(RouteReady::from).collect(),
+        capture: main.and_then(PgRelayHealth::capture_problem).map(|error| error.to_string()),
+        unrouted: main.and_then(|main| main.relay.unrouted()).map(UnroutedEvent::from),
+    };
+    let adds_only_queues = directory.parts.len() > 1 && directory.origins().len() == 1;
+    match &directory.relays {
+        Relays::Elsewhere => Json(ready).into_response(),
+        Relays::Here(_) if directory.is_single || adds_only_queues => {
+            Json(Ready { reason: main.and_then(reason_beyond_routes), ..ready }).into_response()
+        }
+        Relays::Here(service) => {
+            let mut routes = Vec::new();
+            for member in service.members() {
+                for route in member.health.relay.routes().iter().map(RouteReady::from) {
+                    let mut fields = json!(route);
+                    fields["outbox"] = json!(member.name);
+                    fields["reason"] = json!(route.reason);
+                    routes.push(fields);
+                }
+            }
+            with_outboxes(&ready, routes, &service.outboxes(), &[])
+        }
+        Relays::Tenants(tenants) => {
+            let mut routes = Vec::new();
+            for (route, reason) in tenants.destinations() {
+                routes.push(json!({ "route": route, "ready": reason.is_none(), "reason": reason }));
+            }
+            with_outboxes(&ready, routes, &tenants.outboxes(), &tenants.problems_with(&[]))
+        }
     }
 }
 
-async fn livez(State(probed): State<Arc<Probed>>) -> (StatusCode, Json<Live>) {
-    let live = |route: &RouteHealth| {
-        let live = is_route_live(route);
-        RouteLive { route: route.name().to_owned(), live }
+/// Returns why a relay is not ready, unless only its routes say so.
+fn reason_beyond_routes(relay: &PgRelayHealth) -> Option<String> {
+    let reason = match relay.capture_problem() {
+        _ if relay.shutdown.is_cancelled() => "shutting down",
+        Some(_) if relay.capture_halted().is_some() => "capture is halted",
+        Some(_) => "capture is not running",
+        None => return relay.components.not_ready().map(|problem| problem.to_string()),
     };
-    let routes: Vec<RouteLive> = probed.routes().map(live).collect();
-    let live = probed.all().all(PgRelayHealth::is_live);
-    (code(live), Json(Live { live, routes }))
+    Some(reason.to_owned())
 }
 
-async fn readyz(State(probed): State<Arc<Probed>>) -> (StatusCode, Json<Ready>) {
-    let ready = |route: &RouteHealth| {
-        let status = route.status();
-        let reason = status.not_ready();
-        let (route, owner, buckets) = (route.name().to_owned(), status.owner, status.buckets);
-        let locked = (status.locked > 0).then_some(status.locked);
-        RouteReady { route, ready: reason.is_none(), owner, buckets, standby: status.standby, locked, reason }
-    };
-    let routes: Vec<RouteReady> = probed.routes().map(ready).collect();
-    let probes = &probed.relay;
-    let unrouted = probes.relay.unrouted().map(UnroutedEvent::from);
-    let stopping = probes.shutdown.is_cancelled();
-    let capture = probes.capture_problem().map(|error| error.to_string());
-    let state = if probes.capture_halted().is_some() { "capture is halted" } else { "capture is not running" };
-    let reason = if stopping { Some("shutting down") } else { capture.as_ref().map(|_| state) };
-    let reason = reason.map(str::to_owned).or_else(|| Some(probes.components.not_ready()?.to_string()));
-    let ready = probes.is_ready() && probed.queues().all(|queue| queue.not_ready().is_none());
-    (code(ready), Json(Ready { ready, reason, routes, capture, unrouted }))
+/// The shape for several outboxes, in which a missing reason is null. `problems` belong to none of them.
+fn with_outboxes(ready: &Ready, routes: Vec<Value>, outboxes: &[OutboxStatus], problems: &[Problem]) -> Response {
+    let failing = || outboxes.iter().filter(|outbox| outbox.problem.is_some());
+    let named = failing().take(MAX_NAMED).map(|outbox| json!({ "name": outbox.name, "problem": outbox.problem }));
+    let named: Value = named.collect();
+    let mut body = json!(ready);
+    body["reason"] = json!(ready.reason);
+    body["routes"] = Value::Array(routes);
+    body["problems"] = json!(problems);
+    body["outboxes"] = json!({ "total": outboxes.len(), "failing": failing().count(), "problems": named });
+    Json(body).into_response()
 }
 
-async fn scrape(State(probed): State<Arc<Probed>>) -> impl IntoResponse {
-    let page = probed.directory.as_ref().map_or_else(|| probed.relay.metrics(), |directory| directory.metrics());
+async fn scrape(State(api): State<Arc<Api>>) -> impl IntoResponse {
+    let page = match &api.directory.relays {
+        Relays::Here(service) => match service.members() {
+            [only] if api.directory.is_single => only.health.metrics(),
+            _ => service.metrics(),
+        },
+        Relays::Tenants(tenants) => tenants.metrics(),
+        Relays::Elsewhere => String::new(),
+    };
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page)
+}
+
+fn routes(directory: &Directory) -> impl Iterator<Item = &RouteHealth> {
+    directory.members().iter().flat_map(|member| member.health.relay.routes())
+}
+
+const fn code(good: bool) -> StatusCode {
+    if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 #[cfg(test)]
@@ -188,7 +235,9 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::http::Auth;
     use crate::pg_relay::health::STUCK_AFTER;
+    use crate::service::ServiceHealth;
     use crate::{Relay, RouteConfig};
 
     #[tokio::test(start_paused = true)]
@@ -199,7 +248,8 @@ mod tests {
         let relay = Relay::builder(Arc::new(store)).route(RouteConfig::new("orders"), publisher).build();
         let relay = relay.expect("a valid config");
         let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
-        let sampler = outbox_pg::Sampler::new(&outbox_pg::PgConfig::new("postgres://127.0.0.1/a")).expect("valid");
+        let database = outbox_pg::PgConfig::new("postgres://127.0.0.1/a");
+        let sampler = outbox_pg::Sampler::new(&database).expect("valid");
         let (doorbell, figures, retention) = (None, sampler.latest(), None);
         let probes = PgRelayHealth {
             name: "relay".into(),
@@ -212,8 +262,9 @@ mod tests {
             retention,
             capture: None,
         };
-        let probes = Arc::new(Probed { relay: probes, directory: None });
-        let ask = async || livez(State(Arc::clone(&probes))).await;
+        let directory = Directory::new(Vec::new(), Relays::Here(ServiceHealth::of_relay(database, probes)));
+        let api = Arc::new(Api::new(directory, Auth::from_extension()));
+        let ask = async || livez(State(Arc::clone(&api))).await;
         let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
         hangs.reached().await;
         assert_eq!(ask().await.0, StatusCode::OK);

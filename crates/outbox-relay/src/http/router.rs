@@ -6,21 +6,21 @@ use axum::Router;
 use outbox_core::ConfigError;
 use outbox_pg::{LatestFigures, PgConfig, Sampler};
 
-use super::api::{self, Api, Target};
+use super::api::{self, Api};
 use super::auth::Auth;
 use super::console::{self, Samples};
-use super::outboxes::Outboxes;
-use super::probes::{self, Probes};
+use super::directory::{Directory, Part, PartKind, Relays};
+use super::probes;
 use crate::PgRelay;
+#[cfg(feature = "cli")]
 use crate::admin::LocalConfig;
 use crate::outboxes::PgOutboxes;
-use crate::service::{Member, Service};
+use crate::service::{Member, Service, ServiceHealth};
 
 /// The source of one outbox's charts.
 #[derive(Debug)]
 struct Charts {
-    /// `None` if the router has only one outbox.
-    outbox: Option<String>,
+    outbox: String,
     figures: LatestFigures,
     /// Updates `figures` if no relay in this process does.
     sampler: Option<Sampler>,
@@ -32,24 +32,19 @@ struct Charts {
 /// connection timeouts are left to your server.
 #[derive(Debug)]
 pub struct AdminRouter {
-    target: Target,
+    directory: Directory,
     auth: Auth,
     charts: Vec<Charts>,
     has_public_probes: bool,
-    local: LocalConfig,
 }
 
 impl AdminRouter {
     /// Serves a relay of this process, using its database settings.
     #[must_use]
     pub fn new(relay: &PgRelay, auth: Auth) -> Self {
-        Self {
-            target: Target::One(Box::new(relay.database.clone()), Some(Box::new(relay.health()))),
-            auth,
-            charts: vec![Charts { outbox: None, figures: relay.health().figures, sampler: None }],
-            has_public_probes: false,
-            local: LocalConfig::default(),
-        }
+        let mut router = Self::with_relays(ServiceHealth::of_relay(relay.database.clone(), relay.health()), auth);
+        router.directory.is_single = true;
+        router
     }
 
     /// Serves an outbox whose relays run elsewhere. It takes no lease and publishes nothing. There is no `/metrics`, and
@@ -58,34 +53,46 @@ impl AdminRouter {
     /// # Errors
     /// Names the invalid database setting. Does not connect.
     pub fn without_relay(database: PgConfig, auth: Auth) -> Result<Self, ConfigError> {
-        let sampler = Sampler::new(&database)?;
-        let charts = vec![Charts { outbox: None, figures: sampler.latest(), sampler: Some(sampler) }];
-        let target = Target::One(Box::new(database), None);
-        Ok(Self { target, auth, charts, has_public_probes: false, local: LocalConfig::default() })
+        let name = database.schema.as_str().to_owned();
+        Self::without_relays(vec![Part { name, kind: PartKind::Main, database }], auth)
     }
 
-    /// Serves every relay and consumer of a service. The console lists their outboxes, and API requests select one with
-    /// `?outbox=NAME`.
+    /// Serves a service whose relays run elsewhere. Each outbox in `parts` is followed by its queues.
+    pub(crate) fn without_relays(parts: Vec<Part>, auth: Auth) -> Result<Self, ConfigError> {
+        let mut charts = Vec::new();
+        for part in &parts {
+            let sampler = Sampler::new(&part.database)?;
+            charts.push(Charts { outbox: part.name.clone(), figures: sampler.latest(), sampler: Some(sampler) });
+        }
+        let mut directory = Directory::new(parts, Relays::Elsewhere);
+        directory.is_single = directory.parts.len() == 1;
+        Ok(Self { directory, auth, charts, has_public_probes: false })
+    }
+
+    /// Serves every relay and consumer of a service. The console's first page shows them all. API requests select an
+    /// outbox with `?outbox=NAME`, which defaults to that of the service's only relay.
     #[must_use]
     pub fn for_service(service: &Service, auth: Auth) -> Self {
-        let health = service.health();
+        Self::with_relays(service.health(), auth)
+    }
+
+    fn with_relays(health: ServiceHealth, auth: Auth) -> Self {
         let charts = |member: &Member| Charts {
-            outbox: Some(member.name.clone()),
+            outbox: member.name.clone(),
             figures: member.health.figures.clone(),
             sampler: None,
         };
         let charts = health.members().iter().map(charts).collect();
-        let target = Target::Many(Outboxes { health: Arc::new(health), login: None });
-        Self { target, auth, charts, has_public_probes: false, local: LocalConfig::default() }
+        let parts = health.members().iter().map(Part::of).collect();
+        Self { directory: Directory::new(parts, Relays::Here(health)), auth, charts, has_public_probes: false }
     }
 
     /// Serves many outboxes. The console lists them, API requests select one with `?outbox=NAME`, and their connections
     /// count against the relay's budget.
     #[must_use]
     pub fn for_outboxes(relay: &PgOutboxes, auth: Auth) -> Self {
-        let target = Target::Many(Outboxes { health: Arc::new(relay.health()), login: None });
-        let local = LocalConfig { takes_turns: true, ..LocalConfig::default() };
-        Self { target, auth, charts: Vec::new(), has_public_probes: false, local }
+        let directory = Directory::new(Vec::new(), Relays::Tenants(relay.health()));
+        Self { directory, auth, charts: Vec::new(), has_public_probes: false }
     }
 
     /// Like [`with_database`](Self::with_database), for a [service](Self::for_service) or [many outboxes](Self::for_outboxes).
@@ -93,8 +100,8 @@ impl AdminRouter {
     /// the relay's settings for an outbox and returns the API's.
     #[must_use]
     pub fn with_outbox_login(mut self, login: impl Fn(PgConfig) -> PgConfig + Send + Sync + 'static) -> Self {
-        if let Target::Many(outboxes) = &mut self.target {
-            outboxes.login = Some(Arc::new(login));
+        if !self.directory.is_single {
+            self.directory.login = Some(Arc::new(login));
         }
         self
     }
@@ -103,8 +110,8 @@ impl AdminRouter {
     /// history need `outbox_reader`; a relay's login normally has neither. Has no effect with a service or many outboxes.
     #[must_use]
     pub fn with_database(mut self, database: PgConfig) -> Self {
-        if let Target::One(config, _) = &mut self.target {
-            **config = database;
+        if self.directory.is_single {
+            self.directory.parts[0].database = database;
         }
         self
     }
@@ -117,19 +124,28 @@ impl AdminRouter {
     }
 
     #[cfg(feature = "cli")]
-    pub(crate) fn with_local_config(self, local: LocalConfig) -> Self {
-        Self { local, ..self }
+    pub(crate) fn with_local_config(mut self, local: LocalConfig) -> Self {
+        self.directory.local = Arc::new(local);
+        self
+    }
+
+    /// Overrides [`with_local_config`](Self::with_local_config) for the outboxes with these names.
+    #[cfg(feature = "cli")]
+    pub(crate) fn with_local_configs(mut self, configs: Vec<(String, LocalConfig)>) -> Self {
+        self.directory.local_by_name = configs.into_iter().map(|(name, local)| (name, Arc::new(local))).collect();
+        self
     }
 
     /// Returns the router, to [nest](Router::nest) under any path or to [merge](Router::merge). A background task
     /// records the console's charts until the router is dropped.
     pub fn build<S: Clone + Send + Sync + 'static>(self) -> Router<S> {
-        let health = if let Target::One(_, relay) = &self.target { relay.as_deref().cloned() } else { None };
-        let api = Arc::new(Api::new(self.target, self.auth, self.local));
+        let api = Arc::new(Api::new(self.directory, self.auth));
         let record = |charts: Charts| (charts.outbox, Samples::new(charts.figures, charts.sampler));
         let samples = self.charts.into_iter().map(record).collect();
-        let probes = Probes { relay: health.clone(), is_public: self.has_public_probes, api: Arc::clone(&api) };
-        let host = console::Host { relay: health.map(|health| health.name), samples };
-        probes::router(probes).merge(api::router(Arc::clone(&api))).merge(console::router(api, host)).with_state(())
+        let host = console::Host { samples };
+        probes::router(Arc::clone(&api), self.has_public_probes)
+            .merge(api::router(Arc::clone(&api)))
+            .merge(console::router(api, host))
+            .with_state(())
     }
 }

@@ -18,17 +18,27 @@ pub(crate) struct Member {
     pub(crate) database: PgConfig,
     pub(crate) health: PgRelayHealth,
     /// Set if the outbox is the queue of a destination.
-    pub(super) queue: Option<Queue>,
+    pub(crate) queue: Option<Queue>,
     #[cfg(feature = "source")]
     pub(super) intake: Option<Arc<crate::source::IntakeHealth>>,
 }
 
 impl Member {
-    pub(super) const fn is_consumer(&self) -> bool {
+    pub(crate) const fn is_consumer(&self) -> bool {
         #[cfg(feature = "source")]
         return self.intake.is_some();
         #[cfg(not(feature = "source"))]
         false
+    }
+
+    /// Returns the subscriptions of a consumer, as this process sees them.
+    #[cfg(feature = "admin")]
+    pub(crate) fn sources(&self) -> Vec<outbox_core::SourceReport> {
+        #[cfg(feature = "source")]
+        if let Some(intake) = &self.intake {
+            return intake.sources();
+        }
+        Vec::new()
     }
 
     /// Returns why the outbox keeps its process from being ready. The destination of a queue does so only if another
@@ -73,6 +83,19 @@ impl ServiceHealth {
         Self(members.into())
     }
 
+    /// Treats a relay that runs alone as a service.
+    #[cfg(feature = "admin")]
+    pub(crate) fn of_relay(database: PgConfig, health: PgRelayHealth) -> Self {
+        Self::new(vec![Member {
+            name: database.schema.as_str().to_owned(),
+            database,
+            health,
+            queue: None,
+            #[cfg(feature = "source")]
+            intake: None,
+        }])
+    }
+
     /// Returns `false` if any relay or consumer has failed or is stuck, like `/livez`.
     #[must_use]
     pub fn is_live(&self) -> bool {
@@ -107,13 +130,6 @@ impl ServiceHealth {
     #[must_use]
     pub fn metrics(&self) -> String {
         metrics::merge::pages(self.0.iter().map(|member| (member.name.as_str(), member.health.metrics())))
-    }
-
-    /// Returns the service's only relay, if all its other outboxes are that relay's queues.
-    #[cfg(feature = "admin")]
-    pub(crate) fn main(&self) -> Option<&Member> {
-        let (first, others) = self.0.split_first()?;
-        (!others.is_empty() && others.iter().all(|member| member.queue.is_some())).then_some(first)
     }
 
     pub(crate) fn members(&self) -> &[Member] {

@@ -8,7 +8,6 @@ use axum::extract::{ConnectInfo, FromRequestParts, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use outbox_core::rfc3339_micros;
-use outbox_pg::PgConfig;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -16,14 +15,12 @@ use utoipa::ToSchema;
 use super::access::{Access, Role};
 use super::error::ApiError;
 use super::limiter::Limiter;
-use crate::PgRelayHealth;
 use crate::admin::escape::excerpt;
 use crate::admin::routes::RouteChanged;
-use crate::admin::{Action, AdminError, AdminService, Change, Limits, LocalConfig, RouteChange};
+use crate::admin::{Action, AdminError, AdminService, Change, RouteChange};
 use crate::http::auth::{Auth, User};
 use crate::http::deadline::Deadline;
-use crate::http::outboxes::Outboxes;
-use crate::problems::rules::Local;
+use crate::http::directory::{Directory, Part};
 
 /// Request timeout. It exceeds the 20 s for which a change may wait for another operator's lock.
 const TIMEOUT: Duration = Duration::from_secs(25);
@@ -39,44 +36,32 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) type Reply<T> = Result<Json<T>, ApiError>;
 
-/// The outbox or outboxes that the API serves.
-#[derive(Debug)]
-pub(crate) enum Target {
-    /// The outbox, and its relay if one runs in this process.
-    One(Box<PgConfig>, Option<Box<PgRelayHealth>>),
-    Many(Outboxes),
-}
-
-/// A request extension: the name and settings of the outbox that the request selects, out of many.
+/// A request extension: the outbox that the request names.
 #[derive(Debug, Clone)]
-struct Selected(String, Arc<PgConfig>);
+struct Selected(Arc<Part>);
 
 /// State shared by all requests.
 #[derive(Debug)]
 pub(crate) struct Api {
-    target: Target,
+    pub(crate) directory: Directory,
     auth: Auth,
-    local: Arc<LocalConfig>,
     limiter: Limiter,
 }
 
 impl Api {
-    pub(crate) fn new(target: Target, auth: Auth, local: LocalConfig) -> Self {
-        Self { target, auth, local: Arc::new(local), limiter: Limiter::new() }
-    }
-
-    pub(crate) const fn outboxes(&self) -> Option<&Outboxes> {
-        if let Target::Many(outboxes) = &self.target { Some(outboxes) } else { None }
+    pub(crate) fn new(directory: Directory, auth: Auth) -> Self {
+        Self { directory, auth, limiter: Limiter::new() }
     }
 
     /// Makes a request act on the outbox with this name.
     pub(crate) fn select(&self, request: &mut Request, name: &str) -> Result<(), ApiError> {
-        let outboxes = self.outboxes().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX))?;
+        if self.directory.is_single {
+            return Err(ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX));
+        }
         let unknown =
             || ApiError::new(StatusCode::NOT_FOUND, format!("outbox: `{}` is not being served", excerpt(name)));
-        request
-            .extensions_mut()
-            .insert(Selected(name.to_owned(), Arc::new(outboxes.config(name).ok_or_else(unknown)?)));
+        let part = self.directory.find(name).ok_or_else(unknown)?;
+        request.extensions_mut().insert(Selected(Arc::new(part)));
         Ok(())
     }
 
@@ -119,15 +104,64 @@ pub(crate) struct Changed {
     warnings: Vec<String>,
 }
 
-/// One request's access to the admin service.
-pub(crate) struct Call {
+/// One request's access to every outbox.
+pub(crate) struct ServiceCall {
     api: Arc<Api>,
-    /// The name of the selected outbox, out of many.
-    pub(crate) outbox: Option<String>,
-    database: PgConfig,
-    relay: Local,
+    /// The outbox that the request names.
+    pub(crate) selected: Option<Arc<Part>>,
     /// Extends the request timeout of the binary's listener. `None` if the router is mounted in an application.
     deadline: Option<Deadline>,
+}
+
+impl FromRequestParts<Arc<Api>> for ServiceCall {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        Ok(Self::new(parts, api))
+    }
+}
+
+impl ServiceCall {
+    fn new(parts: &Parts, api: &Arc<Api>) -> Self {
+        let deadline = parts.extensions.get().map(|ConnectInfo::<Deadline>(deadline)| deadline.clone());
+        let selected = parts.extensions.get::<Selected>().map(|Selected(part)| Arc::clone(part));
+        Self { api: Arc::clone(api), selected, deadline }
+    }
+
+    pub(crate) fn directory(&self) -> &Directory {
+        &self.api.directory
+    }
+
+    pub(crate) fn leading_part(&self) -> Result<&Part, ApiError> {
+        self.directory().leading_part().ok_or_else(no_outbox)
+    }
+
+    /// Applies the API's limits to an operation, which must use one connection at a time.
+    pub(crate) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {
+        if let Some(deadline) = &self.deadline {
+            deadline.extend(Instant::now() + TIMEOUT + SEND_TIMEOUT);
+        }
+        let limited = Box::pin(async {
+            let _permit = self.api.limiter.acquire().await?;
+            let _connection = match self.directory().tenants() {
+                Some(tenants) => Some(tenants.budget().reserve().await),
+                None => None,
+            };
+            Ok(Json(operation.await?))
+        });
+        let result = tokio::time::timeout(TIMEOUT, limited).await;
+        result.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, TIMED_OUT))?
+    }
+}
+
+fn no_outbox() -> ApiError {
+    ApiError::new(StatusCode::BAD_REQUEST, NO_OUTBOX)
+}
+
+/// One request's access to one outbox.
+pub(crate) struct Call {
+    service: ServiceCall,
+    pub(crate) part: Arc<Part>,
     /// The user name that the application has authenticated. It overrides the request's `actor` in the audit log.
     actor: Option<String>,
 }
@@ -136,46 +170,31 @@ impl FromRequestParts<Arc<Api>> for Call {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
-        let deadline = parts.extensions.get().map(|ConnectInfo::<Deadline>(deadline)| deadline.clone());
-        let actor = parts.extensions.get::<User>().filter(|_| api.auth.is_external).map(|user| user.name.clone());
-        let (database, relay) = match (&api.target, parts.extensions.get::<Selected>()) {
-            (Target::One(database, relay), _) => {
-                (PgConfig::clone(database), relay.as_ref().map(|relay| relay.local()).unwrap_or_default())
-            }
-            (Target::Many(many), Some(Selected(name, database))) => {
-                (PgConfig::clone(database), many.health.local(name))
-            }
-            (Target::Many(_), None) => return Err(ApiError::new(StatusCode::BAD_REQUEST, NO_OUTBOX)),
+        let service = ServiceCall::new(parts, api);
+        let part = match &service.selected {
+            Some(part) => Arc::clone(part),
+            None => Arc::new(api.directory.default_part().ok_or_else(no_outbox)?.clone()),
         };
-        let outbox = parts.extensions.get().map(|Selected(name, _)| name.clone());
-        Ok(Self { api: Arc::clone(api), outbox, database, relay, deadline, actor })
+        let actor = parts.extensions.get::<User>().filter(|_| api.auth.is_external).map(|user| user.name.clone());
+        Ok(Self { service, part, actor })
     }
 }
 
 impl Call {
-    /// Returns the admin service. Await its operations through [`Self::run`], which applies the API's limits.
-    pub(crate) fn admin(&self) -> AdminService {
-        let mut queues = self.api.outboxes().into_iter().flat_map(|outboxes| outboxes.health.queues());
-        // The process's routes and history are not those of a queue.
-        let is_queue = queues.any(|queue| self.outbox.as_ref() == Some(&queue.name));
-        let local = if is_queue { Arc::default() } else { Arc::clone(&self.api.local) };
-        AdminService::new(Some(self.database.clone()), Limits::HTTP, local).with_relay(self.relay.clone())
+    pub(crate) fn directory(&self) -> &Directory {
+        self.service.directory()
     }
 
-    pub(crate) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {
-        if let Some(deadline) = &self.deadline {
-            deadline.extend(Instant::now() + TIMEOUT + SEND_TIMEOUT);
-        }
-        let limited = Box::pin(async {
-            let _permit = self.api.limiter.acquire().await?;
-            let _connection = match self.api.outboxes().and_then(|outboxes| outboxes.health.budget()) {
-                Some(budget) => Some(budget.reserve().await),
-                None => None,
-            };
-            Ok(Json(operation.await?))
-        });
-        let result = tokio::time::timeout(TIMEOUT, limited).await;
-        result.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, TIMED_OUT))?
+    /// Returns the admin service. Await its operations through [`Self::run`], which applies the API's limits.
+    pub(crate) fn admin(&self) -> AdminService {
+        self.directory().admin(&self.part)
+    }
+
+    pub(crate) fn run<T>(
+        &self,
+        operation: impl Future<Output = Result<T, AdminError>>,
+    ) -> impl Future<Output = Reply<T>> {
+        self.service.run(operation)
     }
 
     pub(crate) async fn change_route(&self, change: RouteChange) -> Reply<RouteChanged> {

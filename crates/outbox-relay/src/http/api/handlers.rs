@@ -9,7 +9,7 @@ use axum::{Json, Router};
 use outbox_core::EventId;
 use utoipa::OpenApi;
 
-use super::call::{Api, Call, Changed, ONE_OUTBOX, Reply};
+use super::call::{Api, Call, Changed, ONE_OUTBOX, Reply, ServiceCall};
 use super::error::ApiError;
 use super::extract::{Body, Query};
 use super::openapi;
@@ -25,7 +25,9 @@ use crate::admin::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Reasons, ScheduledEvent, Status, WaitingEvent, WholeDeadLetter,
 };
 use crate::admin::routes::{RouteChanged, RouteList};
+use crate::http::directory::Relays;
 use crate::http::outboxes::OutboxList;
+use crate::http::survey::Survey;
 
 /// Builds the router and the OpenAPI document from one list, so that every endpoint is documented.
 macro_rules! routes {
@@ -74,24 +76,34 @@ async fn describe(
     OriginalUri(uri): OriginalUri,
     _: Query<NoFields>,
 ) -> Reply<serde_json::Value> {
-    Ok(Json(openapi::complete(
-        &Document::openapi(),
-        uri.path().trim_end_matches("/openapi.json"),
-        api.outboxes().is_some(),
-    )))
+    Ok(Json(openapi::complete(&Document::openapi(), uri.path().trim_end_matches("/openapi.json"), &api.directory)))
 }
 
 /// Show backlog, relay ownership and delivery problems
+///
+/// Unless the request names an outbox, `problems` also has those of queues and consumers, each with `scope.outbox`.
 #[utoipa::path(get, path = "/status", responses((status = OK, body = Status)))]
-async fn status(call: Call, _: Query<NoFields>) -> Reply<Status> {
-    call.run(call.admin().status()).await
+async fn status(call: ServiceCall, _: Query<NoFields>) -> Reply<Status> {
+    let mut survey = Survey::new(call.directory());
+    match &call.selected {
+        Some(part) => call.run(survey.admin(part).status()).await,
+        None => call.run(Box::pin(survey.status(call.leading_part()?))).await,
+    }
 }
 
 /// List the outboxes of a relay that serves many, worst first
 #[utoipa::path(get, path = "/outboxes", responses((status = OK, body = OutboxList)))]
-async fn list_outboxes(State(api): State<Arc<Api>>, _: Query<NoFields>) -> Reply<OutboxList> {
-    let outboxes = api.outboxes().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX))?;
-    Ok(Json(OutboxList::of(&*outboxes.health)))
+async fn list_outboxes(call: ServiceCall, _: Query<NoFields>) -> Reply<OutboxList> {
+    let directory = call.directory();
+    match &directory.relays {
+        _ if directory.is_single => Err(ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX)),
+        Relays::Here(service) => Ok(Json(OutboxList::new(service.outboxes(), Vec::new()))),
+        Relays::Tenants(tenants) => Ok(Json(OutboxList::new(tenants.outboxes(), tenants.problems_with(&[])))),
+        Relays::Elsewhere => {
+            let mut survey = Survey::new(directory);
+            call.run(async { Ok(OutboxList::of_remote(&survey.service().await)) }).await
+        }
+    }
 }
 
 /// Search events in any state
@@ -125,7 +137,8 @@ async fn discard_events(call: Call, Body(body): Body<DiscardEvents>) -> Reply<Ch
 /// List routes, and the events that no route matches
 #[utoipa::path(get, path = "/routes", responses((status = OK, body = RouteList)))]
 async fn list_routes(call: Call, _: Query<NoFields>) -> Reply<RouteList> {
-    call.run(call.admin().routes()).await
+    let mut survey = Survey::new(call.directory());
+    call.run(survey.routes(&call.part)).await
 }
 
 /// Pause a route on all relays, and wait up to 7 s until they have seen the pause

@@ -25,7 +25,7 @@ use axum::response::{IntoResponse, Response};
 
 pub(super) use self::access::{Access, Role};
 pub(super) use self::body::read as read_body;
-pub(super) use self::call::{Api, Call, Target};
+pub(super) use self::call::{Api, Call, ServiceCall};
 pub(super) use self::error::ApiError;
 
 const PREFIX: &str = "/api/v1";
@@ -61,10 +61,7 @@ fn select_outbox(api: &Api, request: &mut Request) -> Result<(), ApiError> {
     let query = request.uri().query().unwrap_or_default().to_owned();
     let (named, others): (Vec<&str>, Vec<&str>) = query.split('&').partition(|pair| pair.starts_with("outbox="));
     let name = match named[..] {
-        [] => {
-            let main = api.outboxes().and_then(|outboxes| outboxes.health.main());
-            return main.map_or(Ok(()), |main| api.select(request, &main.name));
-        }
+        [] => return Ok(()),
         [pair] => form_urlencoded::parse(pair.as_bytes()).map(|(_, name)| name).collect::<String>(),
         _ => return Err(ApiError::new(StatusCode::BAD_REQUEST, "outbox: duplicate parameter; specify it once")),
     };

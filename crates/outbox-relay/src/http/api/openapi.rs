@@ -3,6 +3,8 @@
 use serde_json::{Value, json};
 use utoipa::openapi::OpenApi;
 
+use crate::http::directory::Directory;
+
 const DESCRIPTION: &str = "Responses match the CLI's `--output json`. A write request requires a filter or `all` and \
     processes at most one batch. While the response contains `next`, repeat the request with `after` set to that value, \
     and with the response's `until` if present.";
@@ -11,8 +13,7 @@ const OUTBOX: &str = "The outbox to act on, from `/outboxes`.";
 const FAILED: &str = "The request failed. Nothing was changed, except that a write may have been applied after a 503.";
 
 /// Adds the parts that all operations share to the generated OpenAPI document. `base` is the API's mount path.
-/// `selects_outbox` is set if the relay serves many outboxes.
-pub(super) fn complete(generated: &OpenApi, base: &str, selects_outbox: bool) -> Value {
+pub(super) fn complete(generated: &OpenApi, base: &str, directory: &Directory) -> Value {
     // Rename schemas such as utoipa's `Items_DeadLetter` to `DeadLetters`, because generated clients depend on the
     // released names.
     let names = generated.components.iter().flat_map(|components| components.schemas.keys());
@@ -31,8 +32,9 @@ pub(super) fn complete(generated: &OpenApi, base: &str, selects_outbox: bool) ->
         for (_, operation) in methods.as_object_mut().into_iter().flatten() {
             operation["operationId"] = json!(operation["operationId"].as_str().map(camel_case));
             operation["tags"] = json!([tag]);
-            if selects_outbox && !matches!(&**path, "/openapi.json" | "/outboxes") {
-                let outbox = json!({ "name": "outbox", "in": "query", "required": true, "description": OUTBOX, "schema": { "type": "string" } });
+            if !directory.is_single && !matches!(&**path, "/openapi.json" | "/outboxes") {
+                let default = if path == "/status" { directory.leading_part() } else { directory.default_part() };
+                let outbox = json!({ "name": "outbox", "in": "query", "required": default.is_none(), "description": OUTBOX, "schema": { "type": "string" } });
                 let own = operation["parameters"].as_array().cloned().unwrap_or_default();
                 operation["parameters"] = own.into_iter().chain([outbox]).collect();
             }

@@ -6,9 +6,10 @@ use maud::{Markup, html};
 use outbox_core::EventId;
 use outbox_pg::events::State;
 
-use super::events::{link, route_link, state_badge, tone};
+use super::events::{PUBLISHED, link, route_link, state_badge, tone};
 use super::layout::{Page, Reply};
 use super::params::Params;
+use super::places::Places;
 use super::session::User;
 use super::widgets::{Icon, Tone, card, heading, message, notice, outcome, text, time};
 use super::{change, format};
@@ -16,11 +17,28 @@ use crate::admin::escape::multiline;
 use crate::admin::events::{Event, EventDetail};
 use crate::admin::{Cause, ErrorCode};
 use crate::http::api::{ApiError, Call};
+use crate::http::survey::Survey;
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
     let id: EventId = params.require("event_id")?;
-    let result = call.run(call.admin().event(id, params.get("at"))).await;
-    let Json(found) = result.map_err(|error| absent(id, error))?;
+    let mut survey = Survey::new(call.directory());
+    let load = Box::pin(async {
+        let found = survey.admin(&call.part).event(id, params.get("at")).await;
+        let here = match &found {
+            Ok(found) => Ok(Some(found.event.clone())),
+            Err(error) if error.code == ErrorCode::NotFound => Ok(None),
+            Err(error) if matches!(error.code, ErrorCode::Busy | ErrorCode::Denied) => Err(error.clone()),
+            Err(error) => return Err(error.clone()),
+        };
+        let places = Box::pin(Places::find(&mut survey, id, Some((&*call.part, &here)))).await;
+        Ok((found, places))
+    });
+    let Json((found, places)) = call.run(load).await?;
+    let found = match found {
+        Ok(found) => found,
+        Err(_) if places.is_found() => return Ok(places.page("../../")),
+        Err(error) => return Err(absent(id, error.into())),
+    };
     let event = &found.event;
     let mut selection = Params::of("event_id", id);
     if event.state == State::Published {
@@ -33,7 +51,8 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
     let title = html! { (text(&event.summary.event_type)) " " (state_badge(event.state)) };
     let body = html! {
         (heading(title, html! { code { (id) } }, change::buttons(event.state, &selection, &user)))
-        (diagnosis(event))
+        @if places.are_several() && event.waiting.is_none() { (places.verdict()) } @else { (diagnosis(event)) }
+        @if places.are_several() { (places.card("../../")) }
         .columns {
             .stack { (card("Details", "", facts(event))) (content(&found)) }
             (timeline(&found))
@@ -49,7 +68,7 @@ fn absent(id: EventId, error: ApiError) -> Page {
         _ => return error.into(),
     };
     let options = html! {
-        p { (error.error) }
+        p { (message(&error.error)) }
         .actions {
             @if error.code == ErrorCode::Busy {
                 a.button href=(Params::of("event_id", id).url("events")) { "Search in steps" }
@@ -130,7 +149,7 @@ fn timeline(found: &EventDetail) -> Markup {
                     div {
                         (link(event))
                         small {
-                            (event.waiting.as_ref().map_or("Delivered", |waiting| waiting.summary)) " · "
+                            (event.waiting.as_ref().map_or(PUBLISHED, |waiting| waiting.summary)) " · "
                             (time(event.due_at.as_ref().unwrap_or(&event.changed_at)))
                         }
                     }

@@ -27,6 +27,9 @@ const TABS: [(State, &str); 6] = [
 /// Lists show this many characters of an event ID. They are its end, because time-ordered IDs share their beginning.
 const SHORT_ID_CHARS: usize = 12;
 
+/// Describes a published event in a list. It may still wait in the queue of a destination, which its page shows.
+pub(super) const PUBLISHED: &str = "Left the outbox";
+
 /// The search box. A UUID, or the short form that lists show, is looked up as an event id first.
 pub(super) async fn search(params: Params) -> Redirect {
     let wanted = params.get("q").unwrap_or_default().trim();
@@ -149,10 +152,9 @@ fn detail(event: &Event) -> Option<&str> {
     event.waiting.as_ref()?.detail.as_deref()
 }
 
-/// An outage gives every row the same error, so the `previous` row's is not repeated.
 fn row(event: &Event, previous: Option<&str>, is_selectable: bool) -> [Markup; 6] {
     let id = event.summary.event_id.to_string();
-    let short = &id[id.len() - SHORT_ID_CHARS..];
+    let short = short_id(&id);
     [
         html! {
             .selectable {
@@ -164,26 +166,39 @@ fn row(event: &Event, previous: Option<&str>, is_selectable: bool) -> [Markup; 6
         },
         html! { (text(&event.summary.aggregate_id)) small { (text(&event.summary.aggregate_type)) } },
         state_badge(event.state),
-        html! {
-            @if let Some(waiting) = &event.waiting {
-                (waiting.summary)
-                @if event.attempts > 0 { " · attempt " (event.attempts) }
-                @if let Some(due_at) = event.due_at.as_ref().filter(|_| matches!(event.state, State::Scheduled | State::Retrying)) {
-                    small { "Due " (time(due_at)) }
-                }
-                @if let Some(detail) = detail(event) {
-                    small { @if Some(detail) == previous { "The same error" } @else { (message(detail)) } }
-                }
-            } @else { "Delivered" }
-        },
+        delivery(event, previous),
         route_link(event, "–"),
         time(&event.changed_at),
     ]
 }
 
+pub(super) fn short_id(id: &str) -> &str {
+    &id[id.len() - SHORT_ID_CHARS..]
+}
+
+/// Says why an event waits. An outage gives every row the same error, so the `previous` row's is not repeated.
+pub(super) fn delivery(event: &Event, previous: Option<&str>) -> Markup {
+    html! {
+        @if let Some(waiting) = &event.waiting {
+            (waiting.summary)
+            @if event.attempts > 0 { " · attempt " (event.attempts) }
+            @if let Some(due_at) = event.due_at.as_ref().filter(|_| matches!(event.state, State::Scheduled | State::Retrying)) {
+                small { "Due " (time(due_at)) }
+            }
+            @if let Some(detail) = detail(event) {
+                small { @if Some(detail) == previous { "The same error" } @else { (message(detail)) } }
+            }
+        } @else { (PUBLISHED) }
+    }
+}
+
+/// The event's page, relative to its outbox's directory.
+pub(super) fn url(event: &Event) -> String {
+    Params::of("event_id", event.summary.event_id).with("at", &event.at).url("event")
+}
+
 pub(super) fn link(event: &Event) -> Markup {
-    let url = Params::of("event_id", event.summary.event_id).with("at", &event.at).url("event");
-    html! { a href=(url) { (text(&event.summary.event_type)) } }
+    html! { a href=(url(event)) { (text(&event.summary.event_type)) } }
 }
 
 pub(super) fn route_link(event: &Event, none: &str) -> Markup {

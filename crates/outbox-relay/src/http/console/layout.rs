@@ -37,12 +37,16 @@ pub(super) enum Scope<'a> {
     List,
     /// One of many.
     Outbox(&'a str),
+    /// All parts of a service.
+    Service,
+    /// One of them.
+    Part(&'a str),
 }
 
 impl Scope<'_> {
     /// The way from the page to the console's directory.
     pub(super) const fn root(self) -> &'static str {
-        if let Self::Outbox(_) = self { "../../" } else { "" }
+        if let Self::Outbox(_) | Self::Part(_) = self { "../../" } else { "" }
     }
 }
 
@@ -98,8 +102,12 @@ impl Page {
         let refresh = self.is_live.then(|| (elapsed * REFRESH_FACTOR).clamp(MIN_REFRESH, MAX_REFRESH).as_millis());
         let (action, prompt) = match scope {
             Scope::List => ("./", "Find an outbox by name"),
+            Scope::Part(_) => ("../../search", "Find by event or aggregate id"),
             _ => ("search", "Find by event or aggregate id"),
         };
+        let is_top = matches!(scope, Scope::List | Scope::Service);
+        let top = if matches!(scope, Scope::Service | Scope::Part(_)) { "Service" } else { "All outboxes" };
+        let outbox = if let Scope::Outbox(name) | Scope::Part(name) = scope { Some(name) } else { None };
         let count = |section: &str| match section {
             "events" => self.counts.map(|(pending, _)| pending),
             "dead-letters" => self.counts.map(|(_, dead_letters)| dead_letters),
@@ -112,15 +120,15 @@ impl Page {
                     (brand())
                     .sections {
                         @if scope != Scope::Only {
-                            a href={ "./" (scope.root()) } aria-current=[(scope == Scope::List).then_some("page")] { (Icon::Grid) "All outboxes" }
+                            a href={ "./" (scope.root()) } aria-current=[is_top.then_some("page")] { (Icon::Grid) (top) }
                         }
-                        @for (label, icon, paths) in SECTIONS.into_iter().filter(|_| scope != Scope::List) {
+                        @for (label, icon, paths) in SECTIONS.into_iter().filter(|_| !is_top) {
                             a href=(paths[0]) aria-current=[paths.contains(&path).then_some("page")] { (icon) (label) (tally(count(paths[0]))) }
                         }
                     }
                 }
                 header.toolbar {
-                    @if let Scope::Outbox(name) = scope { strong.outbox title="Outbox" { (text(name)) } }
+                    @if let Some(name) = outbox { strong.outbox title="Outbox" { (text(name)) } }
                     form role="search" action=(action) {
                         input #search type="search" name="q" required aria-keyshortcuts="/"
                             aria-label=(prompt) placeholder=(prompt);

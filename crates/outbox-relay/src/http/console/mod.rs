@@ -16,10 +16,13 @@ mod login;
 mod outboxes;
 mod overview;
 mod params;
+mod places;
 mod problems;
 mod route;
 mod routes;
 mod samples;
+mod search;
+mod service;
 mod session;
 mod widgets;
 
@@ -51,17 +54,23 @@ pub(super) fn router(api: Arc<Api>, host: Host) -> Router {
     let (mut pages, mut assets) = (Router::new(), Router::new());
     let unknown = async || Page::from(ApiError::new(StatusCode::NOT_FOUND, "This page does not exist."));
     let asset = |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
-    // With many outboxes, each has its own directory of the same pages, and `/ui/` lists them.
-    let directory = match api.outboxes() {
-        Some(many) => {
-            let (health, directory) = (Arc::clone(&many.health), format!("/ui/{}{{outbox}}", outboxes::DIRECTORY));
-            pages = pages
-                .route("/ui/", get(async move |params: Params| outboxes::page(&*health, &params)))
-                .route("/ui/{unknown}", get(async || Redirect::to("./")));
-            assets = assets.route(&directory, get(async |OriginalUri(uri)| below(&uri, "")));
-            directory + "/"
-        }
-        None => "/ui/".to_owned(),
+    if let Some(tenants) = api.directory.tenants().cloned() {
+        pages = pages.route("/ui/", get(async move |params: Params| outboxes::page(&tenants, &params)));
+    } else if api.directory.is_service() {
+        pages = pages
+            .route("/ui/", get(service::page))
+            .route("/ui/search", get(events::search))
+            .route("/ui/events", get(search::events))
+            .route("/ui/event", get(search::event));
+    }
+    // With several outboxes, each has its own directory of the same pages.
+    let directory = if api.directory.is_single {
+        "/ui/".to_owned()
+    } else {
+        let directory = format!("/ui/{}{{outbox}}", outboxes::DIRECTORY);
+        pages = pages.route("/ui/{unknown}", get(async || Redirect::to("./")));
+        assets = assets.route(&directory, get(async |OriginalUri(uri)| below(&uri, "")));
+        directory + "/"
     };
     for directory in BTreeSet::from(["/ui/", &directory]) {
         assets = assets
@@ -130,9 +139,11 @@ async fn authenticated(State(api): State<Arc<Api>>, mut request: Request, next: 
     let (outbox, page) = outboxes::split(&target);
     let name = page.split('?').next().filter(|name| !name.is_empty()).unwrap_or("./");
     let scope = match &outbox {
+        Some(outbox) if api.directory.is_service() => Scope::Part(outbox),
         Some(outbox) => Scope::Outbox(outbox),
-        None if api.outboxes().is_some() => Scope::List,
-        None => Scope::Only,
+        None if api.directory.is_single => Scope::Only,
+        None if api.directory.is_service() => Scope::Service,
+        None => Scope::List,
     };
     let user = match api.external_user(&request) {
         Some(user) => user.map(|(role, name)| User { role, name: Some(name), has_session: false }),

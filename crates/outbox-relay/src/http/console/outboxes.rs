@@ -8,8 +8,8 @@ use super::params::{PAGE_SIZE, Params};
 use super::widgets::{Icon, Tone, badge, empty, heading, pager, table, text};
 use super::{format, problems};
 use crate::admin::response::Count;
-use crate::http::directory::Directory;
-use crate::outboxes::{OutboxState, OutboxStatus};
+use crate::http::directory::{Directory, Part};
+use crate::outboxes::{OutboxState, OutboxStatus, PgOutboxesHealth};
 use crate::problems::Problem;
 
 /// The directory, below the console's, that holds a directory of pages for each outbox.
@@ -28,7 +28,12 @@ pub(super) fn directory(name: &str) -> String {
     format!("{DIRECTORY}{}/", percent_encode(name, |c| c.is_ascii_alphanumeric() || "-_.".contains(c)))
 }
 
-pub(super) fn page(health: &dyn Directory, params: &Params) -> Reply {
+/// The path of a part's overview, relative to the console's directory, if the part has a directory of its own.
+pub(super) fn directory_of(served: &Directory, part: &Part) -> Option<String> {
+    (served.is_service() && served.serves(part)).then(|| directory(&part.name))
+}
+
+pub(super) fn page(health: &PgOutboxesHealth, params: &Params) -> Reply {
     let (all, search) = (health.outboxes(), params.get("q").unwrap_or_default().trim().to_lowercase());
     let failing = all.iter().filter(|outbox| outbox.problem.is_some()).count();
     let matching: Vec<&OutboxStatus> =

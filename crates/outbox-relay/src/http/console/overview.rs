@@ -12,25 +12,39 @@ use super::layout::{Page, Reply};
 use super::params::Params;
 use super::samples::{Sample, Samples};
 use super::session::User;
-use super::widgets::{Tone, badge, card, heading, table, text};
-use super::{format, problems, routes};
+use super::widgets::{Tone, badge, card, heading, message, table, text};
+use super::{format, outboxes, problems, routes};
 use crate::admin::response::{Count, Owner, Status};
 use crate::http::api::Call;
-use crate::problems::{Code, Problem};
+use crate::http::survey::{Survey, scoped_problems};
+use crate::problems::{Code, Problem, rules};
 
 /// The overview's data that comes from this process's memory instead of a database query.
 #[derive(Debug)]
 pub(crate) struct Host {
-    /// The name of the relay in this process.
-    pub(crate) relay: Option<Arc<str>>,
-    /// By the name of the outbox, which is `None` for the only one. Outboxes that take turns have no charts.
-    pub(crate) samples: HashMap<Option<String>, Samples>,
+    /// By the name of the outbox. Outboxes that take turns have no charts.
+    pub(crate) samples: HashMap<String, Samples>,
 }
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension(host): Extension<Arc<Host>>) -> Reply {
-    let Json((status, routes)) = call.run(call.admin().overview()).await.map_err(|error| Page::from(error).live())?;
-    let served_by = host.relay.as_ref().map(|name| format!(" · served by relay {name}")).unwrap_or_default();
-    let recorded = host.samples.get(&call.outbox);
+    let mut survey = Survey::new(call.directory());
+    let load = Box::pin(async {
+        let (status, mut routes) = survey.admin(&call.part).overview().await?;
+        let queues = survey.follow_queues(&call.part, &mut routes).await;
+        Ok((status, routes, queues))
+    });
+    let Json((status, routes, queues)) = call.run(load).await.map_err(|error| Page::from(error).live())?;
+    let mut all_problems = [status.problems.clone(), scoped_problems(&queues)].concat();
+    rules::sort(&mut all_problems);
+    let link = |problem: &Problem| match &problem.scope.outbox {
+        Some(name) if call.directory().tenants().is_none() => {
+            Some(format!("../../{}", details_in(&call.directory().find(name)?.name, problem)))
+        }
+        _ => details(problem),
+    };
+    let member = call.directory().member(&call.part);
+    let served_by = member.map(|member| format!(" · served by relay {}", member.health.name)).unwrap_or_default();
+    let recorded = host.samples.get(&call.part.name);
     let samples = recorded.map(Samples::recent).unwrap_or_default();
     let series = |value: fn(&Sample) -> Option<f64>| samples.iter().map(value).collect::<Vec<_>>();
     // The gauges are sampled less often than this page loads, so their charts end with the current value.
@@ -40,11 +54,11 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, Extension
         values.push(Some(current));
         chart(title, "cluster-wide", Some(current), &values, unit)
     };
-    let throughput = routes.items.iter().filter_map(|route| route.events_per_second).fold(0.0, |a, b| a + b);
+    let throughput = routes.events_per_second();
     let oldest = status.oldest_pending_age_seconds.unwrap_or_default();
     let body = html! {
         (heading("Overview", text(&format!("Schema {}{served_by}", status.schema)), ""))
-        (problems::list(&status.problems, "Healthy: every route is delivering", details))
+        (problems::list(&all_problems, "Healthy: every route is delivering", link))
         .card.counts {
             a href="events?state=pending" {
                 small { "Backlog" }
@@ -82,6 +96,11 @@ const fn problem_counts(status: &Status) -> [(&str, &Count, Tone, &str); 4] {
     ]
 }
 
+/// Like [`details`], relative to the console's directory, for a problem of the outbox with this name.
+pub(super) fn details_in(outbox: &str, problem: &Problem) -> String {
+    outboxes::directory(outbox) + &details(problem).unwrap_or_default()
+}
+
 /// Returns the page that lists what a problem affects.
 fn details(problem: &Problem) -> Option<String> {
     let page = match problem.code {
@@ -99,20 +118,27 @@ fn details(problem: &Problem) -> Option<String> {
 }
 
 fn source_card(status: &Status) -> Markup {
-    let problem = status.problems.iter().find(|problem| problem.code == Code::IntakeFailing);
-    let row = |source: &String| {
-        let problem = problem.filter(|_| !status.is_receiving(source));
-        [html! { (text(source)) }, problem.map_or_else(|| badge(Tone::Good, "receiving"), problems::cell)]
-    };
+    let row = |source: &String| [message(source), source_state(status.source_problem(source))];
     html! { #source { (card("Source", "", table(["Subscription", "State"], status.sources.iter().map(row)))) } }
+}
+
+pub(super) fn source_state(problem: Option<&str>) -> Markup {
+    match problem {
+        Some(cause) => html! { (badge(Tone::Bad, "Not receiving")) small { (message(cause)) } },
+        None => badge(Tone::Good, "Receiving"),
+    }
+}
+
+pub(super) fn capture_state(problems: &[Problem]) -> Markup {
+    let problem = problems.iter().find(|problem| matches!(problem.code, Code::CaptureHalted | Code::CaptureStopped));
+    problem.map_or_else(|| badge(Tone::Good, "running"), problems::cell)
 }
 
 fn capture_card(capture: &CaptureStatus, problems: &[Problem]) -> Markup {
     let size = |bytes: Option<u64>| html! { (bytes.map_or_else(|| "–".to_owned(), format::bytes)) };
-    let problem = problems.iter().find(|problem| matches!(problem.code, Code::CaptureHalted | Code::CaptureStopped));
     let row = [
         html! { strong #capture { (text(capture.slot.as_deref().unwrap_or_default())) } },
-        problem.map_or_else(|| badge(Tone::Good, "running"), problems::cell),
+        capture_state(problems),
         size(capture.lag_bytes),
         size(capture.retained_bytes),
     ];

@@ -15,6 +15,7 @@ use crate::admin::events::Event;
 use crate::admin::routes::Route;
 use crate::admin::{AdminError, AdminService, ErrorCode, EventQuery, Filter};
 use crate::http::api::{ApiError, Call};
+use crate::http::survey::Survey;
 
 const MAX_FAILURES: u32 = 10;
 
@@ -26,11 +27,13 @@ struct Failures {
 }
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
-    let (name, mut admin) = (params.require::<String>("route")?, call.admin());
+    let name = params.require::<String>("route")?;
+    let mut survey = Survey::new(call.directory());
     let load = async {
-        let route = admin.routes().await?.items.into_iter().find(|route| route.name == name);
+        let route = survey.routes(&call.part).await?.items.into_iter().find(|route| route.name == name);
+        let admin = survey.admin(&call.part);
         let is_active = route.as_ref().is_some_and(|route| route.filter.is_some());
-        let failures = if is_active { Box::pin(failures(&mut admin, &name)).await? } else { Failures::default() };
+        let failures = if is_active { Box::pin(failures(admin, &name)).await? } else { Failures::default() };
         Ok((route, failures, admin.counts().await.ok()))
     };
     let Json((route, failures, counts)) = call.run(load).await.map_err(|error| Page::from(error).live())?;
@@ -93,7 +96,7 @@ fn facts(route: &Route, selection: &Params) -> Markup {
             dt { "State" } dd { (routes::state(route)) }
             dt { "Destination" }
             dd {
-                @for destination in &route.destinations { div { (text(destination)) } }
+                @for destination in &route.destinations { div { (message(destination)) } }
                 @if route.destinations.is_empty() { (UNKNOWN) }
             }
             dt { "Rate" } dd { (route.events_per_second.map_or_else(|| UNKNOWN.to_owned(), format::rate)) }

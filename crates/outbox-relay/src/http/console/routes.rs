@@ -9,16 +9,21 @@ use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
 use super::widgets::{Icon, Tone, badge, card, empty, heading, message, notice, reason_field, table, text, time};
-use super::{change, format};
+use super::{change, format, problems};
 use crate::admin::failure::problem::InvalidInput;
 use crate::admin::response::Count;
 use crate::admin::routes::{Destination, Route, RouteList};
 use crate::admin::{Cause, RouteChange};
 use crate::http::api::Call;
+use crate::http::survey::Survey;
 
 pub(super) async fn page(call: Call, Extension(user): Extension<User>) -> Reply {
-    let mut admin = call.admin();
-    let Json((routes, counts)) = call.run(async { Ok((admin.routes().await?, admin.counts().await.ok())) }).await?;
+    let mut survey = Survey::new(call.directory());
+    let load = Box::pin(async {
+        let routes = survey.routes(&call.part).await?;
+        Ok((routes, survey.admin(&call.part).counts().await.ok()))
+    });
+    let Json((routes, counts)) = call.run(load).await?;
     let all_unrouted = Params::of("unrouted", true);
     let unrouted = routes.unrouted_types.iter().map(|group| {
         let link = all_unrouted.with("aggregate_type", &group.aggregate_type).with("event_type", &group.event_type);
@@ -63,7 +68,7 @@ fn row(route: &Route, user: &User) -> [Markup; 6] {
         html! {
             (state(route))
             @for destination in &route.fan_out {
-                small.destination { (text(&destination.name)) " " (destination_state(destination)) " " (format::rate(destination.events_per_second)) }
+                small.destination { (text(&destination.name)) " " (destination_state(destination)) " · " (format::rate(destination.events_per_second)) }
             }
         },
         html! { (route.events_per_second.map_or_else(|| "–".to_owned(), format::rate)) },
@@ -83,17 +88,25 @@ pub(super) fn state(route: &Route) -> Markup {
             (badge(tone(problem.cause), problem.summary))
             small { (message(problem.detail.as_deref().unwrap_or(problem.remedy))) }
         } @else if route.pause.is_none() {
-            (badge(Tone::Good, "Delivering"))
+            @if route.fan_out.iter().any(is_queueing) { (badge(Tone::Warn, "Queueing")) }
+            @else { (badge(Tone::Good, "Delivering")) }
         }
     }
 }
 
+/// Whether the route's events reach only the destination's queue.
+fn is_queueing(destination: &Destination) -> bool {
+    destination.queued.is_some() && destination.up == Some(false)
+}
+
 pub(super) fn destination_state(destination: &Destination) -> Markup {
-    match destination.up {
-        Some(true) => badge(Tone::Good, "Up"),
-        Some(false) => badge(Tone::Bad, "Failing"),
-        None => badge(Tone::Neutral, "Not used yet"),
-    }
+    let state = match (&destination.problem, destination.up) {
+        (Some(problem), _) => problems::label(problem),
+        (None, Some(true)) => badge(Tone::Good, "Up"),
+        (None, Some(false)) => badge(Tone::Bad, "Failing"),
+        (None, None) => badge(Tone::Neutral, "Not used yet"),
+    };
+    html! { (state) @if let Some(queued) = &destination.queued { " " (format::estimate(queued)) " queued" } }
 }
 
 /// The severity of a route's problem.

@@ -101,6 +101,11 @@ pub(super) fn card(title: &str, note: impl Render, body: impl Render) -> Markup 
     html! { section.card aria-label=(title) { header { h2 { (title) } small { (note) } } (body) } }
 }
 
+/// A link, or only its content if there is no page to link to.
+pub(super) fn linked(url: Option<String>, content: impl Render) -> Markup {
+    html! { @if let Some(url) = url { a href=(url) { (content) } } @else { (content) } }
+}
+
 pub(super) fn badge(tone: Tone, label: &str) -> Markup {
     html! { span class={ "badge " (tone) } { (label) } }
 }
@@ -166,4 +171,9 @@ pub(super) fn time(timestamp: &str) -> Markup {
         Err(ahead) => format!("in {}", format::duration(ahead.duration().as_secs_f64())),
     });
     html! { time datetime=(timestamp) title=(timestamp) { (relative.as_deref().unwrap_or(timestamp)) } }
+}
+
+/// Indents a cell below the row that it belongs to.
+pub(super) fn branch(content: impl Render) -> Markup {
+    html! { .branch { (content) } }
 }

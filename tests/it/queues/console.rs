@@ -1,0 +1,143 @@
+//! What the console, the API and the probes show of a service with queues and a consumer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::http::Request;
+use outbox_consumer::{Consumer, Context, HandlerResult};
+use outbox_core::{ErrorKind, PublishError};
+use outbox_pg::{Partition, PgConfig};
+use outbox_relay::http::{AdminRouter, Auth, User};
+use outbox_relay::{Destination, PgRelay, Service, url};
+use outbox_testkit::memory::{MemoryPublisher, Scripted};
+use serde_json::Value;
+use tokio::time::Instant;
+use tower_service::Service as _;
+
+use super::LIMIT;
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{pass, seconds};
+
+#[derive(serde::Deserialize, outbox_core::Event)]
+#[event(aggregate_type = "order", event_type = "placed")]
+struct Placed {
+    #[event(aggregate_id)]
+    order: i64,
+}
+
+async fn bill(_: Placed, _: &mut Context) -> HandlerResult {
+    Ok(())
+}
+
+/// Waits until the response is as expected, and returns it.
+async fn responds(router: &Router, path: &str, is_expected: impl Fn(&str) -> bool) -> String {
+    let deadline = Instant::now() + LIMIT;
+    loop {
+        let request = Request::get(path).header("host", "localhost").extension(User::reader("test"));
+        let response = router.clone().call(request.body(Body::empty()).unwrap()).await.unwrap();
+        let body = String::from_utf8(to_bytes(response.into_body(), usize::MAX).await.unwrap().into()).unwrap();
+        if is_expected(&body) {
+            return body;
+        }
+        assert!(Instant::now() < deadline, "{path}: {body}");
+        pass(Duration::from_millis(250)).await;
+    }
+}
+
+async fn returns(router: &Router, path: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
+    let parse = |body: &str| serde_json::from_str::<Value>(body).unwrap();
+    parse(&responds(router, path, |body| is_expected(&parse(body))).await)
+}
+
+/// Waits until the page has each text, and returns its words without markup.
+async fn shows(router: &Router, path: &str, texts: &[&str]) -> String {
+    words(&responds(router, path, |page| texts.iter().all(|text| words(page).contains(text))).await)
+}
+
+fn words(page: &str) -> String {
+    let texts = page.split('<').filter_map(|piece| Some(piece.split_once('>')?.1));
+    texts.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ")
+}
+
+fn has_problem(status: &Value, outbox: &str, code: &str) -> bool {
+    let mut problems = status["problems"].as_array().into_iter().flatten();
+    problems.any(|problem| problem["code"] == code && problem["scope"]["outbox"] == outbox)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_view_shows_the_state_of_each_destination_and_consumer() {
+    let db = Database::shared("queues_console").await;
+    let database = PgConfig::new(db.url());
+    let [partner, archive] = [(); 2].map(|()| Arc::new(MemoryPublisher::new()));
+    partner.set_down();
+    archive.set_script(|_, _| Scripted::Fail(PublishError::new(ErrorKind::Rejected, "too large")));
+    let destinations = [
+        Destination::new("broker", url::publisher("memory:").unwrap()),
+        Destination::queued("partner", partner),
+        Destination::queued("archive", archive),
+    ];
+    let relay = PgRelay::builder(database.clone()).fan_out("orders", destinations);
+    let service = Service::builder()
+        .relay(relay.with_history(seconds(86_400), Partition::Day))
+        .consumer(Consumer::builder("billing", database.clone(), url::subscriber("memory:").unwrap()).on(bill))
+        .build()
+        .unwrap();
+    service.migrate().await.unwrap();
+    let mounted: Router = AdminRouter::for_service(&service, Auth::from_extension()).build();
+    // It is told of no queue, and finds them in the database.
+    let standalone: Router = AdminRouter::without_relay(database, Auth::from_extension()).unwrap().build();
+    let id = db.psql(r#"SELECT outbox.enqueue('order', '7', 'placed', '{"order": 7}')"#);
+    let event = format!("event?event_id={}", id.trim());
+
+    let scenario = Box::pin(async {
+        for (router, outbox) in [(&mounted, "/ui/outboxes/outbox/"), (&standalone, "/ui/")] {
+            assert_outbox_follows_its_queues(router, outbox, &event).await;
+        }
+        let parts = ["Needs attention: partner, archive", "Incoming", "Receiving", "Outgoing", "broker Destination Up"];
+        shows(&mounted, "/ui/", &parts).await;
+        for directory in ["/ui/", "/ui/outboxes/consumer_billing/"] {
+            let places = ["pending in partner, dead in archive", "consumer_billing Consumer Handled"];
+            shows(&mounted, &format!("{directory}{event}"), &places).await;
+        }
+        shows(&mounted, "/ui/events?aggregate_id=7", &["7 order published", "7 order pending", "7 order dead"]).await;
+        shows(&mounted, &format!("/ui/event?event_id={}", uuid::Uuid::now_v7()), &["Event not found"]).await;
+
+        let own = returns(&mounted, "/api/v1/status?outbox=outbox", |status| status["schema"] == "outbox").await;
+        assert!(!has_problem(&own, "partner", "broker_unavailable"), "{own}");
+        let is_ready = |body: &Value| body["ready"] == true && body["routes"][0]["buckets"] == 64;
+        let ready = returns(&mounted, "/readyz", is_ready).await;
+        assert_eq!(ready["outboxes"]["total"], 4);
+        assert_eq!(ready.get("reason"), Some(&Value::Null));
+        assert_eq!(ready["routes"][0].get("reason"), Some(&Value::Null));
+
+        // A part that cannot be read hides no other.
+        db.psql("ALTER TABLE outbox_queue_archive.dead_letters RENAME TO moved");
+        shows(&mounted, "/ui/", &["database_error", "broker_unavailable", "Receiving"]).await;
+        shows(&mounted, &format!("/ui/{event}"), &["archive Queued destination Unknown", "Consumer Handled"]).await;
+    });
+    tokio::select! {
+        result = Box::pin(service.run(std::future::pending::<()>())) => panic!("the service stopped: {result:?}"),
+        () = scenario => {}
+    }
+}
+
+/// `outbox` is the directory of the main outbox's pages, and `event` the page of an event that has left it.
+async fn assert_outbox_follows_its_queues(router: &Router, outbox: &str, event: &str) {
+    returns(router, "/api/v1/status", |status| {
+        status["schema"] == "outbox"
+            && has_problem(status, "partner", "broker_unavailable")
+            && has_problem(status, "archive", "dead_letters")
+    })
+    .await;
+    returns(router, "/api/v1/routes", |routes| {
+        let partner = &routes["items"][0]["fan_out"][1];
+        partner["up"] == false && partner["events_per_second"] == 0.0 && partner["queued"]["rows"].as_u64() > Some(0)
+    })
+    .await;
+    let overview = shows(router, outbox, &["broker_unavailable", "Queueing"]).await;
+    assert!(!overview.contains("Healthy"), "{overview}");
+    let places = ["Not delivered everywhere: pending in partner, dead in archive", "broker Destination Delivered"];
+    shows(router, &format!("{outbox}{event}"), &places).await;
+}
