@@ -1,5 +1,6 @@
 //! The contract between a consumer and an adapter for one broker.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use async_trait::async_trait;
@@ -41,6 +42,16 @@ impl Delivery {
         }
         self
     }
+
+    /// Sets an undecodable message's [`binary_headers`](Undecodable::binary_headers). `headers` is not called for a
+    /// decoded event.
+    #[must_use]
+    pub fn with_binary_headers(mut self, headers: impl FnOnce() -> BTreeMap<String, Bytes>) -> Self {
+        if let Self::Undecodable(message) = &mut self {
+            message.binary_headers = headers();
+        }
+        self
+    }
 }
 
 /// A message that could not be decoded, as it arrived.
@@ -51,7 +62,9 @@ pub struct Undecodable {
     pub reason: String,
     /// The headers that can be represented as text.
     pub headers: Headers,
-    /// The body.
+    /// The headers whose values are not UTF-8.
+    pub binary_headers: BTreeMap<String, Bytes>,
+    /// The body. A null body is empty, and is marked by [`NULL_PAYLOAD_HEADER`](crate::wire::NULL_PAYLOAD_HEADER).
     pub body: Bytes,
     /// Where the broker held the message.
     pub origin: Origin,
@@ -60,7 +73,7 @@ pub struct Undecodable {
 impl Undecodable {
     /// Creates a message of unknown origin.
     pub fn new(reason: impl Into<String>, headers: Headers, body: Bytes) -> Self {
-        Self { reason: reason.into(), headers, body, origin: Origin::default() }
+        Self { reason: reason.into(), headers, binary_headers: BTreeMap::new(), body, origin: Origin::default() }
     }
 }
 
@@ -75,12 +88,14 @@ pub struct Origin {
     /// Distinguishes messages with equal content, such as a partition and offset. A redelivery has the same position
     /// if the broker identifies its messages.
     pub position: Option<String>,
+    /// The [subscription](Subscriber::subscription) that delivered the message. The consumer sets it.
+    pub subscription: Option<String>,
 }
 
 impl Origin {
     /// Creates an origin without a key.
     pub fn new(topic: impl Into<String>, position: impl Into<String>) -> Self {
-        Self { topic: Some(topic.into()), key: None, position: Some(position.into()) }
+        Self { topic: Some(topic.into()), key: None, position: Some(position.into()), subscription: None }
     }
 
     /// Sets [`key`](Self::key).

@@ -64,6 +64,9 @@ const DEBEZIUM_HEADERS: [&str; 2] = ["id", "eventType"];
 /// The default topic of Debezium's outbox event router, as a topic template.
 pub const DEBEZIUM_TOPIC: &str = "outbox.event.{aggregate_type:tokens}";
 
+/// The header whose value `true` marks a payload as null, like that of a Kafka tombstone.
+pub const NULL_PAYLOAD_HEADER: &str = "outbox-null-payload";
+
 /// An unrecognized [`Format`] name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("unknown format `{given}`; expected one of `plain`, `cloudevents`, `cloudevents-structured` and `debezium`")]
