@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::value::RawValue;
 use thiserror::Error;
 
-use super::{Message, own_headers, percent_encode};
+use super::{FORWARDED_HEADER, Message, own_headers, percent_encode};
 use crate::{Envelope, Payload, rfc3339_micros};
 
 /// The default `source`: a relative reference, as in the specification's examples. Event IDs are globally unique, so
@@ -62,6 +62,9 @@ pub enum CloudEventsMode {
 /// These are sent alongside the attributes, including `traceparent`. A header whose name starts with the protocol's
 /// attribute prefix, in any case and followed by `-`, `_` or `:`, is omitted, because consumers would read it as an
 /// attribute.
+///
+/// # Other producers' CloudEvents
+/// An event with [`FORWARDED_HEADER`] keeps the attributes with which it was received, and gets no others.
 ///
 /// # Structured mode
 /// A JSON payload is validated without building a tree and embedded in `data` byte for byte. Other payloads go in
@@ -134,7 +137,16 @@ impl CloudEvents {
     }
 
     pub(super) fn render<'a>(&self, event: &'a Envelope, prefix: &str) -> Message<'a> {
-        let attributes = self.attributes(event);
+        if event.headers.get(FORWARDED_HEADER).is_none_or(|id| *id != event.event_id.to_string()) {
+            return self.message(event, self.attributes(event), prefix);
+        }
+        let mut message = self.message(event, received_attributes(event), prefix);
+        let is_copy = |name: &str| ["ce", "cloudEvents"].iter().any(|stem| is_attribute(name, stem));
+        message.own.retain(|(name, _)| *name != FORWARDED_HEADER && !is_copy(name));
+        message
+    }
+
+    fn message<'a>(&self, event: &'a Envelope, attributes: Vec<(&str, Cow<'a, str>)>, prefix: &str) -> Message<'a> {
         match self.mode {
             CloudEventsMode::Binary if !is_structured(event.payload.content_type()) => {
                 let named = |(name, value)| (Cow::Owned(format!("{prefix}{name}")), value);
@@ -180,6 +192,21 @@ impl CloudEvents {
     }
 }
 
+/// Returns the attributes of another producer's CloudEvent except `datacontenttype`, the required ones first. Names
+/// that would need escaping are not valid attributes, and are omitted.
+fn received_attributes(event: &Envelope) -> Vec<(&str, Cow<'_, str>)> {
+    let mut attributes = Vec::new();
+    for (header, value) in &event.headers {
+        let Some(name) = header.strip_prefix("ce-") else { continue };
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+        if is_plain && !matches!(name, "" | "data" | "data_base64" | "datacontenttype") {
+            attributes.push((name, encode_attribute(value)));
+        }
+    }
+    attributes.sort_by_key(|(name, _)| !matches!(*name, "specversion" | "id" | "source" | "type"));
+    attributes
+}
+
 /// Percent-encodes the value if it contains characters that CloudEvents forbids in attributes.
 fn encode_attribute(value: &str) -> Cow<'_, str> {
     let forbidden = |c: char| c.is_control() || matches!(c, '\u{fdd0}'..='\u{fdef}') || u32::from(c) & 0xfffe == 0xfffe;
@@ -192,18 +219,19 @@ fn non_attribute_headers<'a>(
     prefix: &str,
     system: &[(Cow<'static, str>, Cow<'a, str>)],
 ) -> Vec<(&'a str, &'a str)> {
+    own_headers(event, system).into_iter().filter(|(name, _)| !is_attribute(name, prefix)).collect()
+}
+
+fn is_attribute(header: &str, prefix: &str) -> bool {
     const SEPARATORS: [char; 3] = ['-', '_', ':'];
     let stem = prefix.trim_end_matches(SEPARATORS);
-    let reserved = |name: &str| {
-        let (start, rest) = name.split_at_checked(stem.len()).unwrap_or(("", ""));
-        !stem.is_empty() && start.eq_ignore_ascii_case(stem) && rest.starts_with(SEPARATORS)
-    };
-    own_headers(event, system).into_iter().filter(|(name, _)| !reserved(name)).collect()
+    let (start, rest) = header.split_at_checked(stem.len()).unwrap_or(("", ""));
+    !stem.is_empty() && start.eq_ignore_ascii_case(stem) && rest.starts_with(SEPARATORS)
 }
 
 /// Serializes the event in the CloudEvents JSON format.
 /// <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/formats/json-format.md>
-fn json_envelope(attributes: &[(&'static str, Cow<'_, str>)], payload: &Payload) -> Vec<u8> {
+fn json_envelope(attributes: &[(&str, Cow<'_, str>)], payload: &Payload) -> Vec<u8> {
     let data = payload.data();
     let json = match payload {
         Payload::Json(json) => serde_json::from_slice::<&RawValue>(json).ok(),

@@ -67,6 +67,10 @@ pub const DEBEZIUM_TOPIC: &str = "outbox.event.{aggregate_type:tokens}";
 /// The header whose value `true` marks a payload as null, like that of a Kafka tombstone.
 pub const NULL_PAYLOAD_HEADER: &str = "outbox-null-payload";
 
+/// Marks an event that was received as another producer's CloudEvent, whose attributes are its `ce-` headers. The value
+/// is the event ID, so the mark has no effect on another event to which the headers are copied.
+pub const FORWARDED_HEADER: &str = "outbox-cloudevent";
+
 /// An unrecognized [`Format`] name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("unknown format `{given}`; expected one of `plain`, `cloudevents`, `cloudevents-structured` and `debezium`")]
@@ -182,8 +186,8 @@ impl Format {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Unreadable`] if a part is missing or invalid, and always for [`Format::Debezium`], whose messages do
-    /// not identify the aggregate.
+    /// Returns [`Unreadable`] if a part is missing or invalid, and always for [`Format::Debezium`], whose aggregate is
+    /// in the key and the topic. A consumer or source reads that format.
     pub fn read<N: Into<String>, V: Into<Vec<u8>>>(
         &self,
         headers: impl IntoIterator<Item = (N, V)>,
@@ -245,6 +249,19 @@ pub fn percent_encode(value: &str, carries: impl Fn(char) -> bool) -> Cow<'_, st
         }
     }
     Cow::Owned(encoded)
+}
+
+/// Returns a key or header value as text: unchanged if it is UTF-8 without NUL, and otherwise in hexadecimal after `0x`.
+#[must_use]
+pub fn text_or_hex(bytes: &[u8]) -> Cow<'_, str> {
+    if let Some(text) = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0')) {
+        return Cow::Borrowed(text);
+    }
+    let mut hex = "0x".to_owned();
+    for byte in bytes {
+        let _ = write!(hex, "{byte:02x}"); // writing to a String can't fail
+    }
+    Cow::Owned(hex)
 }
 
 /// Reverses [`percent_encode`]. A `%` that is not followed by two hexadecimal digits is kept.
