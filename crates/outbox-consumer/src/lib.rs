@@ -68,6 +68,7 @@ pub use outbox_core::{
     self, ConfigError, Decode, Envelope, ErrorKind, Errors, Event, EventId, Headers, NewEvent, Payload, PublishError,
     Subscriber, TypeNames,
 };
+pub use outbox_core::{Mapped, mapping};
 pub use outbox_pg::inbox::Inbox;
 pub use outbox_pg::{EnqueueError, Outbox, PasswordSource, PgConfig, SchemaName};
 pub use outbox_relay::{

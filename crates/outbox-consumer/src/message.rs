@@ -1,5 +1,6 @@
 //! A message in another producer's format.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
@@ -13,13 +14,19 @@ pub type MappingResult = Result<Option<NewEvent>, HandlerError>;
 /// The argument of a [mapping](crate::ConsumerBuilder::with_mapping).
 pub struct Message {
     headers: Headers,
+    binary_headers: BTreeMap<String, Bytes>,
     body: Bytes,
     origin: Origin,
 }
 
 impl Message {
     pub(crate) fn new(message: &Undecodable) -> Self {
-        Self { headers: message.headers.clone(), body: message.body.clone(), origin: message.origin.clone() }
+        Self {
+            headers: message.headers.clone(),
+            binary_headers: message.binary_headers.clone(),
+            body: message.body.clone(),
+            origin: message.origin.clone(),
+        }
     }
 
     /// Returns the body, which is empty for a Kafka tombstone.
@@ -32,6 +39,12 @@ impl Message {
     #[must_use]
     pub const fn headers(&self) -> &Headers {
         &self.headers
+    }
+
+    /// Returns the headers whose values are not UTF-8.
+    #[must_use]
+    pub const fn binary_headers(&self) -> &BTreeMap<String, Bytes> {
+        &self.binary_headers
     }
 
     /// Looks up a header case-insensitively.

@@ -85,6 +85,8 @@ mod error;
 mod event;
 mod headers;
 mod lane;
+mod mapped;
+pub mod mapping;
 mod ownership;
 mod peers;
 mod percent;
@@ -117,6 +119,7 @@ pub use event::{
 };
 pub use headers::{InvalidHeaders, parse_headers};
 pub use lane::{Claimed, Lane, ReadBatch, ReadRequest, ReadScope, Retrying, SweepPage, Unwanted};
+pub use mapped::Mapped;
 /// Derives the [`Event`](trait@Event) trait. Requires the `derive` feature.
 ///
 /// ```

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use crate::error::{MAX_ERROR_BYTES, sanitize};
+use crate::mapping::MessageMapping;
 use crate::wire::{Format, Received, Unreadable};
 use crate::{BrokerObject, Headers, Provision, ProvisionError};
 
@@ -104,6 +105,13 @@ impl Origin {
         self.key = key;
         self
     }
+
+    /// Returns what tells equal positions in different brokers apart: the part of the subscription after its last
+    /// ` at `, or else all of it. Adding a topic or renaming a group does not change it.
+    #[must_use]
+    pub fn server(&self) -> Option<&str> {
+        self.subscription.as_deref()?.rsplit(" at ").next()
+    }
 }
 
 /// Removes a protocol's own encoding, such as percent-encoded headers or an envelope, from a message as it arrived.
@@ -118,13 +126,15 @@ pub struct Decoding {
     pub format: Format,
     /// The step before [`Format::read`]. By default it changes nothing.
     pub unpack: Unpack,
+    /// Reads other producers' messages. [`Mapped`](crate::Mapped) sets it.
+    pub mapping: Option<Box<MessageMapping>>,
 }
 
 impl Decoding {
     /// Describes a protocol that carries headers and bodies unchanged.
     #[must_use]
     pub fn new(format: Format) -> Self {
-        Self { format, unpack: |headers, body| Ok((headers, body)) }
+        Self { format, unpack: |headers, body| Ok((headers, body)), mapping: None }
     }
 
     /// Sets [`unpack`](Self::unpack).

@@ -1,0 +1,59 @@
+//! A subscriber with a mapping.
+
+use async_trait::async_trait;
+
+use crate::mapping::MessageMapping;
+use crate::wire::Format;
+use crate::{BrokerObject, ConfigError, Decoding, Delivery, Provision, ProvisionError, SubscribeError, Subscriber};
+
+/// A subscriber whose messages a consumer reads with a [`MessageMapping`], on receipt and after a redrive.
+#[derive(Debug)]
+pub struct Mapped<S> {
+    inner: S,
+    mapping: MessageMapping,
+}
+
+impl<S: Subscriber> Mapped<S> {
+    /// Attaches `mapping` to `subscriber`.
+    ///
+    /// # Errors
+    /// Names the mapping's invalid field.
+    pub fn new(subscriber: S, mapping: MessageMapping) -> Result<Self, ConfigError> {
+        mapping.validate()?;
+        Ok(Self { inner: subscriber, mapping })
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner subscriber's")]
+impl<S: Subscriber> Subscriber for Mapped<S> {
+    async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        self.inner.receive(max).await
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        self.inner.acknowledge().await
+    }
+
+    async fn close(&mut self) {
+        self.inner.close().await;
+    }
+
+    fn decoding(&self) -> Option<Decoding> {
+        let mut decoding = self.inner.decoding().unwrap_or_else(|| Decoding::new(Format::Plain));
+        decoding.mapping = Some(Box::new(self.mapping.clone()));
+        Some(decoding)
+    }
+
+    fn subscription(&self) -> Option<String> {
+        self.inner.subscription()
+    }
+
+    async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
+        self.inner.check_subscription().await
+    }
+
+    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision(mode).await
+    }
+}

@@ -1,0 +1,194 @@
+//! Describes where another producer's messages have the fields of an event.
+//!
+//! ```
+//! use outbox_core::mapping::{Field, MessageMapping, Part};
+//!
+//! let mapping = MessageMapping::default()
+//!     .with_event_id(Field::header("message-id").with_fallback(Part::Position))
+//!     .with_event_type(Field::path(["type"]))
+//!     .with_aggregate_id(Part::Key);
+//! assert!(mapping.validate().is_ok());
+//! ```
+
+mod field;
+
+use serde::Deserialize;
+
+pub use self::field::{Field, Part, Step};
+use crate::{ConfigError, MAX_NAME_BYTES};
+
+/// These bound how often a body is scanned.
+const MAX_STEPS: usize = 8;
+const MAX_CHAIN: usize = 4;
+
+/// The `mapping` table of a source. Attach it to a subscriber with [`Mapped`](crate::Mapped).
+///
+/// Messages in the relay's own plain or CloudEvents format are not mapped. The CloudEvents and Debezium formats replace
+/// the defaults with their own.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+#[non_exhaustive]
+pub struct MessageMapping {
+    /// Identifies duplicates. A value that is not a UUID is hashed into one. Default: the position.
+    pub event_id: Option<Field>,
+    /// Default: the topic.
+    pub event_type: Option<Field>,
+    /// Default: that of the event type's handler, or else `*`.
+    pub aggregate_type: Option<Field>,
+    /// Events with the same aggregate are handled in order. Default: the key.
+    pub aggregate_id: Option<Field>,
+    /// Default: the body, byte for byte.
+    pub payload: Option<Field>,
+    /// Default: the message's, or else what the payload looks like. With it, a payload that is a JSON string is unquoted.
+    pub content_type: Option<Field>,
+    /// An RFC 3339 timestamp. Default: the time of receipt.
+    pub created_at: Option<Field>,
+    /// Hashed with IDs that are not UUIDs instead of the topic, and with positions instead of the broker's address.
+    pub id_scope: Option<String>,
+    /// Makes each event an aggregate of its own. Conflicts with `aggregate_id`. Default `false`.
+    pub unordered: bool,
+    /// Skips messages with a null body. Default `false`.
+    pub skip_tombstones: bool,
+}
+
+impl MessageMapping {
+    /// Sets [`event_id`](Self::event_id).
+    #[must_use]
+    pub fn with_event_id(mut self, field: impl Into<Field>) -> Self {
+        self.event_id = Some(field.into());
+        self
+    }
+
+    /// Sets [`event_type`](Self::event_type).
+    #[must_use]
+    pub fn with_event_type(mut self, field: impl Into<Field>) -> Self {
+        self.event_type = Some(field.into());
+        self
+    }
+
+    /// Sets [`aggregate_type`](Self::aggregate_type).
+    #[must_use]
+    pub fn with_aggregate_type(mut self, field: impl Into<Field>) -> Self {
+        self.aggregate_type = Some(field.into());
+        self
+    }
+
+    /// Sets [`aggregate_id`](Self::aggregate_id).
+    #[must_use]
+    pub fn with_aggregate_id(mut self, field: impl Into<Field>) -> Self {
+        self.aggregate_id = Some(field.into());
+        self
+    }
+
+    /// Sets [`payload`](Self::payload).
+    #[must_use]
+    pub fn with_payload(mut self, field: impl Into<Field>) -> Self {
+        self.payload = Some(field.into());
+        self
+    }
+
+    /// Sets [`content_type`](Self::content_type).
+    #[must_use]
+    pub fn with_content_type(mut self, field: impl Into<Field>) -> Self {
+        self.content_type = Some(field.into());
+        self
+    }
+
+    /// Sets [`created_at`](Self::created_at).
+    #[must_use]
+    pub fn with_created_at(mut self, field: impl Into<Field>) -> Self {
+        self.created_at = Some(field.into());
+        self
+    }
+
+    /// Sets [`id_scope`](Self::id_scope).
+    #[must_use]
+    pub fn with_id_scope(mut self, scope: impl Into<String>) -> Self {
+        self.id_scope = Some(scope.into());
+        self
+    }
+
+    /// Sets [`unordered`](Self::unordered).
+    #[must_use]
+    pub const fn with_unordered(mut self, unordered: bool) -> Self {
+        self.unordered = unordered;
+        self
+    }
+
+    /// Sets [`skip_tombstones`](Self::skip_tombstones).
+    #[must_use]
+    pub const fn with_skip_tombstones(mut self, skip_tombstones: bool) -> Self {
+        self.skip_tombstones = skip_tombstones;
+        self
+    }
+
+    /// Checks the limits, and refuses choices that would drop or reorder events unnoticed.
+    ///
+    /// # Errors
+    /// Names the first invalid field.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        if self.unordered && self.aggregate_id.is_some() {
+            return Err(ConfigError::new("unordered", "conflicts with `aggregate_id`"));
+        }
+        for (name, field) in [
+            ("event_id", &self.event_id),
+            ("event_type", &self.event_type),
+            ("aggregate_type", &self.aggregate_type),
+            ("aggregate_id", &self.aggregate_id),
+            ("payload", &self.payload),
+            ("content_type", &self.content_type),
+            ("created_at", &self.created_at),
+        ] {
+            if let Some(problem) = field.iter().flat_map(Field::chain).find_map(|field| problem(name, field)) {
+                return Err(ConfigError::new(name, problem));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn problem(name: &str, field: &Field) -> Option<&'static str> {
+    Some(match &field.part {
+        _ if field.chain().count() > MAX_CHAIN => "has more than 3 fallbacks",
+        _ if field.path.len() > MAX_STEPS => "has a `path` of more than 8 steps",
+        _ if name == "payload" && field.until.is_some() => "takes no `until`",
+        Part::Value(_) | Part::Topic if name == "event_id" => {
+            "cannot be a constant or the topic, because every later message would be dropped as a duplicate"
+        }
+        Part::Position if name == "aggregate_id" => "cannot be the position; to give up order, set `unordered = true`",
+        Part::Value(_) | Part::Topic | Part::Position if !field.path.is_empty() => {
+            "has a `path`, which reads only the body, the key or a header"
+        }
+        Part::Value(text) | Part::Header(text) if text.trim().is_empty() || text.len() > MAX_NAME_BYTES => {
+            "needs a `header` or `value` of 1 to 255 bytes"
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mistakes_are_named() {
+        for (json, expected) in [
+            (r#"{"event_typ": {"from": "key"}}"#, "unknown field `event_typ`"),
+            (r#"{"event_type": "type"}"#, "a table with `header`"),
+            (r#"{"event_type": {}}"#, "needs `header`"),
+            (r#"{"event_type": {"from": "offset"}}"#, "`position`"),
+            (r#"{"event_type": {"header": "a", "value": "b"}}"#, "only one"),
+            (r#"{"event_type": {"path": [-1]}}"#, "array index"),
+            (r#"{"payload": {"path": [0,0,0,0,0,0,0,0,0]}}"#, "payload: has a `path` of more than 8"),
+            (r#"{"event_id": {"header": "a", "fallback": {"value": "b"}}}"#, "event_id: cannot be a constant"),
+            (r#"{"aggregate_id": {"from": "position"}}"#, "`unordered = true`"),
+            (r#"{"aggregate_id": {"from": "key"}, "unordered": true}"#, "conflicts"),
+        ] {
+            let error = match serde_json::from_str::<MessageMapping>(json) {
+                Ok(mapping) => mapping.validate().unwrap_err().to_string(),
+                Err(error) => error.to_string(),
+            };
+            assert!(error.contains(expected), "{json}: {error}");
+        }
+    }
+}
