@@ -1,9 +1,10 @@
 //! Stores an undecodable message's metadata in ASCII headers, which every database encoding accepts.
 
+use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 
 use bytes::Bytes;
-use outbox_core::wire::{percent_decode, percent_encode};
+use outbox_core::wire::{percent_decode, percent_encode, text_or_hex};
 use outbox_core::{Headers, Undecodable};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
@@ -18,6 +19,9 @@ struct Original {
     topic: Option<String>,
     key: Option<Vec<u8>>,
     position: Option<String>,
+    subscription: Option<String>,
+    #[serde(default)]
+    binary_headers: BTreeMap<String, Vec<u8>>,
 }
 
 /// Derives an ID from the content and position, so that a redelivery adds no other dead letter. The IDs are stored, so
@@ -35,12 +39,13 @@ pub(super) fn id(Undecodable { headers, body, origin, .. }: &Undecodable) -> Uui
         hasher.write(&(body.len() as u64).to_le_bytes());
         hasher.write(body);
         origin.topic.iter().chain(&origin.position).for_each(|part| text(&mut hasher, part));
+        hasher.write(origin.server().unwrap_or_default().as_bytes());
         hasher.finish()
     };
     Uuid::from_u64_pair(half(0), half(1))
 }
 
-/// Returns the message's headers, and one from which [`restore`] recovers them exactly.
+/// Returns the message's headers and origin in readable form, and a header from which [`restore`] recovers them exactly.
 pub(super) fn headers(message: &Undecodable) -> Headers {
     let (mut headers, origin) = (message.headers.clone(), message.origin.clone());
     let original = Original {
@@ -48,9 +53,19 @@ pub(super) fn headers(message: &Undecodable) -> Headers {
         topic: origin.topic,
         key: origin.key.map(Vec::from),
         position: origin.position,
+        subscription: origin.subscription,
+        binary_headers: message.binary_headers.iter().map(|(name, value)| (name.clone(), value.to_vec())).collect(),
     };
-    let json = serde_json::json!(original).to_string();
-    headers.insert(ORIGINAL_HEADER.to_owned(), percent_encode(&json, |c| matches!(c, ' '..='~')).into_owned());
+    let ascii = |bytes: &[u8]| percent_encode(&text_or_hex(bytes), |c| matches!(c, ' '..='~')).into_owned();
+    headers.extend(original.binary_headers.iter().map(|(name, value)| (name.clone(), ascii(value))));
+    for (name, value) in [
+        ("outbox-topic", original.topic.as_deref().map(str::as_bytes)),
+        ("outbox-key", original.key.as_deref()),
+        ("outbox-position", original.position.as_deref().map(str::as_bytes)),
+    ] {
+        headers.extend(value.map(|value| (name.to_owned(), ascii(value))));
+    }
+    headers.insert(ORIGINAL_HEADER.to_owned(), ascii(serde_json::json!(original).to_string().as_bytes()));
     headers
 }
 
@@ -59,7 +74,9 @@ pub(super) fn restore(headers: Headers, body: Bytes) -> Undecodable {
     let original =
         headers.get(ORIGINAL_HEADER).and_then(|text| serde_json::from_slice(&percent_decode(text.as_bytes())).ok());
     let mut message = Undecodable::new("", headers, body);
-    if let Some(Original { headers, topic, key, position }) = original {
+    if let Some(Original { headers, topic, key, position, subscription, binary_headers }) = original {
+        message.origin.subscription = subscription;
+        message.binary_headers = binary_headers.into_iter().map(|(name, value)| (name, value.into())).collect();
         message.headers = headers;
         (message.origin.topic, message.origin.key, message.origin.position) = (topic, key.map(Bytes::from), position);
     }
@@ -82,9 +99,19 @@ mod tests {
     }
 
     #[test]
+    fn message_stored_by_0_1_4_is_restored() {
+        let original = r#"{"headers":{"a":"b"},"key":[55],"position":"0:3","topic":"orders"}"#;
+        let restored = restore([(ORIGINAL_HEADER.to_owned(), original.to_owned())].into(), Bytes::new());
+        assert_eq!(restored.origin, Origin::new("orders", "0:3").with_key(Some("7".into())));
+    }
+
+    #[test]
     fn headers_and_origin_survive_storage() {
         let mut placed = message();
         placed.origin = Origin::new("zażółć", "3").with_key(Some(vec![0, 255].into()));
+        placed.origin.subscription = Some("a queue at a server".to_owned());
+        placed.binary_headers.insert("count".to_owned(), vec![255].into());
+        assert_eq!([&headers(&placed)["outbox-key"], &headers(&placed)["count"]], ["0x00ff", "0xff"]);
         assert_ne!(id(&placed), id(&message()));
         let stored = headers(&placed).into_iter().filter(|(_, value)| value.is_ascii()).collect();
         assert_eq!(restore(stored, placed.body.clone()), placed);

@@ -263,6 +263,12 @@ impl From<dead_letters::DeadLetter> for DeadLetter {
     }
 }
 
+/// Returns the body of an undecodable message if it is text. Such a body is always stored as bytes.
+pub(crate) fn undecodable_text(event_type: &str, payload_base64: Option<&str>) -> Option<String> {
+    let encoded = payload_base64.filter(|_| event_type == "undecodable")?;
+    String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()
+}
+
 impl From<(dead_letters::DeadLetter, dead_letters::Body)> for WholeDeadLetter {
     fn from((row, body): (dead_letters::DeadLetter, dead_letters::Body)) -> Self {
         Self {

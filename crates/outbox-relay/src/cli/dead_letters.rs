@@ -12,7 +12,7 @@ use super::output::{Output, print};
 use super::selection::Selection;
 use crate::admin::escape::{multiline, one_line};
 use crate::admin::failure::CommandError;
-use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter};
+use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter, undecodable_text};
 use crate::admin::{Action, AdminService};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -115,6 +115,7 @@ fn describe(item: &DeadLetter) -> (&EventSummary, String) {
 
 fn details(item: &WholeDeadLetter) -> String {
     let DeadLetter { event, attempts, kind, reason, dead_seconds } = &item.letter;
+    let body = undecodable_text(&event.event_type, item.payload_base64.as_deref());
     let fields = [
         ("event id", Some(event.event_id.to_string())),
         ("id", Some(event.id.to_string())),
@@ -126,7 +127,7 @@ fn details(item: &WholeDeadLetter) -> String {
         ("headers", Some(one_line(item.headers.as_deref().unwrap_or("none")))),
         ("content type", item.content_type.as_deref().map(one_line)),
         ("payload base64", item.payload_base64.clone()),
-        ("payload", item.payload.as_deref().map(multiline)),
+        ("payload", item.payload.as_deref().or(body.as_deref()).map(multiline)),
     ];
     fields.into_iter().filter_map(|(name, value)| Some(format!("{name:<16}{}\n", value?))).collect()
 }

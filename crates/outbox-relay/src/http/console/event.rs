@@ -15,6 +15,7 @@ use super::widgets::{Icon, Tone, card, heading, message, notice, outcome, text, 
 use super::{change, format};
 use crate::admin::escape::multiline;
 use crate::admin::events::{Event, EventDetail};
+use crate::admin::response::undecodable_text;
 use crate::admin::{Cause, ErrorCode};
 use crate::http::api::{ApiError, Call};
 use crate::http::survey::Survey;
@@ -122,9 +123,11 @@ fn facts(event: &Event) -> Markup {
 
 fn content(found: &EventDetail) -> Markup {
     let json = |source: &str| html! { pre tabindex="0" { (multiline(&format::json(source))) } };
-    let (encoding, payload) = match &found.payload_base64 {
-        Some(encoded) => ("shown as base64", html! { pre tabindex="0" { (encoded) } }),
-        None => ("JSON", json(found.payload.as_deref().unwrap_or_default())),
+    let body = undecodable_text(&found.event.summary.event_type, found.payload_base64.as_deref());
+    let (encoding, payload) = match (body, &found.payload_base64) {
+        (Some(body), _) => ("text", html! { pre tabindex="0" { (multiline(&body)) } }),
+        (None, Some(encoded)) => ("shown as base64", html! { pre tabindex="0" { (encoded) } }),
+        (None, None) => ("JSON", json(found.payload.as_deref().unwrap_or_default())),
     };
     let note = html! {
         @if let Some(content_type) = &found.content_type { (text(content_type)) " · " }
