@@ -49,6 +49,7 @@ mod tests {
                 endpoint: Endpoint::parse("https://h/").unwrap(),
                 format: format.clone(),
                 max_message_bytes: 10_000,
+                is_handler: false,
                 fixed: fixed_headers(Some(HeaderValue::from_static("Bearer t")), HeaderMap::new()),
             };
             let sent = encode(event, &rules).ok()?;

@@ -352,7 +352,8 @@ impl WebhookConfig {
             (Ok(endpoint), Ok(keys), Ok(authorization), Ok(own)) if errors.is_empty() => {
                 let fixed = fixed_headers(authorization, own);
                 let (format, max_message_bytes) = (self.format.clone(), self.max_message_bytes);
-                Ok((Rules { endpoint, format, max_message_bytes, fixed }, keys))
+                let is_handler = matches!(self.responses, Responses::Handler);
+                Ok((Rules { endpoint, format, max_message_bytes, fixed, is_handler }, keys))
             }
             _ => Err(errors),
         }

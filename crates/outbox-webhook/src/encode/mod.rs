@@ -1,5 +1,9 @@
 //! Encodes an event as an HTTP request. Performs no I/O and does not read the clock.
 
+mod received;
+
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Uri};
@@ -78,6 +82,8 @@ pub(crate) struct Rules {
     pub(crate) max_message_bytes: usize,
     /// The headers from the configuration, including `authorization`.
     pub(crate) fixed: HeaderMap,
+    /// The events were received from a broker, so their headers are made to fit instead of rejected.
+    pub(crate) is_handler: bool,
 }
 
 /// Builds the headers that the configuration adds to every request.
@@ -116,11 +122,17 @@ pub(crate) fn encode(event: &Envelope, rules: &Rules) -> Result<Outgoing, Publis
     for (fixed, text) in &rules.fixed {
         headers.entry(fixed).or_insert_with(|| text.clone());
     }
-    if message.own.len() > MAX_HEADERS {
-        return Err(rejected(format!("the event has {} headers, {MAX_HEADERS} are allowed", message.own.len())));
+    let own = if rules.is_handler {
+        let max_count = MAX_HEADERS.saturating_sub(headers.len() + ADDED_HEADERS);
+        received::fitting(&message.own, max_count, MAX_HEADER_BYTES.saturating_sub(head_bytes(&uri, &headers)))
+    } else {
+        message.own.iter().map(|&(name, text)| (Cow::Borrowed(name), text)).collect()
+    };
+    if own.len() > MAX_HEADERS {
+        return Err(rejected(format!("the event has {} headers, {MAX_HEADERS} are allowed", own.len())));
     }
     let mut own_headers = HeaderMap::new();
-    for (own, text) in &message.own {
+    for (own, text) in &own {
         let own = name(own)?;
         // Also check the name with `_` replaced by `-`, because CGI and WSGI gateways treat both spellings as the same
         // header.
@@ -139,13 +151,17 @@ fn check_limits(uri: &Uri, headers: &HeaderMap) -> Result<(), PublishError> {
     if count > MAX_HEADERS {
         return Err(rejected(format!("the request has {count} headers, {MAX_HEADERS} are allowed")));
     }
-    let path = uri.path_and_query().map_or(0, |path| path.as_str().len());
-    let lines: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-    let bytes = path + lines + ADDED_BYTES;
+    let bytes = head_bytes(uri, headers);
     if bytes > MAX_HEADER_BYTES {
         return Err(rejected(format!("url and headers have {bytes} bytes, {MAX_HEADER_BYTES} are allowed")));
     }
     Ok(())
+}
+
+fn head_bytes(uri: &Uri, headers: &HeaderMap) -> usize {
+    let path = uri.path_and_query().map_or(0, |path| path.as_str().len());
+    let lines: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
+    path + lines + ADDED_BYTES
 }
 
 fn name(name: &str) -> Result<HeaderName, PublishError> {

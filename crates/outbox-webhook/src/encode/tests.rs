@@ -25,6 +25,7 @@ fn rules() -> Rules {
         endpoint: Endpoint::parse("https://h/{aggregate_type}").unwrap(),
         format: Format::Plain,
         max_message_bytes: 1000,
+        is_handler: false,
         fixed: fixed_headers(Some(HeaderValue::from_static("Bearer t")), own),
     }
 }
@@ -168,4 +169,22 @@ fn unsendable_events_are_rejected_with_details() {
         &|event| event.aggregate_type = "..".into(),
         "cannot build a url for this event: the path would contain a `.` or `..` segment, which allows path traversal",
     );
+}
+
+#[test]
+fn no_received_header_fails_a_handlers_request_or_adds_another() {
+    let rules = Rules { is_handler: true, ..rules() };
+    let mut event = with("app:version", "2");
+    event.event_type = "a\r\nx-added: 1".to_owned();
+    event.headers.insert("a\r\nx-added".to_owned(), "1\r\nx-added: 1".to_owned());
+    event.headers.insert("content-encoding".to_owned(), "UTF-8".to_owned());
+    event.headers.insert("trace".to_owned(), "x".repeat(MAX_HEADER_BYTES));
+    event.headers.extend((0..200).map(|number| (format!("h{number}"), "x".repeat(60))));
+    let outgoing = encode(&event, &rules).unwrap();
+    assert!(headers(&outgoing).contains(&("app%3aversion", "2")));
+    assert!(headers(&outgoing).contains(&("a%0d%0ax-added", "1%0D%0Ax-added:%201")));
+    for absent in ["x-added", "trace", "content-encoding"] {
+        assert!(!outgoing.headers.contains_key(absent), "{absent}");
+    }
+    assert_eq!(encode(&with("content-encoding", "gzip"), &rules).unwrap().headers["content-encoding"], "gzip");
 }
