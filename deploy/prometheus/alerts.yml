@@ -181,6 +181,16 @@ groups:
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer is not receiving events"
           description: Messages wait at the broker. `outbox-relay status` gives the cause.
 
+      - alert: OutboxUndecodable
+        expr: |
+          max by (job) (outbox_problems{code="messages_undecodable"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxUndecodable.md
+          summary: A consumer cannot decode its messages
+          description: They become dead letters. `outbox-relay status` on the consumer's schema names the setting to change.
+
       - alert: OutboxQueueStuck
         expr: |
           max by (job, outbox) (outbox_problems{code="queue_stuck"}) > 0

@@ -176,6 +176,16 @@ tests:
         exp_samples:
           - { labels: '{alertname="OutboxNotReceiving",job="refused"}', value: 1 }
 
+  - name: a consumer that cannot decode its messages alerts
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="unmapped",instance="a",route="*",code="messages_undecodable",severity="error"}', values: '1x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="OutboxUndecodable",job="unmapped"}', value: 1 }
+
   - name: a relay that has yielded warns, unless the destination is down for all
     interval: 15s
     input_series:

@@ -55,7 +55,8 @@ impl ConsumerHealth {
 
     fn not_ready(&self) -> Option<String> {
         let handling = || self.relay.relay().routes().iter().find_map(|route| route.status().not_ready());
-        self.intake.problem().or_else(handling)
+        let receiving = outbox_relay::problems::Component::not_ready(&*self.intake);
+        receiving.map(|problem| problem.cause).or_else(handling)
     }
 
     /// Returns the counts of received messages.

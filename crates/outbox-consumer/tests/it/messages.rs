@@ -110,6 +110,39 @@ async fn cloudevents_are_ordered_by_key_once_nothing_is_queued_by_subject() {
     case.wait_for(QUEUED, "order-1 order-1 order-1");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn cloudevents_that_share_an_id_are_each_kept_once() {
+    const QUEUED: &str = "SELECT string_agg(aggregate_id, ' ' ORDER BY id) FROM consumer_test.events";
+    let case = Case::new();
+    let send = |id: &str, keys: &[u32]| {
+        for key in keys {
+            let event =
+                format!(r#"{{"specversion":"1.0","id":"{id}","source":"/db","type":"placed","partitionkey":{key}}}"#);
+            case.queue.send_raw(Headers::new(), event);
+        }
+    };
+    let first = cloudevents(&case).ready();
+    case.wait_for("SELECT count(*) FROM consumer_test.relays", "1");
+    first.stop().await;
+    case.db.psql(r#"UPDATE consumer_test.config_in_force SET paused_routes = '{"test": {}}'"#).unwrap();
+
+    // The first ID clashes within a batch, and the second with a queued event.
+    send("a", &[1, 2, 1]);
+    send("b", &[3]);
+    let _replica = cloudevents(&case);
+    case.wait_for(QUEUED, "1 2 3");
+    send("b", &[4]);
+    case.wait_for(QUEUED, "1 2 3 4");
+
+    // The inbox remembers both clashes after the events have left the queue.
+    case.db.psql("DELETE FROM consumer_test.events").unwrap();
+    send("a", &[5]);
+    case.wait_for(QUEUED, "5");
+    send("a", &[1, 2]);
+    send("b", &[3, 4, 6]);
+    case.wait_for(QUEUED, "5 6");
+}
+
 /// Prints the headers and body of one event per binding and mode. The last repeats the first one's ID.
 const SDK_WRITER: &str = r#"
 import json

@@ -1,6 +1,6 @@
 //! A consumer's local queue: an outbox schema that holds received events until they are handled.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use outbox_core::wire::Received;
@@ -30,6 +30,8 @@ pub struct LocalQueue {
     count: Arc<str>,
     complete: Arc<str>,
     by_key: Arc<str>,
+    known: Arc<str>,
+    record: Arc<str>,
     named: bool,
     is_direct: bool,
 }
@@ -59,6 +61,8 @@ impl LocalQueue {
             count,
             complete,
             by_key: by_key.into(),
+            known: filled(&schema.sql(include_str!("sql/queue_known.sql")), &parts).into(),
+            record: filled(&schema.sql(include_str!("sql/queue_record.sql")), &parts).into(),
             schema,
             named: true,
             is_direct: false,
@@ -88,17 +92,59 @@ impl LocalQueue {
         self.store_all(conn, deliveries, false).await
     }
 
-    /// Begins a transaction that excludes the other replicas' changes. Also returns whether the events that it stores
+    /// Begins a transaction that excludes the other replicas' changes.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn begin<'a>(&self, conn: &'a mut PgConnection) -> Result<PgTransaction<'a>, StoreError> {
+        lock(conn, &self.schema).await.map_err(|error| store_error("locking the local queue", error))
+    }
+
+    /// Like [`begin`](Self::begin), but also returns whether the events that it stores
     /// must use a CloudEvent's key as their aggregate, and not its subject.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn lock<'a>(&self, conn: &'a mut PgConnection) -> Result<(PgTransaction<'a>, bool), StoreError> {
-        let mut tx = lock(conn, &self.schema).await.map_err(|error| store_error("locking the local queue", error))?;
+        let mut tx = self.begin(conn).await?;
         let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.by_key))).bind(&self.consumer);
         let by_key = if_accessible("reading the order of CloudEvents", session::fetch_one(&mut tx, query).await)?;
         Ok((tx, by_key == Some((true,))))
+    }
+
+    /// Returns those of `ids` that have been received, each with its aggregate ID if the event is still queued.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn known(
+        &self,
+        tx: &mut PgConnection,
+        ids: &[EventId],
+    ) -> Result<HashMap<EventId, Option<String>>, StoreError> {
+        if ids.is_empty() {
+            return Ok(HashMap::new());
+        }
+        let ids: Vec<Uuid> = ids.iter().map(EventId::as_uuid).collect();
+        let query =
+            sqlx::query_as(AssertSqlSafe(Arc::clone(&self.known))).persistent(false).bind(&self.consumer).bind(ids);
+        let rows: Vec<(Uuid, Option<String>)> =
+            query.fetch_all(tx).await.map_err(|error| store_error("looking up received IDs", error))?;
+        Ok(rows.into_iter().map(|(id, aggregate_id)| (EventId::from_uuid(id), aggregate_id)).collect())
+    }
+
+    /// Records `ids` as received, without queueing events.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn record(&self, tx: &mut PgConnection, ids: &[EventId]) -> Result<(), StoreError> {
+        let ids: Vec<Uuid> = ids.iter().map(EventId::as_uuid).collect();
+        let query =
+            sqlx::query(AssertSqlSafe(Arc::clone(&self.record))).persistent(false).bind(&self.consumer).bind(ids);
+        tx.execute(query).await.map(drop).map_err(|error| store_error("recording received IDs", error))
     }
 
     /// Whether a queued event stands for an undecodable message, which only reaches a handler after a redrive.
@@ -118,19 +164,39 @@ impl LocalQueue {
         event: &Envelope,
         decode: impl Fn(Undecodable) -> Option<Delivery>,
     ) -> Result<bool, StoreError> {
-        let failed = |error| store_error("decoding redriven messages", error);
-        let mut tx = lock(conn, &self.schema).await.map_err(failed)?;
+        let mut tx = self.begin(conn).await?;
+        let messages = self.take_redriven(&mut tx, event).await?;
+        let has_rows = !messages.is_empty();
+        let deliveries: Vec<Delivery> = messages.into_iter().filter_map(decode).collect();
+        self.store_redriven(&mut tx, &deliveries).await?;
+        tx.commit().await.map_err(|error| store_error("decoding redriven messages", error))?;
+        Ok(has_rows)
+    }
+
+    /// Removes and returns the oldest redriven messages, or none once `event` is gone. `tx` must hold the queue's lock.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn take_redriven(&self, tx: &mut PgConnection, event: &Envelope) -> Result<Vec<Undecodable>, StoreError> {
         let take = sqlx::query_as(AssertSqlSafe(self.schema.sql(include_str!("sql/queue_take_redriven.sql"))));
         let take = take.persistent(false).bind(event.id).bind(MAX_RECEIVE_BYTES as i64);
-        let rows: Vec<(String, Vec<u8>)> = take.fetch_all(&mut *tx).await.map_err(failed)?;
-        let (has_rows, mut deliveries) = (!rows.is_empty(), Vec::new());
-        for (headers, body) in rows {
+        let rows: Vec<(String, Vec<u8>)> =
+            take.fetch_all(tx).await.map_err(|error| store_error("reading redriven messages", error))?;
+        let messages = rows.into_iter().map(|(headers, body)| {
             let headers = outbox_core::parse_headers(headers.as_bytes()).map(Headers::from_iter).unwrap_or_default();
-            deliveries.extend(decode(undecodable::restore(headers, body.into())));
-        }
-        self.store_all(&mut tx, &deliveries, true).await?;
-        tx.commit().await.map_err(failed)?;
-        Ok(has_rows)
+            undecodable::restore(headers, body.into())
+        });
+        Ok(messages.collect())
+    }
+
+    /// Like [`store`](Self::store), but a message that is still undecodable is not taken for its own duplicate.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn store_redriven(&self, tx: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
+        self.store_all(tx, deliveries, true).await
     }
 
     async fn store_all(

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 use super::admission::Counts;
+use super::misfits::Misfits;
 use crate::problems::{Code, Component, Problem};
 
 const STARTING: &str = "not receiving yet";
@@ -14,6 +15,7 @@ const STARTING: &str = "not receiving yet";
 #[derive(Debug)]
 pub struct IntakeHealth {
     pub(super) name: String,
+    pub(super) misfits: Misfits,
     received: AtomicU64,
     duplicates: AtomicU64,
     skipped: AtomicU64,
@@ -28,6 +30,7 @@ impl IntakeHealth {
     pub(super) fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
+            misfits: Misfits::default(),
             received: AtomicU64::new(0),
             duplicates: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
@@ -94,7 +97,8 @@ fn lock(text: &Mutex<Option<String>>) -> MutexGuard<'_, Option<String>> {
 
 impl Component for IntakeHealth {
     fn problems(&self) -> Vec<Problem> {
-        Vec::from_iter(self.problem().map(|cause| Problem::new(Code::IntakeFailing, cause)))
+        let failing = self.problem().map(|cause| Problem::new(Code::IntakeFailing, cause));
+        failing.into_iter().chain(self.misfits.problems()).collect()
     }
 
     fn metrics(&self) -> String {

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Backoff, Delivery, Subscriber};
+use outbox_pg::inbox::HandledType;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{Counts, Gate};
+use super::decoder::Decoded;
 use super::health::IntakeHealth;
 use super::store::{Batch, Store};
 
@@ -107,12 +109,12 @@ impl Intake {
                 }
             };
         }
-        let batch = Batch::new(batch.into_iter().filter_map(|delivery| self.gate.admit(delivery, &recorded)).collect());
+        let batch = Batch::new(batch.into_iter().filter_map(|delivery| self.admit(delivery, &recorded)).collect());
         let admitted = batch.len();
         let mut stored = 0;
         if admitted > 0 {
             stored = loop {
-                match self.store.insert(&batch).await {
+                match self.store.insert(&batch, &self.health.misfits).await {
                     Ok(count) => break count,
                     Err(problem) => back_off(&self.health, &mut failures, problem).await,
                 }
@@ -125,6 +127,15 @@ impl Intake {
         }
         self.health.count(counts);
         self.subscriber.acknowledge().await.map_err(|error| format!("broker: {error}"))
+    }
+
+    fn admit(&self, mut delivery: Delivery, recorded: &[HandledType]) -> Option<Decoded> {
+        if let Delivery::Undecodable(message) = &mut delivery {
+            message.origin.subscription.clone_from(&self.gate.decoder.subscription);
+        }
+        let decoded = self.gate.admit(delivery, recorded);
+        self.health.misfits.on_message(decoded.as_ref().map(|decoded| &decoded.delivery));
+        decoded
     }
 }
 

@@ -4,9 +4,13 @@
 //! is not a stable interface.
 
 mod admission;
+mod clash;
 mod decoder;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod health;
 mod intake;
+mod misfits;
 mod redriven;
 mod store;
 mod upkeep;
@@ -121,7 +125,7 @@ impl Source {
     pub fn new(database: &PgConfig, config: SourceConfig) -> Result<Self, ConfigError> {
         let pool = Arc::new(HandlerPool::for_intake(database)?);
         let queue = LocalQueue::new(&config.inbox, &config.inbox_name, database.schema.clone());
-        let decoder = Decoder { decoding: config.subscriber.decoding(), mapping: config.mapping };
+        let decoder = Decoder::new(config.subscriber.subscription(), config.subscriber.decoding(), config.mapping);
         let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
         let health = Arc::new(IntakeHealth::new(&config.name));
         let store = Store::new(Arc::clone(&pool), queue.clone());
@@ -177,7 +181,8 @@ impl Source {
         }
         Arc::new(Redecoder {
             inner,
-            gate: Arc::clone(&self.gate),
+            gates: vec![Arc::clone(&self.gate)],
+            health: Arc::clone(&self.health),
             pool: Arc::clone(&self.pool),
             queue: self.queue.clone().without_named_statements(),
             turn: tokio::sync::Mutex::default(),

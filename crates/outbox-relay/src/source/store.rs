@@ -9,7 +9,9 @@ use sqlx::{Connection as _, PgConnection, PgTransaction};
 use tokio::time::{Instant, timeout};
 
 use super::admission::Gate;
+use super::clash;
 use super::decoder::Decoded;
+use super::misfits::Misfits;
 
 /// The timeout for a database call. It exceeds the 20 s for which storing may wait for another replica.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -17,23 +19,27 @@ const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The connection is closed after this long without a message, so that an idle consumer holds none.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Admitted messages, as either order of CloudEvents stores them.
+/// Admitted messages.
 #[derive(Debug)]
-pub(super) struct Batch {
-    by_key: Vec<Delivery>,
-    /// `None` if the order makes no difference.
-    by_subject: Option<Vec<Delivery>>,
+pub(super) enum Batch {
+    Final(Vec<Delivery>),
+    /// Some IDs or aggregates depend on what the queue holds.
+    Provisional(Vec<Decoded>),
 }
 
 impl Batch {
     pub(super) fn new(messages: Vec<Decoded>) -> Self {
-        let differs = messages.iter().any(|message| message.subject.is_some());
-        let by_subject = differs.then(|| messages.iter().map(|message| message.clone().into_delivery(false)).collect());
-        Self { by_key: messages.into_iter().map(|message| message.into_delivery(true)).collect(), by_subject }
+        if messages.iter().any(|message| message.may_clash || message.subject.is_some()) {
+            return Self::Provisional(messages);
+        }
+        Self::Final(messages.into_iter().map(|message| message.delivery).collect())
     }
 
     pub(super) const fn len(&self) -> u64 {
-        self.by_key.len() as u64
+        match self {
+            Self::Final(messages) => messages.len() as u64,
+            Self::Provisional(messages) => messages.len() as u64,
+        }
     }
 }
 
@@ -70,13 +76,13 @@ impl Store {
         Ok(types)
     }
 
-    pub(super) async fn insert(&mut self, batch: &Batch) -> Result<u64, String> {
+    pub(super) async fn insert(&mut self, batch: &Batch, misfits: &Misfits) -> Result<u64, String> {
         let mut connection = self.take_connection().await?;
-        let stored = match &batch.by_subject {
-            Some(by_subject) if !self.is_by_key => {
-                bounded(self.insert_either(&mut connection, &batch.by_key, by_subject)).await?
+        let stored = match batch {
+            Batch::Final(messages) => bounded(self.queue.store(&mut connection, messages)).await?,
+            Batch::Provisional(messages) => {
+                bounded(self.insert_provisional(&mut connection, messages.clone(), misfits)).await?
             }
-            _ => bounded(self.queue.store(&mut connection, &batch.by_key)).await?,
         };
         // The first insert of a connection has a lock timeout, so that retries cannot pile up behind a locked table.
         if std::mem::take(&mut self.is_new) {
@@ -87,15 +93,24 @@ impl Store {
         Ok(stored)
     }
 
-    /// Asks the queue for its order under the same lock as the insert, so that no other replica switches in between.
-    async fn insert_either(
+    /// Reads the queue's order and IDs under the same lock as the insert, so that no other replica changes them in between.
+    async fn insert_provisional(
         &mut self,
         connection: &mut PgConnection,
-        by_key: &[Delivery],
-        by_subject: &[Delivery],
+        mut messages: Vec<Decoded>,
+        misfits: &Misfits,
     ) -> Result<u64, StoreError> {
-        let (mut tx, is_by_key) = self.queue.lock(connection).await?;
-        let stored = self.queue.store(&mut tx, if is_by_key { by_key } else { by_subject }).await?;
+        let needs_order = !self.is_by_key && messages.iter().any(|message| message.subject.is_some());
+        let (mut tx, is_by_key) = if needs_order {
+            self.queue.lock(connection).await?
+        } else {
+            (self.queue.begin(connection).await?, self.is_by_key)
+        };
+        if clash::separate(&self.queue, &mut tx, &mut messages).await? {
+            misfits.on_clash();
+        }
+        let deliveries: Vec<Delivery> = messages.into_iter().map(|message| message.into_delivery(is_by_key)).collect();
+        let stored = self.queue.store(&mut tx, &deliveries).await?;
         commit(tx).await?;
         self.is_by_key = is_by_key;
         Ok(stored)

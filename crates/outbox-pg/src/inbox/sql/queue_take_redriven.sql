@@ -1,4 +1,4 @@
--- Called by: LocalQueue::decode_redriven, after queue_lock.sql. If row $1 still exists, removes the oldest undecodable
+-- Called by: LocalQueue::take_redriven, after queue_lock.sql. If row $1 still exists, removes the oldest undecodable
 -- messages that were redriven, up to 500 or about $2 bytes. Returns them in order.
 -- Index: events_pkey, retries_pkey. Locks: the deleted rows; retries first, as in
 -- queue_complete.sql.

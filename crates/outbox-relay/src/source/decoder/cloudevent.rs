@@ -1,14 +1,15 @@
 //! Reads any valid CloudEvent, by adding the attributes that the relay's own have.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outbox_core::wire::{Format, Unreadable};
-use outbox_core::{Delivery, Headers, MAX_NAME_BYTES, Undecodable};
+use outbox_core::wire::{Format, Unreadable, text_or_hex};
+use outbox_core::{Delivery, Headers, Undecodable, parse_rfc3339};
 use serde_json::value::RawValue;
 
-use super::id::derived_id;
+use super::id::{derived_id, short_name};
 use super::{Decoded, header};
 
 /// The header prefixes of the HTTP and NATS, Kafka and AMQP bindings.
@@ -19,9 +20,19 @@ pub(super) fn prefix(message: &Undecodable) -> Option<&'static str> {
     PREFIXES.into_iter().find(|prefix| header(message, &format!("{prefix}specversion")).is_some())
 }
 
+/// Returns the message with its field `data` as the body, which is where Dapr puts a CloudEvent in a Redis stream.
+pub(super) fn from_data_field(message: &Undecodable) -> Option<Undecodable> {
+    if !message.body.is_empty() || prefix(message).is_some() {
+        return None;
+    }
+    let mut moved = message.clone();
+    moved.body = moved.headers.remove("data")?.into();
+    Some(moved)
+}
+
 /// A message that claims to be a CloudEvent.
 pub(super) struct CloudEvent<'a> {
-    message: &'a Undecodable,
+    pub(super) message: &'a Undecodable,
     /// All attributes as text.
     attributes: Headers,
     /// The members of the body, in structured mode.
@@ -53,17 +64,17 @@ impl<'a> CloudEvent<'a> {
     }
 
     /// Decodes the event, whose headers then include every attribute with the prefix `ce-`. Its aggregate is the key by
-    /// which the broker has ordered it, if it has one.
-    pub(super) fn read(&self, format: &Format, aggregate_type: &str) -> Result<Decoded, Unreadable> {
+    /// which the broker has ordered it, if it has one. With `is_lenient`, an invalid `time` is no error.
+    pub(super) fn read(&self, format: &Format, aggregate_type: &str, is_lenient: bool) -> Result<Decoded, Unreadable> {
         let required =
             |name| self.attribute(name).ok_or_else(|| Unreadable::new(format!("the attribute `{name}`"), "is missing"));
         let source = required("source")?;
-        let key = self.message.origin.key.as_deref().and_then(|key| str::from_utf8(key).ok());
-        let key = self.attribute("partitionkey").or(key.filter(|key| !key.is_empty() && !key.contains('\0')));
+        let key = self.message.origin.key.as_deref().filter(|key| !key.is_empty()).map(text_or_hex);
+        let key = self.attribute("partitionkey").or(key.as_deref());
         let subject = self.attribute("subject");
         let added = [
             ("id", derived_id(source, required("id")?).to_string()),
-            ("subject", aggregate_id(key.or(subject).unwrap_or(source))),
+            ("subject", short_name(key.or(subject).unwrap_or(source))),
             ("aggregatetype", aggregate_type.to_owned()),
         ];
         let attributes = || self.attributes.iter().map(|(name, value)| (format!("ce-{name}"), value.clone()));
@@ -78,15 +89,23 @@ impl<'a> CloudEvent<'a> {
                 data(members, content_type)?.into()
             }
         };
+        if is_lenient {
+            headers.retain(|name, _| !name.eq_ignore_ascii_case("ce-time"));
+        }
         let mut event = format.read(headers, body, "ce-")?;
+        event.created_at = self.attribute("time").and_then(time);
         event.headers.extend(attributes());
-        let subject = subject.map(aggregate_id).filter(|subject| *subject != event.aggregate_id);
-        Ok(Decoded { delivery: Delivery::Event(event), subject })
+        let subject = subject.map(short_name).filter(|subject| *subject != event.aggregate_id);
+        Ok(Decoded { delivery: Delivery::Event(event), subject, may_clash: true })
     }
 }
 
-fn aggregate_id(name: &str) -> String {
-    if name.len() > MAX_NAME_BYTES { derived_id("", name).to_string() } else { name.to_owned() }
+/// Also accepts the name of the zone in place of `Z`.
+fn time(text: &str) -> Option<SystemTime> {
+    match text.strip_suffix("GMT").or(text.strip_suffix("UTC")) {
+        Some(local) => parse_rfc3339(&format!("{}Z", local.trim_end())),
+        None => parse_rfc3339(text),
+    }
 }
 
 /// Returns the payload of a structured-mode event. Data that is not JSON, such as XML, is sent as a JSON string.

@@ -1,6 +1,6 @@
 //! Event IDs for other producers' messages. They are stored, so the algorithm must not change.
 
-use outbox_core::{EventId, Undecodable};
+use outbox_core::{EventId, MAX_NAME_BYTES, Undecodable};
 use sha2::{Digest as _, Sha256};
 use uuid::{Builder, Uuid};
 
@@ -9,6 +9,22 @@ pub(super) fn of_position(Undecodable { origin, body, .. }: &Undecodable) -> Eve
     match &origin.position {
         Some(position) => hashed(&[origin.topic.as_deref().unwrap_or_default().as_bytes(), position.as_bytes(), body]),
         None => EventId::from_uuid(Uuid::now_v7()),
+    }
+}
+
+/// Like [`of_position`], but also distinct between brokers. `scope` stands for the broker's address.
+pub(super) fn of_scoped_position(scope: Option<&str>, message: &Undecodable) -> EventId {
+    let scope = scope.or(message.origin.server()).unwrap_or_default();
+    let key = message.origin.key.as_deref().unwrap_or_default();
+    hashed(&[scope.as_bytes(), key, of_position(message).as_uuid().as_bytes()])
+}
+
+/// Returns `name`, or its hash if the table would not accept it as an aggregate ID.
+pub(super) fn short_name(name: &str) -> String {
+    if name.len() > MAX_NAME_BYTES || name.trim().is_empty() {
+        derived_id("", name).to_string()
+    } else {
+        name.to_owned()
     }
 }
 

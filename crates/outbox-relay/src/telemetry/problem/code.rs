@@ -86,6 +86,8 @@ codes! {
         "Start a relay with `[capture]`, or fix the cause. Capture resumes automatically.";
     IntakeFailing = "intake_failing", Error, "The consumer is not receiving",
         "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker unless another replica receives them.";
+    MessagesUndecodable(29) = "messages_undecodable", Error, "Messages cannot be decoded",
+        "Correct the source's `format` or `mapping`, restart it, and redrive the dead letters. `dead-letters show` shows a message.";
     QueueStuck(25) = "queue_stuck", Error, "A former queue cannot be delivered",
         "Fix the cause, or restore the destination with `queue = true`. To give up the events, run `events discard --all` with the queue's name as `--outbox`.";
     Stalled(8) = "stalled", Error, "Delivery has stalled",
@@ -104,6 +106,8 @@ codes! {
         "End the transaction that locks them, or look for a rejected deletion in the relay's log.";
     HandlerMissing(23) = "handler_missing", Warning, "Events wait for a handler",
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
+    IdsShared(30) = "ids_shared", Warning, "Different events share an ID",
+        "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or to the position.";
     QueueDraining(26) = "queue_draining", Warning, "A former queue is being emptied",
         "`retries list --outbox NAME` shows failing events in the queue. If it never catches up, pause the route for a moment.";
     RoutePaused(14) = "route_paused", Warning, "Route paused",

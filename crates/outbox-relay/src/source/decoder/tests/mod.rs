@@ -1,3 +1,7 @@
+mod mapping;
+#[cfg(feature = "cli")]
+mod recipes;
+
 use outbox_core::Origin;
 
 use super::*;
@@ -5,7 +9,7 @@ use super::*;
 const START: &str = r#""specversion":"1.0","id":"inv-58","source":"/shop""#;
 
 fn decoder(format: &str, mapping: Option<Mapping>) -> Decoder {
-    Decoder { decoding: Some(Decoding::new(format.parse().unwrap())), mapping }
+    Decoder::new(None, Some(Decoding::new(format.parse().unwrap())), mapping)
 }
 
 fn raw(headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Undecodable {
@@ -92,7 +96,7 @@ fn reason_names_the_likely_format() {
         ("plain", raw(&[("ce_specversion", "1.0")], ""), "the format `cloudevents`"),
         ("plain", raw(&[], format!("{{{START}}}")), "the format `cloudevents`"),
         ("cloudevents", raw(&[("event-id", "1")], ""), "the format `plain`"),
-        ("plain", raw(&[], "{}"), "`with_mapping`"),
+        ("plain", raw(&[], "{}"), "`[source.mapping]`"),
     ] {
         assert!(decode(&decoder(format, None), message).unwrap_err().contains(hint), "{hint}");
     }

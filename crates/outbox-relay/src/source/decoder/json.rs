@@ -1,0 +1,101 @@
+//! Reads members of untrusted JSON without building a tree.
+
+use std::fmt;
+
+use outbox_core::mapping::Step;
+use serde::de::{Deserializer as _, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+/// Bounds the time for one message, because each step of a path scans its part of the body.
+pub(super) const MAX_BODY_BYTES: usize = 8 * 1024 * 1024;
+
+/// PostgreSQL and most handlers parse JSON recursively.
+pub(super) const MAX_DEPTH: usize = 128;
+
+pub(super) fn check_limits(body: &[u8]) -> Result<(), String> {
+    if body.len() > MAX_BODY_BYTES {
+        return Err(format!("the body has {} bytes, and a mapping reads at most {MAX_BODY_BYTES}", body.len()));
+    }
+    if is_too_deep(body) && parse(body).is_some() {
+        return Err(format!("the body's JSON is nested deeper than the {MAX_DEPTH} levels that a mapping reads"));
+    }
+    Ok(())
+}
+
+fn is_too_deep(json: &[u8]) -> bool {
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match (*byte, in_string) {
+            (b'"', _) => in_string = !in_string,
+            (b'\\', true) => {
+                bytes.next();
+            }
+            (b'[' | b'{', false) if depth == MAX_DEPTH => return true,
+            (b'[' | b'{', false) => depth += 1,
+            (b']' | b'}', false) => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    false
+}
+
+/// Some .NET serializers start with a byte order mark.
+fn without_bom(json: &[u8]) -> &[u8] {
+    json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json)
+}
+
+/// Returns the text of valid JSON, without surrounding white space.
+pub(super) fn parse(json: &[u8]) -> Option<&str> {
+    serde_json::from_slice::<&RawValue>(without_bom(json)).ok().map(RawValue::get)
+}
+
+/// Returns the content of a JSON string.
+pub(super) fn string(json: &[u8]) -> Option<String> {
+    serde_json::from_slice(json).ok()
+}
+
+/// Returns the exact JSON text at `path`, or `None` if it is missing or the JSON is invalid.
+pub(super) fn member<'a>(json: &'a [u8], path: &[Step]) -> Option<&'a [u8]> {
+    let mut current = without_bom(json);
+    for step in path {
+        let mut parser = serde_json::Deserializer::from_slice(current);
+        current = parser.deserialize_any(Child(step)).ok()??.get().as_bytes();
+        parser.end().ok()?;
+    }
+    Some(current)
+}
+
+/// Finds one child of an object or array. Of repeated names the last counts, as in most parsers.
+struct Child<'a>(&'a Step);
+
+impl<'de> Visitor<'de> for Child<'_> {
+    type Value = Option<&'de RawValue>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object or an array")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
+        let mut found = None;
+        while let Some((name, value)) = members.next_entry::<String, &RawValue>()? {
+            if *self.0 == Step::Name(name) {
+                found = Some(value);
+            }
+        }
+        Ok(found)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+        let mut found = None;
+        let mut index = 0;
+        while let Some(item) = items.next_element::<&RawValue>()? {
+            if *self.0 == Step::Index(index) {
+                found = Some(item);
+            }
+            index += 1;
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,162 @@
+use outbox_core::wire::{NULL_PAYLOAD_HEADER, Received};
+use outbox_core::{Decoding, Envelope, NewEvent, Origin, Payload, Undecodable, parse_rfc3339};
+
+use super::super::{Decoder, json};
+use super::{START, decode, decoder, raw};
+
+fn mapped(format: &str, mapping: &str) -> Decoder {
+    let mut decoding = Decoding::new(format.parse().unwrap());
+    decoding.mapping = Some(serde_json::from_str(mapping).unwrap());
+    Decoder::new(None, Some(decoding), None)
+}
+
+fn keyed(key: &[u8], headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Undecodable {
+    let mut message = raw(headers, body);
+    message.origin = Origin::new("paid", "0:1").with_key(Some(key.to_vec().into()));
+    message
+}
+
+fn read(mapping: &str, body: &str) -> Result<Received, String> {
+    decode(&mapped("plain", mapping), keyed(b"7", &[], body))
+}
+
+#[test]
+fn defaults_keep_the_body_and_never_give_up_order() {
+    let event = read("{}", " {\"a\": 1.10}\n").unwrap();
+    let names = [event.aggregate_type, event.aggregate_id, event.event_type, event.content_type];
+    assert_eq!(names, ["invoice", "7", "paid", "application/json"]);
+    assert_eq!(event.payload, " {\"a\": 1.10}\n");
+    assert!(decode(&mapped("plain", "{}"), keyed(b"", &[], "1")).unwrap_err().contains("`mapping.unordered`"));
+    let event = decode(&mapped("plain", r#"{"unordered": true}"#), keyed(b"", &[], "1")).unwrap();
+    assert_eq!(event.aggregate_id, event.event_id.to_string());
+}
+
+#[test]
+fn reason_names_the_field_and_each_place_that_lacks_it() {
+    let mapping = r#"{"event_type": {"header": "type", "fallback": {"path": ["types", 1]}}}"#;
+    assert_eq!(read(mapping, r#"{"types": ["a", "\u00fc"]}"#).unwrap().event_type, "ü");
+    for (body, cause) in [(r#"{"types": ["a", null]}"#, "has no `types.1`"), ("{", "is not JSON"), ("", "is empty")] {
+        let expected = format!("`mapping.event_type` has no value: the header `type` is missing, and the body {cause}");
+        assert_eq!(read(mapping, body).unwrap_err(), expected);
+    }
+}
+
+#[test]
+fn payload_keeps_its_json_text_unless_it_has_a_content_type() {
+    for member in ["null", "[1.10, 1e999]", r#""<a/>""#] {
+        let event = read(r#"{"payload": {"path": ["data"]}}"#, &format!(r#"{{"data": {member}}}"#)).unwrap();
+        assert_eq!(event.payload, member);
+    }
+    let mapping = r#"{"payload": {"path": ["data"]}, "content_type": {"value": "text/xml"}}"#;
+    assert_eq!(read(mapping, r#"{"data": "<a/>"}"#).unwrap().payload, "<a/>");
+}
+
+#[test]
+fn position_is_distinct_between_topics_and_brokers_but_not_between_groups() {
+    let id = |subscription: &str, topic: &str, position: &str| {
+        let mut message = raw(&[], "{}");
+        message.origin = Origin::new(topic, position);
+        message.origin.subscription = Some(subscription.to_owned());
+        decode(&mapped("plain", r#"{"unordered": true}"#), message).unwrap().event_id
+    };
+    let first = id("group at east", "a", "1");
+    assert_eq!(first.to_string(), "295e384c-64aa-8ff9-a0e0-cc21cf941eed");
+    assert_eq!(first, id("renamed at east", "a", "1"));
+    for other in [id("group at west", "a", "1"), id("group at east", "b", "1"), id("group at east", "a", "2")] {
+        assert_ne!(first, other);
+    }
+}
+
+#[test]
+fn uuid_is_kept_and_another_id_is_hashed_with_its_scope() {
+    let mapping = r#"{"event_id": {"path": [0]}, "id_scope": "/shop"}"#;
+    let uuid = "fb973bbe-f945-8248-84e5-51cefe769836";
+    for (id, kept) in [(uuid, None), ("inv-58", Some("inv-58"))] {
+        let event = read(mapping, &format!(r#"["{id}"]"#)).unwrap();
+        assert_eq!((event.event_id.to_string().as_str(), event.header("outbox-id")), (uuid, kept));
+    }
+}
+
+#[test]
+fn body_beyond_the_limits_is_refused() {
+    let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
+    assert!(read("{}", &nested(json::MAX_DEPTH)).is_ok());
+    assert!(read("{}", &format!(r#"["\"{}"]"#, nested(200))).is_ok());
+    for depth in [json::MAX_DEPTH + 1, 100_000] {
+        assert!(read("{}", &nested(depth)).unwrap_err().contains("128 levels"));
+    }
+    assert!(read("{}", &"1".repeat(json::MAX_BODY_BYTES + 1)).unwrap_err().contains("at most 8388608"));
+}
+
+#[test]
+fn tombstone_is_skipped_or_stays_null() {
+    let tombstone = || keyed(b"7", &[(NULL_PAYLOAD_HEADER, "true")], "");
+    let skipping = mapped("plain", r#"{"skip_tombstones": true}"#);
+    assert_eq!(skipping.decode(tombstone(), |_| Vec::new()), None);
+    assert!(decode(&skipping, keyed(b"7", &[], "")).is_err());
+    assert!(decode(&decoder("plain", None), tombstone()).unwrap_err().contains("skip_tombstones"));
+    let event = decode(&mapped("plain", r#"{"payload": {"path": ["data"]}}"#), tombstone()).unwrap();
+    assert_eq!((event.payload.len(), event.header(NULL_PAYLOAD_HEADER)), (0, Some("true")));
+}
+
+#[test]
+fn trimmed_redis_entry_is_never_mapped() {
+    assert!(decode(&mapped("plain", "{}"), keyed(b"7", &[("entry-id", "1-0")], "")).unwrap_err().contains("trimmed"));
+}
+
+#[test]
+fn cloudevent_survives_binary_keys_binary_headers_and_a_named_zone() {
+    let body = format!(r#"{{{START},"type":"paid","time":"2024-02-29T23:59:59.000GMT"}}"#);
+    let mut message = keyed(&7_i64.to_be_bytes(), &[("count", "\0\0\0\u{1}"), ("", "x"), ("app:version", "2")], body);
+    message.binary_headers.insert("size".to_owned(), vec![0, 200].into());
+    let event = decode(&decoder("cloudevents", None), message.clone()).unwrap();
+    assert_eq!(event.aggregate_id, "0x0000000000000007");
+    assert_eq!(["count", "size", "app:version"].map(|name| event.header(name).unwrap()), ["0x00000001", "0x00c8", "2"]);
+    assert_eq!(event.created_at, parse_rfc3339("2024-02-29T23:59:59Z"));
+    let with_function = decoder("cloudevents", Some(Box::new(|_: &Undecodable| Ok(None))));
+    assert_eq!(with_function.decode(message, |_| Vec::new()), None);
+}
+
+#[test]
+fn mapping_replaces_only_the_fields_of_a_cloudevent_that_it_names() {
+    let message = || keyed(b"7", &[], format!(r#"{{{START},"type":"paid","data":1}}"#));
+    let unmapped = decode(&decoder("cloudevents", None), message()).unwrap();
+    assert_eq!(decode(&mapped("cloudevents", "{}"), message()).unwrap(), unmapped);
+    let by_position = mapped("cloudevents", r#"{"event_id": {"from": "position"}}"#);
+    let event = decode(&by_position, message()).unwrap();
+    assert_ne!(event.event_id, unmapped.event_id);
+    assert_eq!((event.aggregate_id, event.payload), (unmapped.aggregate_id, unmapped.payload));
+    assert!(decode(&by_position, keyed(b"7", &[], "not a CloudEvent")).is_err());
+}
+
+#[test]
+fn forwarded_cloudevent_is_unchanged_but_a_copy_of_its_headers_has_no_effect() {
+    let body = format!(
+        r#"{{{START},"type":"paid","subject":"line-1","tenant":"blue","datacontenttype":"application/json","data":1}}"#
+    );
+    let event = decode(&decoder("cloudevents", None), keyed(b"7", &[], body.clone())).unwrap();
+    let new =
+        NewEvent::new(event.aggregate_type, event.aggregate_id, event.event_type, Payload::raw_json(event.payload));
+    let mut envelope = Envelope::new(1, event.event_id, new).with_headers(event.headers);
+    let format: outbox_core::wire::Format = "cloudevents-structured".parse().unwrap();
+    let parse = |body: &[u8]| serde_json::from_slice::<serde_json::Value>(body).unwrap();
+    assert_eq!(parse(&format.render(&envelope, "cloudEvents:").body), parse(body.as_bytes()));
+    assert!(format.render(&envelope, "cloudEvents:").own.is_empty());
+    envelope.event_id = uuid::Uuid::nil().into();
+    assert_eq!(parse(&format.render(&envelope, "ce-").body)["source"], "/outbox");
+}
+
+#[test]
+fn debezium_is_read_with_each_converter() {
+    let schema = |kind: &str, payload: &str| format!(r#"{{"schema":{{"type":"{kind}"}},"payload":{payload}}}"#);
+    for (key, body, aggregate_id) in [
+        ("7".to_owned(), "[1]".to_owned(), "7"),
+        (r#""7""#.to_owned(), r#""[1]""#.to_owned(), "7"),
+        (schema("string", r#""7""#), schema("string", r#""[1]""#), "7"),
+        (schema("int64", "7"), schema("bytes", r#""WzFd""#), "7"),
+        (String::new(), schema("array", "[1]"), "*"),
+    ] {
+        let event = decode(&decoder("debezium", None), keyed(key.as_bytes(), &[("id", "1")], body)).unwrap();
+        assert_eq!((&*event.aggregate_id, &*event.payload), (aggregate_id, &b"[1]"[..]), "{key}");
+    }
+}

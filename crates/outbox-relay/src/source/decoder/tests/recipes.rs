@@ -1,0 +1,165 @@
+//! Runs the manual's recipes on messages in each producer's layout.
+
+use outbox_core::mapping::MessageMapping;
+use outbox_core::wire::Received;
+use outbox_core::{Decoding, Origin, Undecodable};
+use serde::Deserialize;
+
+use super::super::Decoder;
+use super::{decode, raw};
+
+const PAGE: &str = include_str!("../../../../../../docs/guides/other-producers.md");
+const ID: &str = "0190a6e4-0000-7000-8000-000000000001";
+const ORDER: &str = r#"{"orderId": 7}"#;
+
+#[derive(Deserialize)]
+struct Recipe {
+    source: Source,
+}
+
+#[derive(Deserialize)]
+struct Source {
+    #[serde(default)]
+    url: String,
+    mapping: Option<Box<MessageMapping>>,
+}
+
+fn message(topic: &str, key: &[u8], headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Undecodable {
+    let mut message = raw(headers, body);
+    message.origin = Origin::new(topic, "1").with_key((!key.is_empty()).then(|| key.to_vec().into()));
+    message
+}
+
+/// Decodes a message with the first TOML block below `heading`.
+fn follow(heading: &str, message: Undecodable) -> Received {
+    let (_, section) = PAGE.split_once(&format!("# {heading}\n")).unwrap();
+    let block = section.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
+    let source = toml::from_str::<Recipe>(block).unwrap().source;
+    let format = source.url.split_once("format=").map_or("plain", |(_, name)| name);
+    if let Some(mapping) = &source.mapping {
+        mapping.validate().unwrap();
+    }
+    let mut decoding = Decoding::new(format.parse().unwrap());
+    decoding.mapping = source.mapping;
+    decode(&Decoder::new(None, Some(decoding), None), message).unwrap()
+}
+
+#[track_caller]
+fn assert_order(event: &Received, event_type: &str) {
+    let names = [&event.aggregate_type, &event.aggregate_id, &event.event_type, &event.content_type];
+    assert_eq!(names, ["order", "7", event_type, "application/json"]);
+    assert_eq!(event.payload, ORDER);
+}
+
+#[test]
+fn first_example() {
+    let body = format!(r#"{{"meta": {{"types": ["order.placed"]}}, "data": {ORDER}}}"#);
+    assert_order(&follow("Mappings", message("orders", b"7", &[], body)), "order.placed");
+}
+
+#[test]
+fn keyed_json() {
+    assert_order(&follow("Keyed JSON on Kafka", message("orders", b"7", &[], ORDER)), "orders");
+}
+
+#[test]
+fn confluent_avro() {
+    // The magic byte, schema 200, and a record with the long 7.
+    let body = [0_u8, 0, 0, 0, 200, 14];
+    let event = follow("Confluent Avro", message("orders", &[0, 0, 0, 0, 1, 14], &[], body));
+    assert_eq!([event.aggregate_id, event.content_type], ["0x00000000010e", "application/avro"]);
+    assert_eq!(event.payload.to_vec(), body);
+}
+
+#[test]
+fn debezium() {
+    let key = br#"{"schema":{"type":"string","optional":false},"payload":"7"}"#;
+    let body = r#"{"schema":{"type":"string","optional":true,"name":"io.debezium.data.Json","version":1},
+                   "payload":"{\"orderId\": 7}"}"#;
+    let event = follow("Debezium", message("outbox.event.order", key, &[("id", ID), ("eventType", "Placed")], body));
+    assert_order(&event, "Placed");
+    assert_eq!(event.event_id.to_string(), ID);
+}
+
+#[test]
+fn watermill() {
+    let headers = [("_watermill_message_uuid", ID), ("name", "main.OrderPlaced")];
+    let event = follow("Watermill", message("orders", b"", &headers, ORDER));
+    assert_order(&event, "main.OrderPlaced");
+    assert_eq!(event.event_id.to_string(), ID);
+}
+
+#[test]
+fn masstransit() {
+    let body = format!(
+        r#"{{"messageId": "{ID}", "correlationId": null, "message": {ORDER}, "sentTime": "2024-02-29T23:59:59.1234567Z",
+             "messageType": ["urn:message:Shop:OrderPlaced", "urn:message:Shop:IOrderEvent"], "headers": {{}}}}"#
+    );
+    let event = follow("MassTransit", message("", b"", &[("content-type", "application/vnd.masstransit+json")], body));
+    assert_order(&event, "urn:message:Shop:OrderPlaced");
+    assert_eq!(event.event_id.to_string(), ID);
+    assert!(event.created_at.is_some());
+}
+
+#[test]
+fn cap() {
+    let headers = [("cap-msg-id", "1763352051234567168"), ("cap-msg-name", "order.placed"), ("cap-corr-seq", "0")];
+    let event = follow("CAP", message("order.placed", b"", &headers, r#"{"OrderId":7}"#));
+    assert_eq!([&event.aggregate_id, &event.event_type], ["7", "order.placed"]);
+    assert_eq!(event.header("outbox-id"), Some("1763352051234567168"));
+}
+
+#[test]
+fn nservicebus() {
+    let types = "Shop.OrderPlaced, Shop, Version=1.0.0.0, Culture=neutral, PublicKeyToken=null";
+    let headers = [("NServiceBus.MessageId", ID), ("NServiceBus.EnclosedMessageTypes", types)];
+    let event = follow("NServiceBus", message("", b"", &headers, "\u{feff}{\"OrderId\":7}"));
+    assert_eq!([event.event_id.to_string(), event.aggregate_id, event.event_type], [ID, "7", "Shop.OrderPlaced"]);
+}
+
+#[test]
+fn nestjs() {
+    let body = format!(r#"{{"pattern":"order.placed","data":{ORDER}}}"#);
+    assert_order(&follow("NestJS", message("billing", b"", &[], body)), "order.placed");
+}
+
+#[test]
+fn amqp_properties() {
+    let headers = [("message-id", ID), ("type", "order.placed"), ("correlation-id", "7")];
+    let event = follow("AMQP properties", message("orders", b"", &headers, ORDER));
+    assert_order(&event, "order.placed");
+    assert_eq!(event.event_id.to_string(), ID);
+}
+
+#[test]
+fn s3() {
+    let created = r#"{"Records":[{"eventVersion":"2.1","eventSource":"aws:s3","eventName":"ObjectCreated:Put",
+                      "s3":{"bucket":{"name":"scans"},"object":{"key":"a+b.pdf","size":9,"sequencer":"01"}}}]}"#;
+    let test = r#"{"Service":"Amazon S3","Event":"s3:TestEvent","Bucket":"scans"}"#;
+    for (body, expected) in [(created, ["ObjectCreated:Put", "a+b.pdf"]), (test, ["s3:TestEvent", "scans"])] {
+        let event = follow("S3 notifications", message("uploads", b"", &[], body));
+        assert_eq!([event.event_type, event.aggregate_id], expected);
+        assert_eq!(event.payload, body);
+    }
+}
+
+#[test]
+fn eventbridge() {
+    let body = format!(
+        r#"{{"version":"0","id":"{ID}","detail-type":"Order Placed","source":"shop","time":"2024-02-29T23:59:59Z",
+             "resources":[],"detail":{ORDER}}}"#
+    );
+    let event = follow("EventBridge", message("billing", b"", &[], body));
+    assert_order(&event, "Order Placed");
+    assert_eq!(event.event_id.to_string(), ID);
+}
+
+#[test]
+fn dapr() {
+    let data =
+        format!(r#"{{"specversion":"1.0","id":"{ID}","source":"shop","type":"com.dapr.event.sent","data":{ORDER}}}"#);
+    let event = follow("CloudEvents", message("orders", b"", &[("data", &data)], ""));
+    assert_eq!(event.aggregate_id, event.event_id.to_string());
+    assert_eq!(event.header("data"), None);
+    assert_eq!(event.payload, ORDER);
+}

@@ -1,0 +1,102 @@
+//! Reports that a source's messages do not fit its format or mapping.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use outbox_core::Delivery;
+use tokio::time::Instant;
+
+use crate::problems::{Code, Problem};
+
+/// This many undecodable messages in a row point to the settings, and not to a stray message.
+const UNDECODABLE_STREAK: u64 = 100;
+
+/// How long a problem outlasts its last message. Otherwise a quiet source would stay unready.
+const LINGER: Duration = Duration::from_mins(15);
+
+/// A mapping function's error can have any length.
+const MAX_REASON_CHARS: usize = 400;
+
+const SHARED_ID: &str = "a producer gave one ID to events of different aggregates";
+
+#[derive(Debug, Default)]
+pub(super) struct Misfits(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    streak: u64,
+    reason: String,
+    last_undecodable: Option<Instant>,
+    last_clash: Option<Instant>,
+}
+
+impl Misfits {
+    /// Records what became of a message. `None` is a skipped one.
+    pub(super) fn on_message(&self, delivery: Option<&Delivery>) {
+        let mut state = self.state();
+        let Some(Delivery::Undecodable(message)) = delivery else {
+            state.streak = 0;
+            return;
+        };
+        state.streak += 1;
+        state.reason = message.reason.chars().take(MAX_REASON_CHARS).collect();
+        state.last_undecodable = Some(Instant::now());
+        if state.streak == UNDECODABLE_STREAK {
+            tracing::error!(error = state.reason.as_str(), "{UNDECODABLE_STREAK} messages in a row were undecodable");
+        }
+    }
+
+    pub(super) fn on_clash(&self) {
+        if !is_recent(self.state().last_clash.replace(Instant::now())) {
+            tracing::warn!("{SHARED_ID}; set `mapping.event_id`");
+        }
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let state = self.state();
+        let mut problems = Vec::new();
+        if state.streak >= UNDECODABLE_STREAK && is_recent(state.last_undecodable) {
+            let cause = format!("at least {UNDECODABLE_STREAK} in a row; in the last, {}", state.reason);
+            problems.push(Problem::new(Code::MessagesUndecodable, cause));
+        }
+        if is_recent(state.last_clash) {
+            problems.push(Problem::new(Code::IdsShared, SHARED_ID));
+        }
+        problems
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // Any combination of the fields is valid, so poisoning can be ignored.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn is_recent(time: Option<Instant>) -> bool {
+    time.is_some_and(|time| time.elapsed() < LINGER)
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::{Headers, Undecodable};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn streak_is_an_error_until_a_message_fits_or_the_source_is_quiet() {
+        let misfits = Misfits::default();
+        let broken = Delivery::Undecodable(Undecodable::new("set `format`", Headers::new(), "".into()));
+        let receive = |count: u64| (0..count).for_each(|_| misfits.on_message(Some(&broken)));
+        receive(UNDECODABLE_STREAK - 1);
+        assert!(misfits.problems().is_empty());
+        receive(1);
+        assert!(matches!(&misfits.problems()[..], [one] if one.is_error() && one.cause.contains("set `format`")));
+        misfits.on_message(None);
+        assert!(misfits.problems().is_empty());
+
+        receive(UNDECODABLE_STREAK);
+        misfits.on_clash();
+        assert_eq!(misfits.problems().len(), 2);
+        tokio::time::advance(LINGER).await;
+        assert!(misfits.problems().is_empty());
+    }
+}
