@@ -89,6 +89,7 @@ fn init_writes_a_valid_file_for_each_source_and_impossible_settings_are_refused(
         ("source.url", "nats://localhost?stream=A", "option consumer: is missing"),
         ("database.schema", "outbox", "must start with `consumer_`"),
         ("source.name", "Billing", "source.name"),
+        ("source.mapping", r#"{"event_id": {"value": "1"}}"#, "event_id: cannot be a constant"),
         ("source.inbox_retention", "1d", "at least 14 days"),
         ("outboxes.schemas", "tenant_*", "a source fills one outbox"),
         ("capture.slot", "app", "separate relay for capture"),

@@ -134,6 +134,13 @@ pub(crate) const KEYS: &[Key] = &[
         "How long received event IDs are kept to drop duplicates: at least 14d, or `off` to keep them all.",
     ),
     key(
+        SOURCE,
+        "mapping",
+        Kind::Any,
+        Default::Absent("none"),
+        "The table `[source.mapping]`. As a variable or flag: a JSON object.",
+    ),
+    key(
         RELAY,
         "name",
         Kind::Text,

@@ -55,7 +55,7 @@ pub(crate) enum Kind {
     CommaSeparated,
     /// A program and its arguments, which are never shown. As a variable or flag: a JSON array.
     Command,
-    /// Any TOML value, which a custom publisher's config type validates. As a variable or flag: text or JSON.
+    /// Any TOML value, which a mapping or a custom publisher's config type validates. As a variable or flag: text or JSON.
     Any,
 }
 

@@ -7,6 +7,7 @@ mod key_table;
 pub(crate) mod keys;
 mod layers;
 mod lookup;
+mod mapping;
 mod model;
 pub(crate) mod near_miss;
 mod outbox;

@@ -19,6 +19,7 @@ const TABLES: &[(&str, &str)] = &[
         "source",
         "Receives events from a broker into the outbox, from which the routes deliver them to [HTTP handlers](../guides/http-handlers.md) or another broker. `database.schema` must start with `consumer_`.",
     ),
+    ("source.mapping", include_str!("reference_source_mapping.md").trim_ascii_end()),
     ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
     (
         "history",
@@ -87,7 +88,8 @@ fn page() -> String {
 
 fn kind(key: &Key) -> String {
     match key.kind {
-        Kind::Text | Kind::Any => "text".to_owned(),
+        Kind::Text => "text".to_owned(),
+        Kind::Any => "table".to_owned(),
         Kind::SecretUrl => "URL, secret".to_owned(),
         Kind::Secret => "text, secret".to_owned(),
         Kind::Switch => "`true` or `false`".to_owned(),

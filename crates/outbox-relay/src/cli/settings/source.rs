@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use outbox_core::mapping::MessageMapping;
 use outbox_core::{Routes, SecretSource};
 use outbox_pg::inbox::DEFAULT_RETENTION;
 
@@ -9,6 +10,7 @@ use super::RouteSettings;
 use super::keys::Value;
 use super::layers::Layers;
 use super::lookup::Lookup;
+use super::mapping::parse_mapping;
 use super::path::Path;
 use super::resolve::Values;
 use super::table::DISCARD;
@@ -21,6 +23,7 @@ pub(crate) struct Consumer {
     pub(crate) url: SecretSource,
     pub(crate) max_backlog: u64,
     pub(crate) inbox_retention: Option<Duration>,
+    pub(crate) mapping: Option<Box<MessageMapping>>,
 }
 
 fn path(name: &str) -> Path {
@@ -77,7 +80,14 @@ pub(super) fn read(
     }
     problems.extend(url_problems(&url).into_iter().map(|problem| lookup.problem(&path("url"), problem)));
     let url = lookup.source(&path("url")).unwrap_or_else(|| SecretSource::new(move || url.clone()));
-    Some(Consumer { name, url, max_backlog, inbox_retention })
+    let mapping = match lookup.text(&path("mapping")).as_deref().map(parse_mapping).transpose() {
+        Ok(mapping) => mapping.map(Box::new),
+        Err(problem) => {
+            problems.push(lookup.problem(&path("mapping"), problem));
+            None
+        }
+    };
+    Some(Consumer { name, url, max_backlog, inbox_retention, mapping })
 }
 
 fn url_problems(url: &str) -> Vec<String> {

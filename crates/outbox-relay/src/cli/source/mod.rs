@@ -2,7 +2,7 @@
 
 mod reloading;
 
-use outbox_core::{BrokerObject, Provision, ProvisionError, Subscriber};
+use outbox_core::{BrokerObject, Mapped, Provision, ProvisionError, Subscriber};
 use outbox_pg::inbox::{Inbox, Replicas};
 use outbox_pg::{PgConfig, Role, SchemaName};
 
@@ -34,6 +34,10 @@ pub(super) fn build(
     database: &PgConfig,
 ) -> Result<Source, CommandError> {
     let mut config = SourceConfig::new(settings.name.clone(), Box::new(subscriber(settings)?));
+    if let Some(mapping) = settings.mapping.as_deref() {
+        let mapped = Mapped::new(config.subscriber, mapping.clone()).map_err(|error| CommandError::failed(&error))?;
+        config.subscriber = Box::new(mapped);
+    }
     // A handler records event IDs too, perhaps in the same table and under the source's name. It would then take every
     // event for a duplicate.
     config.inbox_name = format!("source:{}", database.schema.as_str());
