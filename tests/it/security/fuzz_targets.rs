@@ -47,6 +47,7 @@ targets! {
     answer "../../fuzz/targets/answer.rs" answer_target_survives_mutated_seeds
     config "../../fuzz/targets/config.rs" config_target_survives_mutated_seeds
     lines "../../fuzz/targets/lines.rs" lines_target_survives_mutated_seeds
+    mapping "../../fuzz/targets/mapping.rs" mapping_target_survives_mutated_seeds
     message "../../fuzz/targets/message.rs" message_target_survives_mutated_seeds
     request "../../fuzz/targets/request.rs" request_target_survives_mutated_seeds
     topic "../../fuzz/targets/topic.rs" topic_target_survives_mutated_seeds
