@@ -87,6 +87,14 @@ pub fn node_pg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     npm("node-pg", &[NODE_PG], progress)
 }
 
+/// Like [`node_pg`], for the RabbitMQ client of NestJS.
+///
+/// # Errors
+/// See [`node_pg`].
+pub fn nestjs(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    npm("nestjs", &["@nestjs/microservices@11.2.12", "amqp-connection-manager@4.1.15", "amqplib@0.10.9"], progress)
+}
+
 /// Downloads the JDBC driver with `apt-get`, or else Maven, unless it is cached, and returns the JAR file.
 ///
 /// # Errors

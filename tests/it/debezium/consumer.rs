@@ -1,22 +1,12 @@
-//! A consumer reads the records of Debezium's outbox event router with the manual's mapping.
+//! A consumer reads the records of Debezium's outbox event router with the format `debezium`.
 
-use outbox_consumer::{
-    Consumer, Context, HandlerResult, MappingResult, Message, NewEvent, Payload, PgConfig, derived_id,
-};
+use outbox_consumer::mapping::{Field, MessageMapping};
+use outbox_consumer::{Consumer, Context, Format, HandlerResult, Mapped, PgConfig};
 use outbox_kafka::{KafkaSubscriber, KafkaSubscriberConfig};
 
 use super::fixture::{Fixture, TIMEOUT};
 use super::handover::SCHEMA;
 use crate::fixtures::deadline::until;
-
-fn debezium(message: &Message) -> MappingResult {
-    let topic = message.topic().ok_or("no topic")?;
-    let order = str::from_utf8(message.key().ok_or("no key")?)?;
-    let event_type = message.header("eventType").ok_or("no eventType header")?;
-    let id = derived_id(topic, message.header("id").ok_or("no id header")?);
-    let payload = Payload::raw_json(message.body().clone());
-    Ok(Some(NewEvent::new("order", order, event_type, payload).with_event_id(id)))
-}
 
 #[derive(serde::Deserialize, outbox_core::Event)]
 #[event(aggregate_type = "order", event_type = "Changed")]
@@ -34,8 +24,6 @@ async fn record(event: Changed, cx: &mut Context) -> HandlerResult {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Debezium and runs Kafka Connect"]
 async fn records_of_the_event_router_are_handled_in_order() {
-    let mapping = include_str!("consumer.rs").split("\n\n").find(|item| item.starts_with("fn debezium")).unwrap();
-    assert!(include_str!("../../../docs/guides/other-producers.md").contains(mapping));
     let mut fixture = Fixture::new(SCHEMA, "[[capture.table]]\nname = 'public.outboxevent'").await;
     let connector = fixture
         .connector("outboxevent")
@@ -49,8 +37,11 @@ async fn records_of_the_event_router_are_handled_in_order() {
     let _debezium = fixture.start_debezium(&[connector]);
     let config =
         KafkaSubscriberConfig::new(outbox_fixtures::kafka::shared_address(), format!("outbox.event.{kind}"), kind);
-    let consumer = Consumer::builder("test", PgConfig::new(db.url()), KafkaSubscriber::connect(config).unwrap());
+    let subscriber = KafkaSubscriber::connect(config.with_format(Format::Debezium)).unwrap();
+    // Each run has its own topic, and so its own aggregate type.
+    let mapping = MessageMapping::default().with_aggregate_type(Field::value("order"));
+    let consumer = Consumer::builder("test", PgConfig::new(db.url()), Mapped::new(subscriber, mapping).unwrap());
     let handled = until(TIMEOUT, "all are handled", async || db.number("SELECT count(*) FROM ledger").await == 4);
-    consumer.with_mapping(debezium).on(record).build().unwrap().run(handled).await.unwrap();
+    consumer.on(record).build().unwrap().run(handled).await.unwrap();
     assert_eq!(db.psql("SELECT string_agg(entry, ' ' ORDER BY place) FROM ledger").trim(), "ü:0 ü:1 ü:1 ü:2");
 }

@@ -3,6 +3,7 @@
 mod chaos;
 mod commands;
 mod handlers;
+mod mappings;
 mod released;
 mod schemas;
 
