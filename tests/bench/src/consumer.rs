@@ -45,6 +45,24 @@ const CONTESTANTS: [Contestant; 7] = [
     Contestant::new("source-10x", "the same with ten times the backlog").against(&["consumer", "webhook"]),
 ];
 
+const MAPPING_ABOUT: &str = "\
+The binary receives a backlog from NATS JetStream and posts each event to an HTTP handler that responds immediately. The mapped
+messages have no metadata in headers. Their ID, type, aggregate and payload are members of a JSON envelope.";
+
+const MAPPING_CONTESTANTS: [Contestant; 2] = [
+    Contestant::new("source", "`[source]` with the native format"),
+    Contestant::new(MAPPED, "`[source]` with a mapping").against(&["source"]),
+];
+
+const MAPPED: &str = "source-mapped";
+const MAPPING: &str = "[source.mapping]
+event_id = { path = ['id'] }
+event_type = { path = ['type'] }
+aggregate_type = { value = 'order' }
+aggregate_id = { path = ['key'] }
+payload = { path = ['data'] }
+";
+
 const LARGE: &str = "consumer-256k";
 const LARGE_PAYLOAD_BYTES: usize = 256 * 1024;
 
@@ -72,9 +90,23 @@ impl Decode for Placed {
 }
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let (mut report, url) = (Report::new("Consumer", ABOUT), servers.postgres()?);
+    Box::pin(compare(settings, servers, Report::new("Consumer", ABOUT), &CONTESTANTS, 12_000)).await
+}
+
+pub(crate) async fn run_mapping(settings: &Settings, servers: &Servers) -> Outcome<Report> {
+    Box::pin(compare(settings, servers, Report::new("Mapping", MAPPING_ABOUT), &MAPPING_CONTESTANTS, 40_000)).await
+}
+
+async fn compare(
+    settings: &Settings,
+    servers: &Servers,
+    mut report: Report,
+    contestants: &[Contestant],
+    default_events: i64,
+) -> Outcome<Report> {
+    let url = servers.postgres()?;
     record_postgres_version(&mut report, &url).await?;
-    let backlog = Backlog { events: settings.events(12_000), aggregates: 1_000, payload: 100 };
+    let backlog = Backlog { events: settings.events(default_events), aggregates: 1_000, payload: 100 };
     backlog.record_settings(&mut report);
     let mut connection = PgConnection::connect(&url).await?;
     let run_one = async |name: &'static str| {
@@ -90,6 +122,10 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         let stream = Stream::create(servers.nats()?).await?;
         let publisher = stream.publisher()?;
         for batch in (Backlog { events, ..backlog }).envelopes().chunks(batch_size) {
+            if name == MAPPED {
+                stream.send_bodies(batch.iter().map(in_envelope).collect()).await?;
+                continue;
+            }
             let mut batch = batch.to_vec();
             if name == LARGE {
                 batch.iter_mut().for_each(enlarge);
@@ -103,8 +139,9 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         }
         sqlx::raw_sql(RESET).execute(&mut connection).await?;
         if name.starts_with("source") {
+            let mapping = if name == MAPPED { MAPPING } else { "" };
             let source = format!(
-                "[database]\nschema = 'consumer_bench'\n[source]\nname = 'bench'\nurl = '{}?stream={NAME}&consumer=bench'\n",
+                "[database]\nschema = 'consumer_bench'\n[source]\nname = 'bench'\nurl = '{}?stream={NAME}&consumer=bench'\n{mapping}",
                 servers.nats()?.url()
             );
             relay_process::call(&url, &source, &["migrate", "up"])?;
@@ -129,7 +166,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         stream.finish(events).await?;
         Ok(vec![(EVENTS_PER_SECOND, rate), (PEAK_MEMORY, memory)])
     };
-    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
+    report.run_rounds(settings, contestants.to_vec(), run_one).await?;
     Ok(report)
 }
 
@@ -152,6 +189,13 @@ async fn post_all(database: &str, config: &str, events: i64) -> Outcome<Figures>
     relay.stop()?;
     handler.finish(events).await?;
     Ok(vec![(EVENTS_PER_SECOND, rate), (PEAK_MEMORY, memory)])
+}
+
+/// Returns the body that [`MAPPING`] reads.
+fn in_envelope(event: &Envelope) -> String {
+    let Envelope { event_id, event_type, aggregate_id, .. } = event;
+    let data = String::from_utf8_lossy(event.payload.data());
+    format!(r#"{{"id":"{event_id}","type":"{event_type}","key":"{aggregate_id}","data":{data}}}"#)
 }
 
 /// Replaces the payload with a large one of random characters, which PostgreSQL cannot compress.

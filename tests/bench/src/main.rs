@@ -214,6 +214,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(consumer::run(settings, servers)),
     },
     Scenario {
+        name: "mapping",
+        about: "a source with a mapping against one that reads the native format",
+        run: |settings, servers| Box::pin(consumer::run_mapping(settings, servers)),
+    },
+    Scenario {
         name: "memory",
         about: "memory growth over ten minutes of steady load",
         run: |settings, servers| Box::pin(memory::run(settings, servers)),

@@ -70,6 +70,20 @@ impl Stream {
         vec![("NATS__URL", url), ("NATS__TOPIC", topic_template(NAME))]
     }
 
+    /// Stores messages without headers, as another producer would.
+    pub(crate) async fn send_bodies(&self, bodies: Vec<String>) -> Outcome {
+        let inbox = self.client.new_inbox();
+        let mut acks = self.client.subscribe(inbox.clone()).await?;
+        let mut in_flight = bodies.len();
+        for body in bodies {
+            self.client.publish_with_reply(format!("{NAME}.order.foreign"), inbox.clone(), body.into()).await?;
+        }
+        while in_flight > 0 {
+            in_flight -= receive_acks(&mut acks).await?;
+        }
+        Ok(())
+    }
+
     /// Subscribes to the stream's subjects and returns a task that yields the arrival time of the next message.
     pub(crate) async fn first_arrival(&self) -> Outcome<JoinHandle<Option<Instant>>> {
         let mut messages = self.client.subscribe(format!("{NAME}.>")).await?;
