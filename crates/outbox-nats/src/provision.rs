@@ -200,7 +200,7 @@ impl Provisioner<'_> {
         object
     }
 
-    async fn find(&self, name: &str) -> Result<Option<Value>, ProvisionError> {
+    pub(crate) async fn find(&self, name: &str) -> Result<Option<Value>, ProvisionError> {
         let response = self.call(&format!("$JS.API.STREAM.INFO.{name}"), &json!({})).await?;
         match error_code(&response) {
             None => Ok(Some(response)),
@@ -255,7 +255,7 @@ fn name_for(subject: &str) -> String {
     first.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
 }
 
-fn subjects(settings: &Value) -> impl Iterator<Item = &str> {
+pub(crate) fn subjects(settings: &Value) -> impl Iterator<Item = &str> {
     settings["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 

@@ -35,6 +35,21 @@ pub(crate) fn covers(filter: &str, other: &str) -> bool {
     others.next().is_none()
 }
 
+/// Whether any subject matches both filters.
+#[cfg(feature = "subscriber")]
+pub(crate) fn overlaps(filter: &str, other: &str) -> bool {
+    let mut others = other.split('.');
+    for token in filter.split('.') {
+        match (token, others.next()) {
+            (">", Some(_)) | (_, Some(">")) => return true,
+            ("*", Some(_)) | (_, Some("*")) => {}
+            (token, Some(other)) if token == other => {}
+            _ => return false,
+        }
+    }
+    others.next().is_none()
+}
+
 #[cfg(test)]
 mod tests {
     use super::subject_filter;

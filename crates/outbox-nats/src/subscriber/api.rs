@@ -6,14 +6,16 @@ use std::time::Duration;
 use async_nats::{Message, Request, Subject};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use outbox_core::{MAX_RECEIVE_BYTES, SubscribeError};
+use outbox_core::{MAX_RECEIVE_BYTES, Provision, SubscribeError};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::config::NatsSubscriberConfig;
 use super::stored::{Stored, StoredResponse};
+use super::stream::{self, WORK_QUEUE};
 use crate::connection::Session;
+use crate::provision::Provisioner;
 use crate::response::ApiError;
 
 const INVALID_RESPONSE: &str = "the JetStream API response is invalid";
@@ -27,6 +29,10 @@ const MAX_ACK_PENDING: u32 = 10_000;
 const CONSUMER_NOT_FOUND: u64 = 10014;
 /// The JetStream error code for a `max_ack_pending` above the limit of the stream, account or server.
 const MAX_ACK_PENDING_EXCEEDED: u64 = 10121;
+/// The JetStream error code for a consumer that a work queue stream does not allow.
+const WORK_QUEUE_NEEDS_EXPLICIT_ACK: u64 = 10098;
+/// The description of a consumer that got its filters from the subscriber. The server stores it, so it must not change.
+const FILTERED: &str = "Filtered by an outbox subscriber's filter_subject";
 
 /// The JetStream error code for a stream that has no further message.
 const MESSAGE_NOT_FOUND: u64 = 10037;
@@ -60,7 +66,8 @@ impl ConsumerInfo {
     fn filters(&self) -> Vec<&str> {
         let list = self.config["filter_subjects"].as_array().into_iter().flatten();
         let filters = list.chain([&self.config["filter_subject"]]).filter_map(Value::as_str);
-        let filters: Vec<&str> = filters.filter(|filter| !filter.is_empty()).collect();
+        let mut filters: Vec<&str> = filters.filter(|filter| !filter.is_empty()).collect();
+        filters.sort_unstable();
         if filters.is_empty() { vec![">"] } else { filters }
     }
 
@@ -104,9 +111,35 @@ pub(super) struct Api<'a> {
 }
 
 impl Api<'_> {
-    /// Checks that the stream exists, and the durable consumer's settings if that exists too.
+    /// Checks the stream, and the durable consumer's settings if that exists too.
     pub(super) async fn check(&self) -> Result<(), SubscribeError> {
-        if self.info().await?.is_missing() { Ok(()) } else { self.consumer().await.map(drop) }
+        let is_missing = self.info().await?.is_missing();
+        let provisioner =
+            Provisioner { session: self.session, config: &self.config.connection, mode: Provision::Inspect };
+        match Box::pin(provisioner.find(&self.config.stream)).await {
+            Ok(found) => {
+                if let Some(problem) = found.and_then(|found| stream::problem(&found["config"], &self.config.filters()))
+                {
+                    return Err(self.error(problem));
+                }
+            }
+            // Receiving does not need the permission to read the stream's settings.
+            Err(error) => tracing::warn!(%error, "the nats stream's retention and subjects were not checked"),
+        }
+        if is_missing { self.supported_filters().map(drop) } else { self.attach().await.map(drop) }
+    }
+
+    /// Like [`Self::consumer`], for the first use of a session. Warns of filters that the configuration does not show.
+    pub(super) async fn attach(&self) -> Result<ConsumerInfo, SubscribeError> {
+        let info = self.consumer().await?;
+        if self.config.filter_subject.is_none() && info.filters() != [">"] {
+            tracing::warn!(
+                consumer = %self.config.consumer,
+                filter = %info.filters().join(","),
+                "the nats consumer receives only part of its stream; set filter_subject if that is intended"
+            );
+        }
+        Ok(info)
     }
 
     async fn info(&self) -> Result<ConsumerInfo, SubscribeError> {
@@ -116,7 +149,7 @@ impl Api<'_> {
 
     /// Returns the durable consumer's state, after creating it if necessary and checking its settings.
     pub(super) async fn consumer(&self) -> Result<ConsumerInfo, SubscribeError> {
-        let NatsSubscriberConfig { stream, consumer, filter_subject, ack_wait, .. } = self.config;
+        let NatsSubscriberConfig { stream, consumer, ack_wait, .. } = self.config;
         let mut info = self.info().await?;
         if info.is_missing() {
             let mut settings = json!({
@@ -126,8 +159,15 @@ impl Api<'_> {
                 "ack_wait": nanos(*ack_wait),
                 "max_deliver": -1,
                 "max_ack_pending": MAX_ACK_PENDING,
-                "filter_subject": filter_subject.as_deref().unwrap_or_default(),
             });
+            let filters = self.supported_filters()?;
+            if !filters.is_empty() {
+                settings["description"] = json!(FILTERED);
+                match filters.as_slice() {
+                    [filter] => settings["filter_subject"] = json!(filter),
+                    several => settings["filter_subjects"] = json!(several),
+                }
+            }
             if self.config.start_from_now {
                 // Unlike the policy `new`, this records the start, which a replay needs as its lower bound.
                 settings["opt_start_seq"] = Value::from(self.last_sequence().await? + 1);
@@ -146,8 +186,6 @@ impl Api<'_> {
         let skipped = info.config["opt_start_seq"].as_u64().unwrap_or(0).saturating_sub(1);
         info.ack_floor.stream_seq = info.ack_floor.stream_seq.max(skipped);
         let found = &info.config;
-        let has_filter =
-            |filter: &str| found["filter_subject"] == filter || found["filter_subjects"] == json!([filter]);
         let requirements = [
             (found["deliver_subject"].as_str().is_none_or(str::is_empty), "be a pull consumer"),
             (found["ack_policy"] == "all", "have ack_policy `all`"),
@@ -157,12 +195,39 @@ impl Api<'_> {
             ),
             (found["max_deliver"].as_i64().is_none_or(|limit| limit <= 0), "have an unlimited max_deliver"),
             (found["headers_only"] != true, "not have headers_only"),
-            (filter_subject.as_deref().is_none_or(has_filter), "have the configured filter_subject"),
         ];
         match requirements.into_iter().find(|(is_met, _)| !is_met) {
             Some((_, rule)) => Err(self.error(format!("the consumer must {rule}; change it or use another name"))),
-            None => Ok(info),
+            None => self.check_filters(&info).map(|()| info),
         }
+    }
+
+    /// Returns the filters for a new consumer. An old server would ignore a list, and deliver the whole stream.
+    fn supported_filters(&self) -> Result<Vec<String>, SubscribeError> {
+        let filters = self.config.filters();
+        if filters.len() > 1 && !self.session.client().is_server_compatible(2, 10, 0) {
+            return Err(self.error("a list in filter_subject needs nats-server 2.10; use one filter with wildcards"));
+        }
+        Ok(filters)
+    }
+
+    /// Compares the consumer's filters with the configured ones. They are never updated, because replicas with
+    /// different settings would undo each other's change and skip messages.
+    fn check_filters(&self, info: &ConsumerInfo) -> Result<(), SubscribeError> {
+        let found = info.filters();
+        let configured = match self.config.filter_subject.as_deref() {
+            None if found == [">"] || info.config["description"] != FILTERED => return Ok(()),
+            None => "is no longer set".to_owned(),
+            Some(_) if found == self.config.filters() => return Ok(()),
+            // A subject may contain a comma. If the whole text has matched a message, it is not a list.
+            Some(text) if found == [text] && info.delivered.consumer_seq > 0 => return Ok(()),
+            Some(_) => format!("selects `{}`", self.config.filters().join("` and `")),
+        };
+        Err(self.error(format!(
+            "the consumer receives only `{}`, but filter_subject {configured}; change the option or the consumer, or \
+             use another consumer name",
+            found.join("` and `")
+        )))
     }
 
     /// Pulls up to `max` messages and [`MAX_RECEIVE_BYTES`], or one larger message.
@@ -321,6 +386,9 @@ impl Api<'_> {
 
     fn check_response(&self, info: &ConsumerInfo) -> Result<(), SubscribeError> {
         let Some(error) = &info.error else { return Ok(()) };
+        if error.err_code == WORK_QUEUE_NEEDS_EXPLICIT_ACK {
+            return Err(self.error(WORK_QUEUE));
+        }
         Err(self.error(format!("{} ({})", error.description, error.err_code)))
     }
 

@@ -3,10 +3,11 @@
 use std::fmt;
 use std::time::Duration;
 
-use outbox_core::ConfigError;
 use outbox_core::wire::Format;
+use outbox_core::{ConfigError, units};
 
 use crate::config::{ConnectParams, NatsConfig};
+use crate::topic::covers;
 
 /// NATS subscriber settings.
 #[derive(Clone, PartialEq, Eq)]
@@ -19,8 +20,9 @@ pub struct NatsSubscriberConfig {
     pub stream: String,
     /// The name of the durable pull consumer, which is created if it is missing.
     pub consumer: String,
-    /// The consumer's subject filter, which may contain wildcards. An existing consumer must have the same filter.
-    /// Default none: the filter of an existing consumer, or else the whole stream.
+    /// The consumer's subject filters, separated by commas. They may contain wildcards, and several need nats-server
+    /// 2.10. An existing consumer must have the same filters. Default none: the filters of a consumer that was created
+    /// by other means, or else the whole stream.
     pub filter_subject: Option<String>,
     /// The time after which the server redelivers an unacknowledged message, 1 s to 1 h. Applies only when the consumer
     /// is created. Default 30 s.
@@ -80,6 +82,15 @@ impl NatsSubscriberConfig {
         self
     }
 
+    /// Returns the sorted subject filters. Omits one that another covers, because the server refuses such a list.
+    pub(super) fn filters(&self) -> Vec<String> {
+        let mut filters = units::split(self.filter_subject.as_deref().unwrap_or_default());
+        filters.sort();
+        filters.dedup();
+        let is_covered = |filter: &str| filters.iter().any(|other| other != filter && covers(other, filter));
+        filters.iter().filter(|filter| !is_covered(filter)).cloned().collect()
+    }
+
     /// Validates the settings and returns the first error.
     pub(super) fn check(&self) -> Result<ConnectParams, ConfigError> {
         let require = |ok: bool, field: &'static str, problem: &str| {
@@ -94,7 +105,8 @@ impl NatsSubscriberConfig {
             )?;
         }
         let is_token = |token: &str| !token.is_empty() && !token.contains(char::is_whitespace);
-        let is_subject = self.filter_subject.as_ref().is_none_or(|filter| filter.split('.').all(is_token));
+        let mut filters = self.filter_subject.iter().flat_map(|list| list.split(','));
+        let is_subject = filters.all(|filter| filter.trim().split('.').all(is_token));
         require(is_subject, "filter_subject", "must not contain whitespace or an empty token")?;
         for (field, problem) in self.connection.check_provisioning() {
             require(false, field, problem)?;
@@ -132,5 +144,14 @@ mod tests {
     fn filter_subject_can_be_set() {
         let config = NatsSubscriberConfig::new("nats://localhost", "EVENTS", "billing").with_filter_subject("order.>");
         assert_eq!(config.filter_subject.as_deref(), Some("order.>"));
+    }
+
+    #[test]
+    fn list_of_filters_is_sorted_without_covered_ones() {
+        let config = |list: &str| NatsSubscriberConfig::new("nats://localhost", "S", "c").with_filter_subject(list);
+        assert_eq!(config("b.*, a,b.c,a").filters(), ["a", "b.*"]);
+        for list in ["", "a,", "a,b c"] {
+            assert!(config(list).check().is_err_and(|error| error.field == "filter_subject"), "{list}");
+        }
     }
 }

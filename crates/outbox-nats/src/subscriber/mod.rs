@@ -6,6 +6,7 @@
 mod api;
 mod config;
 mod stored;
+mod stream;
 
 use std::fmt;
 use std::sync::Arc;
@@ -99,7 +100,7 @@ impl Subscriber for NatsSubscriber {
             .map_err(|error| SubscribeError::new(error.report()))?;
         let api = Api { session: &session, config: &self.config };
         if !previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session)) {
-            self.max_batch = api.consumer().await?.max_batch();
+            self.max_batch = api.attach().await?.max_batch();
         }
         // If fetching fails too, for example for lack of permission, the next call pulls again.
         let claim = if std::mem::take(&mut self.has_pull_failed) { claim_delivered(&api).await? } else { claim };

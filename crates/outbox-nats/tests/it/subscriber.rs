@@ -1,7 +1,7 @@
-//! The subscriber's limits and starting position.
+//! The subscriber's limits, filters and starting position.
 
 use async_nats::jetstream::{self, Context};
-use outbox_core::{MAX_RECEIVE_BYTES, Subscriber};
+use outbox_core::{MAX_RECEIVE_BYTES, Origin, Subscriber};
 use outbox_fixtures::nats::{private_server_with, set_stream, shared_url};
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
 use outbox_testkit::services::nats::Version;
@@ -28,6 +28,10 @@ impl Stream {
 
     async fn send(&self, body: &str) {
         self.context.publish(self.config.stream.clone(), body.to_owned().into()).await.unwrap().await.unwrap();
+    }
+
+    fn filtered(&self, filter: &str) -> NatsSubscriber {
+        NatsSubscriber::connect(self.config.clone().with_filter_subject(filter)).unwrap()
     }
 
     fn subscriber(&self) -> NatsSubscriber {
@@ -87,5 +91,65 @@ async fn header_that_the_client_cannot_parse_is_undecodable_and_can_be_acknowled
         let [message] = &receive_raw(&mut subscriber, 1).await[..] else { panic!("one message matches the filter") };
         assert!(message.body == "odd" && message.reason.contains("not valid in NATS"), "{message:?}");
         assert_eq!(info.consumer_info("test").await.unwrap().num_ack_pending, 0);
+    }
+}
+
+/// Asserts that checking and receiving both fail with this cause.
+async fn assert_refused(subscriber: &mut NatsSubscriber, cause: &str) {
+    for error in [subscriber.check_subscription().await.unwrap_err(), subscriber.receive(1).await.unwrap_err()] {
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+}
+
+fn unique_subjects() -> [String; 3] {
+    std::array::from_fn(|_| format!("t{}", Uuid::now_v7().simple()))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn list_of_filters_receives_each_subject_and_a_later_change_is_reported() {
+    let [a, b, other] = unique_subjects();
+    let stream = Stream::create(&shared_url(Version::New), json!({ "subjects": [a, b, other] })).await;
+    for subject in [&a, &other, &b] {
+        stream.context.publish(subject.clone(), "body".into()).await.unwrap().await.unwrap();
+    }
+    let messages = receive_raw(&mut stream.filtered(&format!("{a},{b}")), 2).await;
+    let origins: Vec<_> = messages.into_iter().map(|message| message.origin).collect();
+    assert_eq!(origins, [Origin::new(&a, "1"), Origin::new(&b, "3")]);
+
+    stream.filtered(&format!("{b},{a}")).check_subscription().await.unwrap();
+    assert_refused(&mut stream.filtered(&a), "but filter_subject selects").await;
+    assert_refused(&mut stream.subscriber(), "but filter_subject is no longer set").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn list_of_filters_is_refused_on_a_server_that_would_ignore_it() {
+    let subjects = unique_subjects();
+    let stream = Stream::create(&shared_url(Version::Old), json!({ "subjects": subjects })).await;
+    assert_refused(&mut stream.filtered(&subjects.join(",")), "needs nats-server 2.10").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn existing_consumer_may_have_its_own_filter_but_not_a_list_as_one_subject() {
+    let subjects = unique_subjects();
+    let list = subjects.join(",");
+    let stream = Stream::create(&shared_url(Version::New), json!({ "subjects": subjects })).await;
+    let name = &stream.config.stream;
+    let config = json!({ "durable_name": "test", "ack_policy": "all", "filter_subject": list });
+    let request = json!({ "stream_name": name, "config": config });
+    let created: Value =
+        stream.context.request(format!("CONSUMER.DURABLE.CREATE.{name}.test"), &request).await.unwrap();
+    assert_eq!(created["name"], "test", "{created}");
+    stream.subscriber().check_subscription().await.unwrap();
+    assert_refused(&mut stream.filtered(&list), "but filter_subject selects").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn work_queue_and_filter_outside_the_stream_are_reported() {
+    for version in [Version::Old, Version::New] {
+        let queue = Stream::create(&shared_url(version), json!({ "retention": "workqueue" })).await;
+        assert_refused(&mut queue.subscriber(), "work queue retention").await;
+        let stream = Stream::create(&shared_url(version), json!({})).await;
+        let error = stream.filtered("misspelled.>").check_subscription().await.unwrap_err();
+        assert!(error.to_string().contains("`misspelled.>` matches none"), "{error}");
     }
 }
