@@ -47,14 +47,17 @@ pub(crate) struct Provisioner<'a> {
 }
 
 impl Provisioner<'_> {
-    /// Provisions an exchange, and the queues that `bindings` pairs with their binding keys.
-    pub(crate) async fn exchange_and_queues(
+    /// Provisions exchanges, and binds to each the queues that `bindings` pairs with their binding keys.
+    pub(crate) async fn exchanges_and_queues(
         &self,
-        exchange: &str,
+        names: &[String],
         bindings: &[(&str, &str)],
     ) -> Result<Vec<BrokerObject>, ProvisionError> {
         let needs_wildcards = bindings.iter().any(|(_, key)| key.contains(['*', '#']));
-        let exchange = self.exchange(exchange, needs_wildcards).await?;
+        let mut exchanges = Vec::new();
+        for name in names {
+            exchanges.push(self.exchange(name, needs_wildcards).await?);
+        }
         let mut queues: Vec<BrokerObject> = Vec::new();
         for (queue, _) in bindings {
             if queues.iter().all(|earlier| earlier.name != *queue) {
@@ -64,12 +67,27 @@ impl Provisioner<'_> {
         // One bound queue is enough for a confirm, so a queue that is bound later misses events. Binding last keeps that
         // interval short.
         let mut bound = Vec::new();
-        for (queue, key) in bindings {
-            let ends = queues.iter().filter(|object| object.name == *queue).chain([&exchange]);
-            let is_new = ends.into_iter().any(|object| object.state != ObjectState::Exists);
-            bound.push(self.binding(&exchange.name, queue, key, is_new).await?);
+        for exchange in &exchanges {
+            for (queue, key) in bindings {
+                let ends = queues.iter().filter(|object| object.name == *queue).chain([exchange]);
+                let is_new = ends.into_iter().any(|object| object.state != ObjectState::Exists);
+                bound.push(self.binding(&exchange.name, queue, key, is_new).await?);
+            }
         }
-        Ok([vec![exchange], queues, bound].concat())
+        Ok([exchanges, queues, bound].concat())
+    }
+
+    /// Returns the exchanges that do not exist. One that the user may not look up is assumed to exist.
+    #[cfg(feature = "subscriber")]
+    pub(crate) async fn missing_exchanges(&self, names: &[String]) -> Result<Vec<String>, ProvisionError> {
+        let mut missing = Vec::new();
+        for name in names {
+            let object = BrokerObject::new("exchange", name.as_str(), ObjectState::Unknown);
+            if matches!(self.declare_exchange(&object, true).await?, Answer::NotFound) {
+                missing.push(name.clone());
+            }
+        }
+        Ok(missing)
     }
 
     async fn exchange(&self, name: &str, needs_wildcards: bool) -> Result<BrokerObject, ProvisionError> {

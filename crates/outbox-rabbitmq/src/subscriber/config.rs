@@ -16,7 +16,7 @@ use crate::provision::{ALL_KEYS, split_binding};
 #[non_exhaustive]
 pub struct RabbitMqSubscriberConfig {
     /// The connection settings: `url`, `connect_timeout`, `heartbeat` and the TLS files. `connect_timeout` also limits
-    /// each request to the broker. `provision` binds the queue to `exchange`, if that is set.
+    /// each request to the broker. `provision` binds the queue to each name in `exchange`, a comma-separated list.
     pub connection: RabbitMqConfig,
     /// The name of an existing classic or quorum queue, 1 to 255 bytes.
     pub queue: String,

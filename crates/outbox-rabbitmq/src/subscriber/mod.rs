@@ -1,6 +1,7 @@
 //! Receives events from a queue in order, with one consumer at a time.
 
 mod config;
+mod exchanges;
 mod session;
 
 use std::fmt;
@@ -11,8 +12,7 @@ use bytes::Bytes;
 use lapin::types::ShortString;
 use outbox_core::wire::Format;
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, ObjectState, Origin, Provision, ProvisionError, SubscribeError,
-    Subscriber,
+    BrokerObject, ConfigError, Decoding, Delivery, Origin, Provision, ProvisionError, SubscribeError, Subscriber,
 };
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -119,22 +119,19 @@ impl Subscriber for RabbitMqSubscriber {
     }
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
-        Box::pin(self.open().await?.close(self.config.connection.connect_timeout)).await;
-        Ok(())
+        let session = self.open().await?;
+        let limit = self.config.connection.connect_timeout;
+        let provisioner = Provisioner { connection: session.connection(), mode: Provision::Inspect, limit };
+        let checked = Box::pin(exchanges::check(&provisioner, &self.config.connection.exchange)).await;
+        Box::pin(session.close(limit)).await;
+        checked.map_err(|error| SubscribeError::new(error.to_string()))
     }
 
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        let RabbitMqSubscriberConfig { connection: config, queue, .. } = &self.config;
+        let config = &self.config.connection;
         let (connection, _socket) = Box::pin(self.nodes.connect(config)).await?;
         let provisioner = Provisioner { connection: &connection, mode, limit: config.connect_timeout };
-        let objects = if config.exchange.is_empty() {
-            let advice = "set `exchange`, or list the queue in the publisher's `bindings`";
-            let binding =
-                BrokerObject::new("binding", format!("* -> {queue}"), ObjectState::Manual).with_detail(advice);
-            provisioner.queue(queue).await.map(|queue| vec![queue, binding])
-        } else {
-            provisioner.exchange_and_queues(&config.exchange, &self.config.bindings()).await
-        };
+        let objects = Box::pin(exchanges::provision(&provisioner, &self.config)).await;
         // Errors can be ignored: dropping the guard shuts down the socket.
         let _ = timeout(config.connect_timeout, connection.close(200, "OK".into())).await;
         objects

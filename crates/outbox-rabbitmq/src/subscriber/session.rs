@@ -89,6 +89,10 @@ impl Session {
         })
     }
 
+    pub(super) const fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
     /// Whether this session may have read messages without acknowledging them.
     pub(super) const fn may_hold_messages(&self) -> bool {
         self.unacknowledged.is_some() || self.is_receiving
