@@ -51,6 +51,15 @@ impl Group<'_> {
 
     /// Checks the login's access to the group. The group and its stream need not exist yet.
     pub(super) async fn check(&self) -> Result<(), SubscribeError> {
+        // A key may contain these characters, so only one without entries is taken for a mistake.
+        if self.config.stream.contains([',', '*']) {
+            let length = redis::cmd("XLEN").arg(&self.config.stream).take();
+            if matches!(self.send::<u64>(&length, Duration::ZERO).await?, Ok(0)) {
+                return Err(self.error(
+                    "this key has no entries; `stream` is not a list or a pattern, so subscribe to each stream",
+                ));
+            }
+        }
         let command = redis::cmd("XPENDING").arg(&self.config.stream).arg(&self.config.group).take();
         match self.send::<Summary>(&command, Duration::ZERO).await? {
             Err(error) if error.code() == Some("NOGROUP") => Ok(()),

@@ -30,3 +30,16 @@ async fn start_from_now_skips_only_entries_before_the_first_start() {
         assert_eq!(receive_raw(&mut subscriber(), 1).await[0].body, "new");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn list_or_pattern_of_streams_is_reported_unless_it_is_a_key() {
+    let url = shared_url();
+    for suffix in [",refunds", ".*"] {
+        let stream = format!("{}{suffix}", unique_name());
+        let mut subscriber = RedisSubscriber::connect(RedisSubscriberConfig::new(&url, &stream, "test")).unwrap();
+        let error = subscriber.check_subscription().await.unwrap_err();
+        assert!(error.to_string().contains("not a list or a pattern"), "{error}");
+        command::<()>(&url, &["XADD", &stream, "*", "payload", "1"]).await;
+        subscriber.check_subscription().await.unwrap();
+    }
+}
