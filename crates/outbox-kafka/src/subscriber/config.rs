@@ -28,7 +28,7 @@ pub struct KafkaSubscriberConfig {
     /// How long the group waits for a silent subscriber before reassigning its partitions, 1 s to 5 min. The broker
     /// rejects values below `group.min.session.timeout.ms`, 6 s by default. Default [`DEFAULT_SESSION_TIMEOUT`].
     pub session_timeout: Duration,
-    /// The message format. [`Format::Debezium`] cannot be decoded. Default [`Format::Plain`].
+    /// The message format. Default [`Format::Plain`].
     pub format: Format,
     /// Whether a group without committed offsets skips the records that its topics already hold. Default `false`.
     pub start_from_now: bool,
@@ -104,7 +104,7 @@ impl KafkaSubscriberConfig {
             let template = topic::parse(name).map_err(|problem| ConfigError::new("topics", problem))?;
             require(template.is_static(), "topics", "must be topic names without placeholders")?;
         }
-        require(self.format != Format::Debezium, "format", "`debezium` cannot be decoded")
+        Ok(())
     }
 }
 

@@ -27,7 +27,7 @@ pub struct NatsSubscriberConfig {
     /// The time after which the server redelivers an unacknowledged message, 1 s to 1 h. Applies only when the consumer
     /// is created. Default 30 s.
     pub ack_wait: Duration,
-    /// The message format, except [`Format::Debezium`]. Default [`Format::Plain`].
+    /// The message format. Default [`Format::Plain`].
     pub format: Format,
     /// Whether a new consumer skips the messages that the stream already holds. Default `false`.
     pub start_from_now: bool,
@@ -115,7 +115,6 @@ impl NatsSubscriberConfig {
         require((Duration::from_secs(1)..=hour).contains(&self.ack_wait), "ack_wait", "must be 1s to 1h")?;
         let timeouts = Duration::from_millis(100)..=hour;
         require(timeouts.contains(&self.connection.connect_timeout), "connect_timeout", "must be 100ms to 1h")?;
-        require(!matches!(self.format, Format::Debezium), "format", "must not be debezium, which cannot be decoded")?;
         self.connection
             .check_connecting()
             .map_err(|errors| errors.into_iter().next().unwrap_or_else(|| ConfigError::new("connection", "is invalid")))

@@ -23,7 +23,7 @@ pub struct RabbitMqSubscriberConfig {
     /// The keys with which `provision` binds the queue. Default: those that the connection's `bindings` have for this
     /// queue, or else `#`, which matches every event.
     pub binding_keys: Vec<String>,
-    /// The format that the relay publishes, except [`Format::Debezium`]. Default [`Format::Plain`].
+    /// The message format. Default [`Format::Plain`].
     pub format: Format,
     /// The maximum number of unacknowledged messages, at least 1. They are held in memory, and RabbitMQ cannot limit
     /// them by size. Default 128, which is 32 MiB of 256 KiB messages.
@@ -112,9 +112,6 @@ impl RabbitMqSubscriberConfig {
         }
         if self.prefetch == 0 {
             return Err(ConfigError::new("prefetch", "must be at least 1"));
-        }
-        if matches!(self.format, Format::Debezium) {
-            return Err(ConfigError::new("format", "debezium cannot be decoded; use plain or cloudevents"));
         }
         match ShortString::try_new(self.queue.as_str()) {
             Ok(queue) if !self.queue.is_empty() => Ok((uris, queue)),

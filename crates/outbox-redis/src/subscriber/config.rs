@@ -20,7 +20,7 @@ pub struct RedisSubscriberConfig {
     pub stream: String,
     /// The name of the consumer group. A missing group is created.
     pub group: String,
-    /// The message format, except [`Format::Debezium`]. Default [`Format::Plain`].
+    /// The message format. Default [`Format::Plain`].
     pub format: Format,
     /// Whether a new group skips the messages that the stream already holds. Default `false`.
     pub start_from_now: bool,
@@ -69,7 +69,6 @@ impl RedisSubscriberConfig {
         require(!self.group.is_empty(), "group", "must not be empty")?;
         let timeouts = Duration::from_millis(100)..=Duration::from_secs(3600);
         require(timeouts.contains(timeout), "timeout", "must be 100ms to 1h")?;
-        require(!matches!(self.format, Format::Debezium), "format", "must not be debezium, which cannot be decoded")?;
         Endpoint::parse(url, ca_file.as_deref(), cert_file.as_deref(), key_file.as_deref())
     }
 }
@@ -99,6 +98,6 @@ mod tests {
         assert_eq!(field(RedisSubscriberConfig::new("localhost", "orders", "billing")), "url");
         assert_eq!(field(RedisSubscriberConfig::new("redis://localhost", "", "billing")), "stream");
         assert_eq!(field(RedisSubscriberConfig::new("redis://localhost", "orders", "")), "group");
-        assert_eq!(field(valid.with_format(Format::Debezium)), "format");
+        assert!(valid.with_format(Format::Debezium).check().is_ok());
     }
 }

@@ -63,7 +63,7 @@ impl SqsSubscriberConfig {
         self
     }
 
-    /// Sets the format that the relay publishes. [`Format::Debezium`] is refused, because it cannot be decoded.
+    /// Sets the message format.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
         self.queue.format = format;
@@ -80,9 +80,6 @@ impl SqsSubscriberConfig {
     /// Validates everything except the region, endpoint, credentials and CA file.
     pub(super) fn check(&self) -> Vec<ConfigError> {
         let mut errors = self.queue.check_publishing();
-        if matches!(self.queue.format, Format::Debezium) {
-            errors.push(ConfigError::new("format", "must not be debezium, which cannot be decoded"));
-        }
         let timeout = self.visibility_timeout;
         if timeout.subsec_nanos() != 0 || !(1..=MAX_VISIBILITY_SECONDS).contains(&timeout.as_secs()) {
             let problem = format!("must be whole seconds from 1s to 12h, got {}", units::format_duration(timeout));
