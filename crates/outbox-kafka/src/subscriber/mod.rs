@@ -8,7 +8,7 @@ use std::fmt;
 use async_trait::async_trait;
 use krafka::ConsumerRecord;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
-use outbox_core::wire::Format;
+use outbox_core::wire::{Format, NULL_PAYLOAD_HEADER};
 use outbox_core::{
     BrokerObject, ConfigError, Decoding, Delivery, Origin, Provision, ProvisionError, SubscribeError, Subscriber,
 };
@@ -103,7 +103,7 @@ impl Subscriber for KafkaSubscriber {
         if batch.is_err() {
             self.leave().await;
         }
-        Ok(batch?.iter().map(|record| delivery(&self.config.format, record)).collect())
+        Ok(batch?.into_iter().map(|record| delivery(&self.config.format, record)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
@@ -147,13 +147,23 @@ impl fmt::Debug for KafkaSubscriber {
     }
 }
 
-fn delivery(format: &Format, record: &ConsumerRecord) -> Delivery {
-    Delivery::new(receive(format, record), || {
+fn delivery(format: &Format, mut record: ConsumerRecord) -> Delivery {
+    if record.value.is_none() {
+        record.headers.push((NULL_PAYLOAD_HEADER.to_owned(), Some("true".into())));
+    }
+    Delivery::new(receive(format, &record), || {
         let headers = record.headers.iter().filter_map(|(name, value)| {
             let text = std::str::from_utf8(value.as_deref().unwrap_or_default()).ok()?;
             Some((name.clone(), text.to_owned()))
         });
         (headers.collect(), record.value.clone().unwrap_or_default())
+    })
+    .with_binary_headers(|| {
+        let headers = record.headers.iter().filter_map(|(name, value)| {
+            let binary = value.as_ref().filter(|value| std::str::from_utf8(value).is_err())?;
+            Some((name.clone(), binary.clone()))
+        });
+        headers.collect()
     })
     .with_origin(|| {
         Origin::new(&*record.topic, format!("{}:{}", record.partition, record.offset)).with_key(record.key.clone())
