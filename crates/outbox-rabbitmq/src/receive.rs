@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use lapin::message::Delivery;
-use lapin::types::AMQPValue;
+use lapin::types::{AMQPValue, ShortString};
 use outbox_core::rfc3339_micros;
 use outbox_core::wire::{Format, Received, Unreadable};
 
@@ -13,9 +13,13 @@ use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
 /// The last second of the year 9999, where RFC 3339 ends.
 const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
+/// Headers that a quorum queue adds. They describe one delivery, not the message.
+const DELIVERY_COUNTERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
+
 /// Decodes a message that a relay published in the given format.
 ///
-/// Non-string headers, such as `x-death`, are omitted.
+/// Numbers, booleans and timestamps in headers become text. Tables and arrays, such as `x-death`, are omitted. The
+/// properties `content_encoding`, `correlation_id`, `reply_to`, `app_id` and `user_id` become headers with `-` for `_`.
 ///
 /// ```no_run
 /// # async fn shows(delivery: lapin::message::Delivery) -> Result<(), Box<dyn std::error::Error>> {
@@ -32,11 +36,57 @@ pub fn receive(format: &Format, delivery: &Delivery) -> Result<Received, Unreada
     let is_used =
         |prefix: &&str| properties.headers().iter().any(|table| table.contains_key(&format!("{prefix}specversion")));
     let prefix = ATTRIBUTE_PREFIXES.into_iter().find(is_used).unwrap_or(ATTRIBUTE_PREFIX);
-    format.read(headers(delivery), Bytes::copy_from_slice(&delivery.data), prefix)
+    // `properties_from_headers` copies a header such as `reply_to` to its property. Do not return it twice.
+    let named = named_properties(delivery)
+        .filter(|(name, _)| !has_header(delivery, name) && !has_header(delivery, &name.replace('-', "_")));
+    let mut all: Vec<(&str, Vec<u8>)> = headers(delivery).collect();
+    for (name, value) in named {
+        all.push((name, value.as_str().into()));
+    }
+    format.read(all, Bytes::copy_from_slice(&delivery.data), prefix)
 }
 
-/// Returns the string headers, a CloudEvent's time and the content type.
-pub(crate) fn headers(delivery: &Delivery) -> impl Iterator<Item = (&str, Vec<u8>)> {
+/// Returns the headers of another producer's message, with its properties and exchange. A header hides a property of
+/// the same name.
+#[cfg(feature = "subscriber")]
+pub(crate) fn foreign_headers(delivery: &Delivery) -> Vec<(&str, Vec<u8>)> {
+    let properties = &delivery.properties;
+    let mut all: Vec<(&str, Vec<u8>)> = headers(delivery).collect();
+    let identity = [
+        ("message-id", properties.message_id().as_ref().map(ToString::to_string)),
+        ("type", properties.kind().as_ref().map(ToString::to_string)),
+        ("timestamp", properties.timestamp().map(timestamp)),
+        ("amqp-exchange", Some(delivery.exchange.to_string())),
+    ];
+    let named = named_properties(delivery).map(|(name, value)| (name, Some(value.to_string())));
+    for (name, value) in named.chain(identity) {
+        if let Some(value) = value.filter(|value| !value.is_empty() && !has_header(delivery, name)) {
+            all.push((name, value.into_bytes()));
+        }
+    }
+    all
+}
+
+/// Returns the properties that do not repeat a field of an event, with their header names.
+fn named_properties(delivery: &Delivery) -> impl Iterator<Item = (&'static str, &ShortString)> {
+    let properties = &delivery.properties;
+    let named = [
+        ("content-encoding", properties.content_encoding()),
+        ("correlation-id", properties.correlation_id()),
+        ("reply-to", properties.reply_to()),
+        ("app-id", properties.app_id()),
+        ("user-id", properties.user_id()),
+    ];
+    named.into_iter().filter_map(|(name, value)| Some((name, value.as_ref().filter(|text| !text.as_str().is_empty())?)))
+}
+
+fn has_header(delivery: &Delivery, name: &str) -> bool {
+    let mut table = delivery.properties.headers().iter().flat_map(|table| table.inner());
+    table.any(|(other, value)| other.as_str().eq_ignore_ascii_case(name) && text(name, value).is_some())
+}
+
+/// Returns the headers that have a single value, and the content type.
+fn headers(delivery: &Delivery) -> impl Iterator<Item = (&str, Vec<u8>)> {
     let table = delivery.properties.headers().iter().flat_map(|table| table.inner());
     let headers = table.filter_map(|(name, value)| Some((name.as_str(), text(name.as_str(), value)?)));
     let content_type = delivery.properties.content_type().iter();
@@ -48,15 +98,24 @@ fn text(name: &str, value: &AMQPValue) -> Option<Vec<u8>> {
     match value {
         AMQPValue::LongString(text) => Some(text.as_bytes().to_vec()),
         AMQPValue::ShortString(text) => Some(text.as_str().into()),
-        AMQPValue::Timestamp(seconds @ 0..=MAX_TIMESTAMP) if is_time() => {
-            Some(rfc3339_micros(SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds)).into_bytes())
-        }
-        _ if ATTRIBUTE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) => scalar(value).map(String::into_bytes),
-        _ => None,
+        AMQPValue::ByteArray(bytes) => Some(bytes.as_slice().to_vec()),
+        // An invalid time would make the CloudEvent unreadable.
+        AMQPValue::Timestamp(seconds) if *seconds > MAX_TIMESTAMP && is_time() => None,
+        AMQPValue::Timestamp(seconds) => Some(timestamp(*seconds).into_bytes()),
+        _ if DELIVERY_COUNTERS.contains(&name) => None,
+        _ => scalar(value).map(String::into_bytes),
     }
 }
 
-/// Returns the canonical text of a CloudEvents Boolean or Integer.
+/// Formats a timestamp as RFC 3339. One that is out of range, usually because it counts milliseconds, stays a number.
+fn timestamp(seconds: u64) -> String {
+    if seconds > MAX_TIMESTAMP {
+        return seconds.to_string();
+    }
+    rfc3339_micros(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
+}
+
+/// Returns the text of a boolean or a number.
 fn scalar(value: &AMQPValue) -> Option<String> {
     Some(match value {
         AMQPValue::Boolean(value) => value.to_string(),
@@ -67,6 +126,12 @@ fn scalar(value: &AMQPValue) -> Option<String> {
         AMQPValue::LongInt(value) => value.to_string(),
         AMQPValue::LongUInt(value) => value.to_string(),
         AMQPValue::LongLongInt(value) => value.to_string(),
+        AMQPValue::Float(value) => value.to_string(),
+        AMQPValue::Double(value) => value.to_string(),
+        AMQPValue::DecimalValue(decimal) => {
+            let scale = usize::from(decimal.scale);
+            format!("{:.scale$}", f64::from(decimal.value.cast_signed()) / 10_f64.powi(decimal.scale.into()))
+        }
         _ => return None,
     })
 }
@@ -137,6 +202,18 @@ mod tests {
         let message = delivery(BasicProperties::default().with_headers(table), b"");
         let expected = [("cloudEvents_sampled", b"true".to_vec()), ("cloudEvents_sequence", b"-7".to_vec())];
         assert_eq!(headers(&message).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn decoded_event_gains_only_the_properties_that_it_lacks() {
+        let mut event = outbox_fixtures::publishing::events(1).remove(0);
+        event.headers.insert("reply_to".to_owned(), "replies".to_owned());
+        let topic = TopicTemplate::parse("t", TopicSyntax::new(255)).unwrap();
+        let sent = encode(&event, &topic, &Format::Plain, ATTRIBUTE_PREFIX, 10_000).unwrap();
+        let properties = sent.properties.with_reply_to("replies".into()).with_content_encoding("gzip".into());
+        let received = receive(&Format::Plain, &delivery(properties, b"")).unwrap();
+        let found = ["content-encoding", "reply-to", "message-id", "type"].map(|name| received.header(name));
+        assert_eq!(found, [Some("gzip"), None, None, None]);
     }
 
     #[test]

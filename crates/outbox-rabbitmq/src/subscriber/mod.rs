@@ -4,6 +4,7 @@ mod config;
 mod exchanges;
 mod session;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use bytes::Bytes;
 use lapin::types::ShortString;
 use outbox_core::wire::Format;
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Origin, Provision, ProvisionError, SubscribeError, Subscriber,
+    BrokerObject, ConfigError, Decoding, Delivery, Headers, Origin, Provision, ProvisionError, SubscribeError,
+    Subscriber,
 };
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -21,7 +23,7 @@ pub use self::config::RabbitMqSubscriberConfig;
 use self::session::{IDLE_WAIT, Session, SessionError};
 use crate::connection::nodes::Nodes;
 use crate::provision::Provisioner;
-use crate::receive::{headers, receive};
+use crate::receive::{foreign_headers, receive};
 
 /// A [`Subscriber`] for an existing classic or quorum queue. Streams are not supported.
 ///
@@ -165,11 +167,19 @@ async fn within<T>(
 }
 
 fn decode(format: &Format, message: &lapin::message::Delivery) -> Delivery {
-    Delivery::new(receive(format, message), || {
-        let text = headers(message).filter_map(|(name, value)| Some((name.to_owned(), String::from_utf8(value).ok()?)));
-        (text.collect(), Bytes::copy_from_slice(&message.data))
-    })
-    .with_origin(|| {
+    let mut binary = BTreeMap::new();
+    let delivery = Delivery::new(receive(format, message), || {
+        let mut headers = Headers::new();
+        for (name, value) in foreign_headers(message) {
+            if let Ok(text) = str::from_utf8(&value) {
+                headers.insert(name.to_owned(), text.to_owned());
+            } else {
+                binary.insert(name.to_owned(), Bytes::from(value));
+            }
+        }
+        (headers, Bytes::copy_from_slice(&message.data))
+    });
+    delivery.with_binary_headers(|| binary).with_origin(|| {
         // Without an ID, a redelivery looks like another message with the same content. Merging them could lose one.
         let id = message.properties.message_id().as_ref().filter(|id| !id.as_str().is_empty());
         Origin::new(message.routing_key.as_str(), id.map_or_else(|| Uuid::now_v7().to_string(), ToString::to_string))

@@ -2,8 +2,8 @@
 
 use lapin::BasicProperties;
 use lapin::options::BasicPublishOptions;
-use lapin::types::AMQPValue;
-use outbox_core::{Provision, Subscriber};
+use lapin::types::{AMQPValue, DecimalValue, FieldTable};
+use outbox_core::{Origin, Provision, Subscriber};
 use outbox_rabbitmq::{RabbitMqSubscriber, RabbitMqSubscriberConfig};
 use outbox_testkit::subscriber_suite::receive_raw;
 
@@ -67,4 +67,42 @@ async fn each_listed_exchange_is_checked_and_bound() {
     let name_with_comma = format!("{second}-a,{second}-b");
     broker.declare_fanout_exchange(&name_with_comma).await;
     bound_to(&broker, &name_with_comma).check_subscription().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn foreign_message_keeps_its_properties_and_typed_headers() {
+    let broker = Broker::bound(&shared_url(), Kind::Classic).await;
+    broker.bind("key").await;
+    let mut table = FieldTable::default();
+    table.insert("app:version".into(), AMQPValue::LongInt(-7));
+    table.insert("app-id".into(), AMQPValue::ByteArray(b"header".to_vec().into()));
+    table.insert("digest".into(), AMQPValue::ByteArray(vec![0xff_u8, 0].into()));
+    table.insert("price".into(), AMQPValue::DecimalValue(DecimalValue { scale: 2, value: 110 }));
+    let properties = BasicProperties::default()
+        .with_headers(table)
+        .with_app_id("property".into())
+        .with_content_encoding("gzip".into())
+        .with_correlation_id("c-1".into())
+        .with_message_id("m-1".into())
+        .with_timestamp(60)
+        .with_type("placed".into());
+    send(&broker, &broker.exchange, properties, b"\x1f\x8b").await;
+
+    let message = receive_raw(&mut bound_to(&broker, &broker.exchange), 1).await.remove(0);
+    for (name, value) in [
+        ("amqp-exchange", broker.exchange.as_str()),
+        ("app-id", "header"),
+        ("app:version", "-7"),
+        ("content-encoding", "gzip"),
+        ("correlation-id", "c-1"),
+        ("message-id", "m-1"),
+        ("price", "1.10"),
+        ("timestamp", "1970-01-01T00:01:00.000000Z"),
+        ("type", "placed"),
+    ] {
+        assert_eq!(message.headers.get(name).map(String::as_str), Some(value), "{name}");
+    }
+    assert_eq!(message.binary_headers["digest"], b"\xff\0".as_slice());
+    assert_eq!(message.body, b"\x1f\x8b".as_slice());
+    assert_eq!(message.origin, Origin::new("key", "m-1"));
 }
