@@ -44,6 +44,17 @@ impl Notification {
         strings.map(|(name, attribute)| (name.as_str(), attribute.value.as_str())).collect()
     }
 
+    /// Returns the attributes that a raw delivery would have as bytes. Invalid base64 is left as it is.
+    #[cfg(feature = "subscriber")]
+    pub(crate) fn binary_attributes(&self) -> Vec<(String, Vec<u8>)> {
+        use base64::Engine as _;
+        use base64::engine::general_purpose::STANDARD;
+
+        let decode = |text: &str| STANDARD.decode(text).unwrap_or_else(|_| text.as_bytes().to_vec());
+        let binary = self.message_attributes.iter().filter(|(_, attribute)| attribute.kind.starts_with("Binary"));
+        binary.map(|(name, attribute)| (name.clone(), decode(&attribute.value))).collect()
+    }
+
     /// Returns the envelope's own fields, as headers for a mapping.
     #[cfg(feature = "subscriber")]
     pub(crate) fn fields(self) -> impl Iterator<Item = (String, String)> {

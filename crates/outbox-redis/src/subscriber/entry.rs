@@ -1,5 +1,7 @@
 //! Parses the entries in a response to `XREADGROUP`, and converts them to deliveries.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use outbox_core::wire::{Format, Unreadable};
 use outbox_core::{Delivery, Headers};
@@ -44,17 +46,22 @@ impl Entry {
             return Delivery::new(Err(error), || (headers, Bytes::new()));
         };
         let pairs = || fields.chunks_exact(2).map(|pair| (pair[0].as_slice(), pair[1].as_slice()));
-        Delivery::new(decode(pairs(), format), || {
+        let mut binary = BTreeMap::new();
+        let delivery = Delivery::new(decode(pairs(), format), || {
             let (mut headers, mut body) = (Headers::new(), Bytes::new());
             for (name, value) in pairs() {
-                if name == PAYLOAD_FIELD.as_bytes() {
+                let name = String::from_utf8_lossy(name).into_owned();
+                if name == PAYLOAD_FIELD {
                     body = Bytes::copy_from_slice(value);
-                } else if let (Ok(name), Ok(value)) = (str::from_utf8(name), str::from_utf8(value)) {
-                    headers.insert(name.to_owned(), value.to_owned());
+                } else if let Ok(text) = str::from_utf8(value) {
+                    headers.insert(name, text.to_owned());
+                } else {
+                    binary.insert(name, Bytes::copy_from_slice(value));
                 }
             }
             (headers, body)
-        })
+        });
+        delivery.with_binary_headers(|| binary)
     }
 }
 

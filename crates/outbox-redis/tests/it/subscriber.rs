@@ -1,6 +1,6 @@
-//! The subscriber's paging and starting position.
+//! The subscriber's paging, starting position and checks, and other producers' entries.
 
-use outbox_core::Subscriber;
+use outbox_core::{Origin, Subscriber};
 use outbox_fixtures::redis::{command, shared_url, unique_name};
 use outbox_redis::{RedisSubscriber, RedisSubscriberConfig};
 use outbox_testkit::subscriber_suite::receive_raw;
@@ -42,4 +42,18 @@ async fn list_or_pattern_of_streams_is_reported_unless_it_is_a_key() {
         command::<()>(&url, &["XADD", &stream, "*", "payload", "1"]).await;
         subscriber.check_subscription().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn foreign_entry_keeps_every_field() {
+    let (url, stream) = (shared_url(), unique_name());
+    let add = r"redis.call('XADD', KEYS[1], '7-1', 'data', '{}', 'metadata', '\129\0', 'caf\233', 'x')";
+    command::<()>(&url, &["EVAL", add, "1", &stream]).await;
+    let mut subscriber = RedisSubscriber::connect(RedisSubscriberConfig::new(url, &stream, "test")).unwrap();
+    let message = receive_raw(&mut subscriber, 1).await.remove(0);
+    assert_eq!(message.headers["data"], "{}");
+    assert_eq!(message.headers["caf\u{fffd}"], "x");
+    assert_eq!(message.binary_headers["metadata"], b"\x81\0".as_slice());
+    assert!(message.body.is_empty());
+    assert_eq!(message.origin, Origin::new(stream, "7-1"));
 }

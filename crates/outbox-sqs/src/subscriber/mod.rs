@@ -146,20 +146,34 @@ impl SqsSubscriber {
     }
 
     fn decode(&self, message: &Message) -> Delivery {
-        Delivery::new(crate::receive::receive(&self.config.queue.format, message), || {
+        let mut delivery = Delivery::new(crate::receive::receive(&self.config.queue.format, message), || {
             let attributes = message.message_attributes().into_iter().flatten();
             let headers: Headers =
                 attributes.filter_map(|(name, value)| Some((name.clone(), value.string_value()?.to_owned()))).collect();
             (headers, message.body().unwrap_or_default().as_bytes().to_vec().into())
-        })
-        .with_origin(|| {
-            let group = message.attributes().and_then(|all| all.get(&MessageSystemAttributeName::MessageGroupId));
-            let has_attributes = message.message_attributes().is_some_and(|attributes| !attributes.is_empty());
-            let notification = message.body().filter(|_| !has_attributes).and_then(Notification::parse);
-            let sns_id = notification.and_then(|notification| notification.message_id);
-            Origin::new(self.queue_name(), sns_id.as_deref().or(message.message_id()).unwrap_or_default())
-                .with_key(group.cloned().map(Bytes::from))
-        })
+        });
+        let Delivery::Undecodable(raw) = &mut delivery else { return delivery };
+        let has_attributes = message.message_attributes().is_some_and(|attributes| !attributes.is_empty());
+        let notification = message.body().filter(|_| !has_attributes).and_then(Notification::parse);
+        for (name, value) in
+            notification.as_ref().map_or_else(|| binary_attributes(message), Notification::binary_attributes)
+        {
+            match String::from_utf8(value) {
+                // `unpack` adds these. It opens an envelope only if the message has no headers.
+                Ok(_) if notification.is_some() => {}
+                Ok(text) => {
+                    raw.headers.insert(name, text);
+                }
+                Err(error) => {
+                    raw.binary_headers.insert(name, error.into_bytes().into());
+                }
+            }
+        }
+        let group = message.attributes().and_then(|all| all.get(&MessageSystemAttributeName::MessageGroupId));
+        let sns_id = notification.and_then(|notification| notification.message_id);
+        raw.origin = Origin::new(self.queue_name(), sns_id.as_deref().or(message.message_id()).unwrap_or_default())
+            .with_key(group.cloned().map(Bytes::from));
+        delivery
     }
 }
 
@@ -238,6 +252,11 @@ impl fmt::Debug for SqsSubscriber {
     }
 }
 
+fn binary_attributes(message: &Message) -> Vec<(String, Vec<u8>)> {
+    let attributes = message.message_attributes().into_iter().flatten();
+    attributes.filter_map(|(name, value)| Some((name.clone(), value.binary_value()?.clone().into_inner()))).collect()
+}
+
 /// Removes the SNS envelope and the publisher's encoding of the attributes and body.
 fn unpack(headers: Headers, body: Bytes) -> Result<(Headers, Bytes), Unreadable> {
     let Ok(text) = str::from_utf8(&body) else { return Ok((headers, body)) };
@@ -245,7 +264,9 @@ fn unpack(headers: Headers, body: Bytes) -> Result<(Headers, Bytes), Unreadable>
     let (mut unpacked, body) =
         without_envelope(attributes, text, |attributes, body| outbox_aws::decode::unpack(&attributes, body))?;
     if let Some(notification) = Notification::parse(text).filter(|_| headers.is_empty()) {
-        for (name, value) in notification.fields() {
+        let binary = notification.binary_attributes().into_iter();
+        let readable = binary.filter_map(|(name, value)| Some((name, String::from_utf8(value).ok()?)));
+        for (name, value) in readable.chain(notification.fields()) {
             unpacked.entry(name).or_insert(value);
         }
     }
@@ -312,6 +333,20 @@ mod tests {
             ["a", "b"].map(|id| subscriber.decode(&Message::builder().message_id(id).body(body).build()));
         assert!(matches!(&first, Delivery::Undecodable(message) if message.origin.position.as_deref() == Some("n-1")));
         assert_eq!(first, second);
+    }
+
+    #[test]
+    fn binary_attributes_in_an_sns_envelope_are_kept() {
+        let body = r#"{"Type":"Notification","TopicArn":"arn:aws:sns:r:1:t","Message":"m","MessageAttributes":{
+            "text":{"Type":"Binary","Value":"aGk="},"digest":{"Type":"Binary","Value":"/w=="}}}"#;
+        let config = SqsSubscriberConfig::new("https://sqs.eu-west-1.amazonaws.com/123456789012/orders.fifo");
+        let subscriber = SqsSubscriber::connect(config.with_access_key("id", "secret")).unwrap();
+        let delivery = subscriber.decode(&Message::builder().body(body).build());
+        let Delivery::Undecodable(message) = delivery else { panic!("the message is not an event") };
+        assert_eq!(message.binary_headers["digest"], b"\xff".as_slice());
+        let (headers, body) = unpack(message.headers, message.body).unwrap();
+        assert_eq!(headers["text"], "hi");
+        assert_eq!(body, "m");
     }
 
     #[test]

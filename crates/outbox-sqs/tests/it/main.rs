@@ -11,5 +11,7 @@ mod fixture;
 mod limits;
 mod outages;
 mod responses;
+#[cfg(feature = "subscriber")]
+mod subscriber;
 mod tls;
 mod topology;
