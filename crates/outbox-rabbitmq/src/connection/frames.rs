@@ -6,7 +6,9 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use lapin::protocol::basic::parse_properties;
 
-/// The header that holds a message's properties, as they arrived, if they cannot be parsed.
+use super::properties::{percent_encoded, repair};
+
+/// The header that holds a message's properties, as they arrived, if they cannot be repaired.
 const INVALID_PROPERTIES: &str = "outbox-invalid-properties";
 
 const METHOD: u8 = 1;
@@ -23,7 +25,9 @@ const PROPERTIES_START: usize = PREFIX_BYTES + 12;
 const DELIVER: [u8; 4] = [0, 60, 0, 60];
 /// The property flags for a header table alone.
 const ONLY_HEADERS: u16 = 0x2000;
-/// The smallest `frame_max` is 4,096 bytes, and escaping can triple the size.
+/// The properties that fit into the smallest `frame_max`.
+const MAX_PROPERTIES_BYTES: usize = 4_096 - PROPERTIES_START - 1;
+/// Escaping can triple the size, which must stay below [`MAX_PROPERTIES_BYTES`].
 const MAX_KEPT_BYTES: usize = 1_024;
 /// Larger frames are passed on unchecked, so that a corrupt size cannot make this wait or allocate.
 const MAX_FRAME_BYTES: usize = 16 * 1024 * 1024;
@@ -51,7 +55,11 @@ pub(super) fn take(input: &mut BytesMut) -> Option<Bytes> {
         CONTENT_HEADER if length > PROPERTIES_START => {
             let properties = &frame[PROPERTIES_START..length - 1];
             if parse_properties(properties).is_err() {
-                frame = with_quoted_properties(&frame[..PROPERTIES_START], properties);
+                let is_usable = |repaired: &Vec<u8>| {
+                    repaired.len() <= MAX_PROPERTIES_BYTES && parse_properties(repaired.as_slice()).is_ok()
+                };
+                let repaired = repair(properties).filter(is_usable).unwrap_or_else(|| quoted(properties));
+                frame = with_properties(&frame[..PROPERTIES_START], &repaired);
             }
         }
         _ => {}
@@ -75,28 +83,33 @@ fn repair_names(method: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// Builds a content header whose only property is the header [`INVALID_PROPERTIES`].
-fn with_quoted_properties(start: &[u8], properties: &[u8]) -> BytesMut {
-    let escape = |byte: &u8| match byte {
-        b' '..=b'~' if *byte != b'%' => char::from(*byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    let quoted: String = properties.iter().take(MAX_KEPT_BYTES).map(escape).collect();
-    let size = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
+/// Builds properties that consist of the header [`INVALID_PROPERTIES`].
+fn quoted(properties: &[u8]) -> Vec<u8> {
+    let quoted = percent_encoded(&properties[..properties.len().min(MAX_KEPT_BYTES)]);
     let mut entry = vec![u8::try_from(INVALID_PROPERTIES.len()).unwrap_or(u8::MAX)];
     entry.put_slice(INVALID_PROPERTIES.as_bytes());
     entry.put_u8(b'S');
     entry.put_u32(size(quoted.len()));
     entry.put_slice(quoted.as_bytes());
 
+    let mut replacement = ONLY_HEADERS.to_be_bytes().to_vec();
+    replacement.put_u32(size(entry.len()));
+    replacement.put_slice(&entry);
+    replacement
+}
+
+/// Completes the start of a content header frame.
+fn with_properties(start: &[u8], properties: &[u8]) -> BytesMut {
     let mut frame = BytesMut::from(start);
-    frame.put_u16(ONLY_HEADERS);
-    frame.put_u32(size(entry.len()));
-    frame.put_slice(&entry);
+    frame.put_slice(properties);
     let payload = size(frame.len() - PREFIX_BYTES);
     frame[3..PREFIX_BYTES].copy_from_slice(&payload.to_be_bytes());
     frame.put_u8(FRAME_END);
     frame
+}
+
+fn size(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -128,6 +141,14 @@ mod tests {
         let deliver = |key: &[u8]| frame(METHOD, &[&DELIVER[..], b"\x01t\xff\0\0\0\0\0\0\0\0\x01x\x03", key].concat());
         assert_eq!(take(&mut deliver(b"a\xe9b")).unwrap(), deliver(b"a?b"));
         assert_eq!(take(&mut deliver("aé".as_bytes())).unwrap(), deliver("aé".as_bytes()));
+    }
+
+    #[test]
+    fn binary_header_name_and_correlation_id_leave_the_other_properties_intact() {
+        // Headers, delivery mode, correlation ID, message ID and timestamp.
+        let sent = b"\x34\xc0\0\0\0\x08\x01\xe9t\x01\x01at\0\x02\x02\xff%\x01m\0\0\0\0\0\0\0\xff";
+        let repaired = b"\x34\xc0\0\0\0\x0a\x03%E9t\x01\x01at\0\x02\x06%FF%25\x01m\0\0\0\0\0\0\0\xff";
+        assert_eq!(take(&mut content_header(sent)).unwrap(), content_header(repaired));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod frames;
 pub(crate) mod nodes;
+mod properties;
 pub(crate) mod socket;
 mod stream;
 
