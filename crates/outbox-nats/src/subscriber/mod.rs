@@ -249,9 +249,13 @@ fn decode(format: &Format, pulled: &Pulled) -> Delivery {
     .with_origin(|| Origin::new(message.subject.as_str(), pulled.stream_seq.to_string()))
 }
 
-/// Removes server headers and percent-encoding. A value that would not decode to UTF-8 is left as it is.
+/// Removes percent-encoding, and the server's headers except the producer's message ID. A value that would not decode
+/// to UTF-8 is left as it is.
 fn unpack(headers: Headers, body: Bytes) -> Result<(Headers, Bytes), Unreadable> {
     let headers = headers.into_iter().filter_map(|(name, value)| {
+        if name == "Nats-Msg-Id" {
+            return Some((name, value));
+        }
         let decoded = header_value(&name, &value)?;
         Some((name, String::from_utf8(decoded).unwrap_or(value)))
     });
@@ -264,9 +268,10 @@ mod tests {
 
     #[test]
     fn unpacking_decodes_values_and_drops_server_headers() {
-        let stored = [("Nats-Msg-Id", "1"), ("a", "zo%C3%AB"), ("b", "100%"), ("c", "%ff")];
+        let stored =
+            [("Nats-Msg-Id", "1"), ("Nats-Expected-Stream", "S"), ("a", "zo%C3%AB"), ("b", "100%"), ("c", "%ff")];
         let stored = stored.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let (headers, _) = unpack(stored.into(), Bytes::new()).unwrap();
-        assert_eq!(headers.into_values().collect::<Vec<_>>(), ["zoë", "100%", "%ff"]);
+        assert_eq!(headers.into_values().collect::<Vec<_>>(), ["1", "zoë", "100%", "%ff"]);
     }
 }
