@@ -17,7 +17,7 @@ use crate::{EventId, Headers, NewEvent, Payload};
 /// assert_eq!(Envelope::new(1, id, placed).event_type, "order.placed");
 /// # Ok::<(), uuid::Error>(())
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Eq)]
 #[non_exhaustive]
 pub struct Envelope {
     /// The row ID, which increases with each insert and determines order. Not exposed to consumers as an ID.
@@ -36,6 +36,19 @@ pub struct Envelope {
     pub headers: Headers,
     /// Start time of the inserting transaction, by the database clock. Do not use it for ordering.
     pub created_at: SystemTime,
+    /// The number of this attempt, from 1. A failure that uses no attempt, such as an outage, does not raise it.
+    pub attempt: u32,
+}
+
+/// Ignores [`attempt`](Envelope::attempt), so all deliveries of an event are equal.
+impl PartialEq for Envelope {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, created_at, attempt: _ } =
+            self;
+        (id, event_id, created_at) == (&other.id, &other.event_id, &other.created_at)
+            && (aggregate_type, aggregate_id) == (&other.aggregate_type, &other.aggregate_id)
+            && (event_type, payload, headers) == (&other.event_type, &other.payload, &other.headers)
+    }
 }
 
 impl Envelope {
@@ -45,7 +58,7 @@ impl Envelope {
     pub fn new(id: i64, event_id: EventId, event: NewEvent) -> Self {
         let NewEvent { aggregate_type, aggregate_id, event_type, payload, headers, event_id: _ } = event;
         let created_at = SystemTime::UNIX_EPOCH;
-        Self { id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, created_at }
+        Self { id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, created_at, attempt: 1 }
     }
 
     /// Replaces the payload.
@@ -119,6 +132,7 @@ mod tests {
             payload,
             headers: [(text.to_owned(), text.to_owned())].into(),
             created_at: SystemTime::UNIX_EPOCH,
+            attempt: 1,
         };
         let empty = envelope("", Payload::bytes("", "")).bytes();
         assert_eq!(envelope("x", Payload::bytes("y", "z")).bytes(), empty + 7);

@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 use std::error::Error;
 use std::fmt;
+use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The maximum length of an error message in bytes, which is the limit of the `last_error` column.
 pub(crate) const MAX_ERROR_BYTES: usize = 4096;
@@ -68,6 +70,8 @@ pub struct PublishError {
     awaits_handler: bool,
     is_ambiguous: bool,
     is_deferred: bool,
+    retry_delay: Option<Duration>,
+    max_attempts: Option<NonZeroU32>,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -84,6 +88,8 @@ impl PublishError {
             awaits_handler: false,
             is_ambiguous: false,
             is_deferred: false,
+            retry_delay: None,
+            max_attempts: None,
             source: None,
         }
     }
@@ -174,6 +180,35 @@ impl PublishError {
     pub const fn ambiguous(mut self) -> Self {
         self.is_ambiguous = true;
         self
+    }
+
+    /// Chooses the delay before the next try, up to 365 days. If the failure uses an attempt, the delay replaces the
+    /// route's backoff. If it pauses a topic, the topic is not probed sooner.
+    #[must_use]
+    pub const fn with_retry_delay(mut self, delay: Duration) -> Self {
+        self.retry_delay = Some(delay);
+        self
+    }
+
+    /// Returns the value of [`with_retry_delay`](Self::with_retry_delay).
+    #[must_use]
+    pub const fn retry_delay(&self) -> Option<Duration> {
+        self.retry_delay
+    }
+
+    /// Replaces the route's `max_attempts` if this failure uses an attempt. Zero keeps the route's.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_max_attempts(mut self, attempts: u32) -> Self {
+        self.max_attempts = NonZeroU32::new(attempts);
+        self
+    }
+
+    /// Returns the value of [`with_max_attempts`](Self::with_max_attempts).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn max_attempts(&self) -> Option<u32> {
+        self.max_attempts.map(NonZeroU32::get)
     }
 
     /// Replaces the message and its causes, for example to redact them, and keeps the classification.

@@ -34,6 +34,9 @@ pub struct Capabilities {
     /// The maximum number of concurrent requests for one topic, out of [`max_requests`](Self::max_requests). Default
     /// `None`: one topic may use all of them.
     pub max_requests_per_topic: Option<usize>,
+    /// Each topic is a handler with dependencies of its own. It may use all its requests from the start, and while it is
+    /// paused, it is probed at most once a second. Default `false`.
+    pub topics_are_handlers: bool,
 }
 
 impl Capabilities {
@@ -46,6 +49,7 @@ impl Capabilities {
         pipelines_batches: false,
         max_requests: None,
         max_requests_per_topic: None,
+        topics_are_handlers: false,
     };
 
     /// Declares that an aggregate's events in one batch arrive in order, and that none is sent after one that fails.
@@ -90,6 +94,13 @@ impl Capabilities {
     #[must_use]
     pub const fn with_max_requests_per_topic(mut self, requests: usize) -> Self {
         self.max_requests_per_topic = Some(requests);
+        self
+    }
+
+    /// Sets [`topics_are_handlers`](Self::topics_are_handlers).
+    #[must_use]
+    pub const fn with_handlers_as_topics(mut self) -> Self {
+        self.topics_are_handlers = true;
         self
     }
 

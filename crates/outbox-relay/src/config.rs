@@ -1,5 +1,6 @@
 //! Route configuration.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
@@ -77,6 +78,8 @@ pub struct RouteConfig {
     pub full_sweep_interval: Duration,
     /// How long shutdown waits for broker acknowledgements. Default 20 s.
     pub shutdown_grace: Duration,
+    /// The topics whose limit on concurrent requests replaces the publisher's `max_requests_per_topic`.
+    pub(crate) topic_concurrency: BTreeMap<String, usize>,
 }
 
 /// Defines a chainable setter for each field.
@@ -130,6 +133,7 @@ impl RouteConfig {
             lease: Duration::from_secs(15),
             full_sweep_interval: Duration::from_secs(60),
             shutdown_grace: Duration::from_secs(20),
+            topic_concurrency: BTreeMap::new(),
         }
     }
 
@@ -145,6 +149,14 @@ impl RouteConfig {
     #[must_use]
     pub fn with_filter(mut self, filter: Filter) -> Self {
         self.filter = filter;
+        self
+    }
+
+    /// Replaces the publisher's `max_requests_per_topic` for one topic, as a consumer does for a handler.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_topic_concurrency(mut self, topic: impl Into<String>, requests: usize) -> Self {
+        self.topic_concurrency.insert(topic.into(), requests.max(1));
         self
     }
 

@@ -283,7 +283,7 @@ fn count_attempt(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) 
     // The relay survived the publish, so this write also resets the event's crash count.
     event.reset_crashes();
     let (kind, report) = (error.kind().as_str(), error.report());
-    let Some(delay) = retry::delay(cx.config, event.attempts, cx.rng.f64()) else {
+    let Some(delay) = retry::delay(cx.config, error, event.attempts, cx.rng.f64()) else {
         return give_up(cx, event, kind, report);
     };
     event.timer = None;

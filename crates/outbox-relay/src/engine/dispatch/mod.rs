@@ -312,6 +312,7 @@ impl<'a> Dispatch<'a> {
     fn send(&mut self, cx: &Context<'_>, grant: Grant, mut batch: Vec<InFlight>, purpose: Purpose) {
         let call = self.evidence.begin_call();
         for InFlight { event, .. } in &mut batch {
+            event.envelope.attempt = event.attempts.saturating_add(1);
             event.call.number = call;
             event.call.may_blame = self.evidence.may_blame(event.id(), cx.now);
             if let Some(slots) = &mut self.slots {
@@ -549,7 +550,8 @@ impl<'a> Dispatch<'a> {
         // The failure affected no other event, so there is no need to isolate this one.
         event.suspicion.failed_on_topic();
         if event.call.may_blame {
-            let error = if is_lost { error } else { PublishError::new(ErrorKind::Failed, error.report()) };
+            let is_misconfigured = error.kind() == ErrorKind::Misconfigured;
+            let error = if is_misconfigured { PublishError::new(ErrorKind::Failed, error.report()) } else { error };
             return self.records.push((flight, Record::FailedAttempt(error)));
         }
         self.check_outage(cx, &error);
