@@ -274,6 +274,7 @@ mod tests {
             payload: Payload::raw_json("{}"),
             headers: Headers::from([("tenant".into(), "a b".into())]),
             created_at: SystemTime::UNIX_EPOCH,
+            attempt: 1,
         }
     }
 
