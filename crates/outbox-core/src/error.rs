@@ -20,7 +20,8 @@ pub enum ErrorKind {
     /// destination's circuit breaker.
     Unavailable,
     /// The broker applied backpressure (blocked, over quota or queue full). Uses no attempt; pauses the named topic, or
-    /// slows the destination if none is named.
+    /// slows the destination if none is named. If [each event is a request](crate::Capabilities::max_requests) and others
+    /// succeed, it only lowers their concurrency.
     Throttled,
     /// The event was sent and may have arrived, but the acknowledgement was lost or late. Uses no attempt; the event is
     /// resent with the same ID.

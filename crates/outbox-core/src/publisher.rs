@@ -34,8 +34,8 @@ pub struct Capabilities {
     /// The maximum number of concurrent requests for one topic, out of [`max_requests`](Self::max_requests). Default
     /// `None`: one topic may use all of them.
     pub max_requests_per_topic: Option<usize>,
-    /// Each topic is a handler with dependencies of its own. It may use all its requests from the start, and while it is
-    /// paused, it is probed at most once a second. Default `false`.
+    /// Each topic is a handler with dependencies of its own. `Unavailable` with a topic then pauses only that topic,
+    /// probes start a second apart, and slow topics share one `max_requests_per_topic`. Default `false`.
     pub topics_are_handlers: bool,
 }
 

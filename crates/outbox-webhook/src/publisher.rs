@@ -25,7 +25,7 @@ use crate::connection::Connector;
 use crate::encode::{Rules, encode};
 use crate::error::{Classification, RequestEnd, classify, classify_for_handler};
 use crate::probe::verify_http;
-use crate::retry_after::Delays;
+use crate::retry_after::{Delays, MAX_DELAY};
 use crate::sign::Keys;
 use crate::transmit::{RequestResult, Transmitter};
 
@@ -203,7 +203,8 @@ impl WebhookPublisher {
         let result = transmitter
             .post(outgoing, self.keys.as_ref(), batch.token.as_deref(), &event.headers, batch.is_isolated)
             .await;
-        if let Some(delay) = result.delay() {
+        let delay = result.delay();
+        if let Some(delay) = delay {
             self.delays().request(&url, delay, Instant::now());
         }
         let end = result.end;
@@ -216,7 +217,10 @@ impl WebhookPublisher {
         };
         let is_too_large = matches!(end, RequestEnd::Responded { status: 413 | 431, .. });
         let sizes = (kind == ErrorKind::Rejected && is_too_large).then(|| self.sizes(event)).flatten();
-        let error = result.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
+        let mut error = result.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
+        if let Some(delay) = delay {
+            error = error.with_retry_delay(delay.min(MAX_DELAY));
+        }
         if matches!(end, RequestEnd::NotConnected | RequestEnd::Forbidden) {
             batch.set_connect_error(&error);
         }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// The longest `Retry-After` delay that is honoured, so that a wrong value or a daily quota cannot keep the relay from
 /// noticing a recovery.
-const MAX_DELAY: Duration = Duration::from_secs(300);
+pub(crate) const MAX_DELAY: Duration = Duration::from_secs(300);
 
 /// The maximum number of URLs to track, equal to the number that the relay can pause individually.
 const MAX_URLS: usize = 10_000;
@@ -32,7 +32,7 @@ impl Delays {
     pub(crate) fn check(&self, url: &str, now: Instant) -> Result<(), PublishError> {
         let Some(until) = self.0.get(url).filter(|until| **until > now) else { return Ok(()) };
         let detail = format!("the endpoint requested a delay (Retry-After); paused for another {:.0?}", *until - now);
-        Err(PublishError::new(ErrorKind::Throttled, detail))
+        Err(PublishError::new(ErrorKind::Throttled, detail).with_retry_delay(*until - now))
     }
 }
 
@@ -46,6 +46,7 @@ mod tests {
         delays.request("a", 10 * second, now);
         delays.request("a", second, now);
         assert!(delays.check("a", now).unwrap_err().report().contains("another 10s"));
+        assert_eq!(delays.check("a", now + second).unwrap_err().retry_delay(), Some(9 * second));
         assert!(delays.check("b", now).is_ok() && delays.check("a", now + 10 * second).is_ok());
         delays.request("a", Duration::MAX, now);
         assert!(delays.check("a", now + MAX_DELAY - second).is_err());

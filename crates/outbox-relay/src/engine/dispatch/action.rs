@@ -32,7 +32,11 @@ pub(super) enum Remedy {
 }
 
 /// Classifies the outcomes of one batch, each given with its ordering key.
-pub(super) fn classify(outcomes: impl Iterator<Item = (u64, Outcome)>, purpose: &Purpose) -> Vec<Action> {
+pub(super) fn classify(
+    outcomes: impl Iterator<Item = (u64, Outcome)>,
+    purpose: &Purpose,
+    topics_are_handlers: bool,
+) -> Vec<Action> {
     let (mut failed, mut previous) = (BTreeSet::new(), None);
     let action = |(key, outcome): (u64, Outcome)| {
         let has_predecessor = previous.replace(key) == Some(key);
@@ -42,14 +46,14 @@ pub(super) fn classify(outcomes: impl Iterator<Item = (u64, Outcome)>, purpose: 
                 failed.insert(key);
                 Action::Defer
             }
-            Err(error) if failed.insert(key) => Action::Fail(remedy(&error, purpose), error),
+            Err(error) if failed.insert(key) => Action::Fail(remedy(&error, purpose, topics_are_handlers), error),
             Err(_) => Action::Requeue,
         }
     };
     outcomes.map(action).collect()
 }
 
-fn remedy(error: &PublishError, purpose: &Purpose) -> Remedy {
+fn remedy(error: &PublishError, purpose: &Purpose, topics_are_handlers: bool) -> Remedy {
     match (error.kind(), error.topic()) {
         (ErrorKind::Rejected, _) => Remedy::GiveUp,
         (ErrorKind::Failed | ErrorKind::Misconfigured | ErrorKind::Unconfirmed, _) if error.is_ambiguous() => {
@@ -57,6 +61,7 @@ fn remedy(error: &PublishError, purpose: &Purpose) -> Remedy {
         }
         (ErrorKind::Failed, _) => Remedy::Retry,
         (ErrorKind::Misconfigured | ErrorKind::Throttled, Some(_)) => Remedy::PauseTopic(Pause::Refused),
+        (ErrorKind::Unavailable, Some(_)) if topics_are_handlers => Remedy::PauseTopic(Pause::Refused),
         (ErrorKind::Unconfirmed, Some(_)) => Remedy::PauseTopic(Pause::Silent),
         (ErrorKind::Unconfirmed, None) if *purpose == Purpose::Suspect => Remedy::Isolate,
         _ => Remedy::OpenBreaker,

@@ -7,11 +7,13 @@
 //! | [`destination`], [`breaker`] | Whether the destination is available, and when to check it |
 //! | [`topics`] | Which topics are paused, and when to probe them |
 //! | [`slots`] | How many requests each topic may have in flight |
+//! | [`capacity`] | How many requests a destination or topic accepts before it refuses some |
 //! | [`streak`] | Whether failures could be the fault of this relay |
 //! | [`isolation`] | When an event is published alone, because it may break the connection or crash the relay |
 
 mod action;
 mod breaker;
+mod capacity;
 mod destination;
 mod evidence;
 mod isolation;
@@ -33,16 +35,17 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use self::action::{Action, Remedy, classify, unpublishable};
+use self::capacity::{Capacity, Refusal};
 pub(super) use self::destination::Destination;
 use self::destination::SILENCE;
 use self::evidence::{Evidence, Verdict};
 use self::isolation::{Candidate, Isolation, Step};
-use self::slots::Slots;
+use self::slots::{Reply, Slots};
 use self::topics::Topics;
 use self::trace::trace;
 use super::command::{Command, Grant, Pause, Published, Purpose, Record};
 use super::context::Context;
-use super::event::{Event, Pending};
+use super::event::{Event, Pending, due_at};
 use super::queue::{Hold, Room};
 use super::task::panic_text;
 use super::window::InFlight;
@@ -67,6 +70,9 @@ const MAX_PROBED_TOPICS: usize = 32;
 /// the status shows no problem until the event fails again.
 const MAX_UNCHARGED_DELAY: Duration = Duration::from_secs(1);
 
+/// The retry delay of an event that is refused for the first time while others are accepted.
+const FIRST_REFUSAL_DELAY: Duration = Duration::from_millis(100);
+
 /// A failure that is judged by the outcomes of other events.
 struct Ambiguous {
     flight: InFlight,
@@ -84,6 +90,10 @@ pub(super) struct Dispatch<'a> {
     evidence: Evidence,
     /// Present if the publisher limits the requests per topic.
     slots: Option<Slots>,
+    /// Present if each event is a request.
+    capacity: Option<Capacity>,
+    /// No request starts before this, because the last one came too soon.
+    rests_until: Option<Instant>,
     isolation: Isolation,
     publishing: usize,
     /// When a publish call last started while none was in flight.
@@ -103,9 +113,11 @@ impl<'a> Dispatch<'a> {
             publisher,
             capabilities,
             destination,
-            topics: Topics::new(cx.config.probe_max),
+            topics: Topics::new(cx.config.probe_max, capabilities.topics_are_handlers),
             evidence: Evidence::new(cx.config, cx.share.acks(), cx.now),
-            slots: capabilities.max_requests.and(capabilities.max_requests_per_topic).map(Slots::new),
+            slots: Slots::new(capabilities, cx.config),
+            capacity: capabilities.max_requests.map(Capacity::new),
+            rests_until: None,
             isolation: Isolation::new(cx.config.window),
             publishing: 0,
             publishing_since: cx.now,
@@ -144,9 +156,9 @@ impl<'a> Dispatch<'a> {
         self.isolation.undo()
     }
 
-    pub(super) fn deadlines(&self, now: Instant) -> [Option<Instant>; 4] {
+    pub(super) fn deadlines(&self, now: Instant) -> [Option<Instant>; 5] {
         let stall = self.slots.as_ref().and_then(|slots| slots.next_stall(now));
-        [self.destination.deadline(), self.topics.next_due(now), self.isolation.next_due(), stall]
+        [self.destination.deadline(), self.topics.next_due(now), self.isolation.next_due(), stall, self.rests_until]
     }
 
     /// Starts a probe if the breaker needs one. Also probes a silent destination if other relays need to know its state,
@@ -188,18 +200,22 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Whether another publish call may start. Every outbox may always have one. If the publisher limits its requests,
+    /// Whether another publish call may start. Every outbox may have one. If the publisher limits its requests,
     /// further ones count against that limit for all outboxes together, or against half of it if topics can hang
     /// separately.
     fn has_free_request(&self, cx: &mut Context<'_>) -> bool {
         let Some(max) = self.capabilities.max_requests else { return self.publishing < MAX_PUBLISHES };
+        let is_full = self.capacity.as_ref().is_some_and(|capacity| self.publishing >= capacity.limit());
+        if is_full || self.rests_until.is_some_and(|until| cx.now < until) {
+            return false;
+        }
         let shared = if self.slots.is_some() { max.div_ceil(2) } else { max };
-        self.publishing == 0 || self.publishing < max && cx.share.count_requests(self.publishing) < shared
+        self.publishing == 0 || cx.share.count_requests(self.publishing) < shared
     }
 
     /// Starts an isolated event, a topic probe or a batch. Returns whether more may be ready.
     fn dispatch_next(&mut self, cx: &mut Context<'_>, grant: Grant) -> bool {
-        let has_offered = self.offer_slots(cx);
+        let may_offer_more = self.offer_slots(cx);
         let isolated_waits = cx.queue.has_suspect() || cx.queue.has_crash_test();
         if isolated_waits {
             self.topics.isolation_waits(cx.now);
@@ -231,7 +247,7 @@ impl<'a> Dispatch<'a> {
             if batch.is_empty() {
                 // The key that was offered a free request slot may have been set aside for a paused topic. Try again,
                 // so that the slot goes to the next key.
-                return has_offered && !cx.queue.has_ready();
+                return may_offer_more && !cx.queue.has_ready();
             }
             self.has_full_runs = batch.len() == room.events && ready_keys < batch.len();
             self.isolation.others_sent(batch.len());
@@ -244,19 +260,34 @@ impl<'a> Dispatch<'a> {
         cx.window.free_events().min(if self.capabilities.max_requests.is_some() { 1 } else { max })
     }
 
-    /// Wakes one waiting key for each topic that has a free request slot. If a topic's requests hang, all its keys are
-    /// woken so that they can be set aside as for a paused topic. Returns whether any key was woken.
+    /// Wakes one waiting key for each topic that has a free request slot. If a topic is stalled or slow, all its keys are
+    /// woken so that they can be set aside. Returns whether another call may wake more.
     fn offer_slots(&mut self, cx: &mut Context<'_>) -> bool {
         let Some(slots) = &mut self.slots else { return false };
-        let mut woken = 0;
+        let mut may_offer_more = false;
+        // `release_slot` may have woken a key for the slot already. A second one would lose its place in the line.
+        let is_early = self.capabilities.topics_are_handlers && cx.queue.has_ready();
         for topic in cx.queue.saturated_topics() {
-            if slots.detect_stall(&topic, cx.now) {
-                woken += cx.queue.offer_slot(&topic, usize::MAX, cx.now);
-            } else if slots.hold(&topic).is_none() {
-                woken += cx.queue.offer_slot(&topic, 1, cx.now);
-            }
+            slots.detect_stall(&topic, cx.now);
+            may_offer_more |= match slots.hold(&topic) {
+                None => is_early || cx.queue.offer_slot(&topic, cx.now),
+                Some(Hold::Park(_) | Hold::Backlog(_)) => cx.queue.wake_saturated(&topic, cx.now),
+                Some(Hold::AwaitSlot(_)) => false,
+            };
         }
-        woken > 0
+        may_offer_more
+    }
+
+    fn release_slot(&mut self, cx: &mut Context<'_>, topic: &Arc<str>, reply: Reply) {
+        let Some(slots) = &mut self.slots else { return };
+        let was_stalled = slots.release(topic, reply, cx.queue.awaits_slot(topic), cx.now);
+        if was_stalled && self.topics.paused(topic).is_none() {
+            cx.queue.unpark(topic, cx.now);
+        }
+        // Offer the slot before the aggregate that had it is ready again, or a few busy aggregates would keep a handler.
+        if self.capabilities.topics_are_handlers && slots.hold(topic).is_none() {
+            cx.queue.offer_slot(topic, cx.now);
+        }
     }
 
     /// Tests paused topics by publishing one event to each. Unresponsive topics share a publish call, because each call
@@ -380,9 +411,7 @@ impl<'a> Dispatch<'a> {
     ) {
         self.publishing -= 1;
         let slot = batch.first_mut().and_then(|flight| flight.event.call.slot.take());
-        let is_unconfirmed =
-            |outcome: &Outcome| outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unconfirmed);
-        let has_responded = matches!(&result, Published::Outcomes(outcomes) if !outcomes.iter().any(is_unconfirmed));
+        let reply = Reply::of(&result);
         if batch.iter().any(|flight| flight.event.marked) {
             self.isolation.survived(cx, !matches!(result, Published::LeaseExpired));
         }
@@ -391,11 +420,11 @@ impl<'a> Dispatch<'a> {
             Published::Panicked(panic) => self.on_panic(cx, batch, &panic),
             Published::LeaseExpired => batch.into_iter().for_each(|flight| self.requeue(cx, flight)),
         }
-        if let Some((slots, topic)) = self.slots.as_mut().zip(slot) {
-            let was_stalled = slots.release(&topic, has_responded, cx.queue.awaits_slot(&topic), cx.now);
-            if was_stalled && self.topics.paused(&topic).is_none() {
-                cx.queue.unpark(&topic, cx.now);
-            }
+        if let Some(capacity) = self.capacity.as_mut().filter(|_| reply == Reply::Acknowledged) {
+            capacity.acknowledged(cx.now);
+        }
+        if let Some(topic) = slot {
+            self.release_slot(cx, &topic, reply);
         }
         self.batch_ended(cx, purpose);
     }
@@ -406,13 +435,13 @@ impl<'a> Dispatch<'a> {
         // so group the outcomes by aggregate.
         let by_aggregate = self.capabilities.keeps_order_in_batch;
         let keys = batch.iter().map(|InFlight { event, .. }| if by_aggregate { event.store_key } else { event.key });
-        let actions = classify(keys.zip(outcomes), purpose);
+        let actions = classify(keys.zip(outcomes), purpose, self.capabilities.topics_are_handlers);
         let mut acks = Vec::with_capacity(batch.len());
         let mut ambiguous = Vec::new();
         let mut failed_topics = HashSet::new();
         let mut is_available = false;
         let mut throttled = false;
-        for (flight, action) in batch.into_iter().zip(actions).rev() {
+        for (mut flight, action) in batch.into_iter().zip(actions).rev() {
             match action {
                 Action::Ack(receipt) => acks.push((flight, receipt)),
                 Action::Requeue => self.requeue(cx, flight),
@@ -422,11 +451,19 @@ impl<'a> Dispatch<'a> {
                 }
                 Action::Fail(remedy, error) => {
                     cx.reporter.counters.recorded.failed(&flight.event.envelope.event_type, error.kind());
+                    if self.lower_concurrency(cx, &mut flight.event, &error) {
+                        self.requeue(cx, flight);
+                        continue;
+                    }
                     // A destination that refuses a specific event is available, even if it acknowledges nothing.
                     is_available |= remedy == Remedy::Retry;
                     throttled |= error.kind() == ErrorKind::Throttled && error.topic().is_none();
                     failed_topics.extend(error.topic().filter(|_| remedy != Remedy::Compare).map(str::to_owned));
-                    if !matches!(remedy, Remedy::Retry | Remedy::GiveUp) {
+                    if self.capabilities.topics_are_handlers && error.topic().is_some() {
+                        // The call reached its handler, whose dependencies the other relays share.
+                        is_available = true;
+                        self.destination.streak.end();
+                    } else if !matches!(remedy, Remedy::Retry | Remedy::GiveUp) {
                         self.destination.streak.failed(flight.event.id(), &error);
                     }
                     ambiguous.extend(self.on_failure(cx, flight, purpose, remedy, error));
@@ -448,9 +485,31 @@ impl<'a> Dispatch<'a> {
         if is_available {
             self.destination.cleared(cx.now);
         }
-        if throttled {
+        if throttled && self.capacity.is_none() {
             cx.window.throttled();
         }
+    }
+
+    /// Lowers the limit of the destination or topic that throttled a request. Returns whether that makes a pause needless.
+    fn lower_concurrency(&mut self, cx: &mut Context<'_>, event: &mut Event, error: &PublishError) -> bool {
+        let Some(capacity) = self.capacity.as_mut().filter(|_| error.kind() == ErrorKind::Throttled) else {
+            return false;
+        };
+        let refusal = match (error.topic(), &mut self.slots) {
+            (None, _) => capacity.refused(self.publishing, error.retry_delay(), cx.now),
+            (Some(topic), Some(slots)) if topic_of(self.publisher, &event.envelope).is_ok_and(|own| own == topic) => {
+                slots.refused(topic, error.retry_delay(), cx.now)
+            }
+            (Some(_), _) => Refusal::Pause,
+        };
+        match refusal {
+            Refusal::Pause => return false,
+            Refusal::TooSoon(rest) => self.rests_until = Some(cx.now + rest),
+            // An event that is always refused must not keep the limit down, so it waits longer.
+            Refusal::Excess if event.backoff_until.is_some() => back_off(cx, event, MAX_UNCHARGED_DELAY),
+            Refusal::Excess => back_off(cx, event, FIRST_REFUSAL_DELAY),
+        }
+        true
     }
 
     fn on_ack(&mut self, cx: &mut Context<'_>, flight: InFlight, receipt: &Receipt, failed_topics: &HashSet<String>) {
@@ -472,6 +531,9 @@ impl<'a> Dispatch<'a> {
     }
 
     fn resume(&mut self, cx: &mut Context<'_>, topic: &Arc<str>) {
+        if self.topics.is_delayed(topic, cx.now) {
+            return;
+        }
         self.topics.resume(topic);
         cx.queue.unpark(topic, cx.now);
         if cx.reporter.may_log(Lines::Topics, cx.now) {
@@ -557,8 +619,7 @@ impl<'a> Dispatch<'a> {
         self.check_outage(cx, &error);
         let has_hung = is_lost && self.slots.as_ref().is_some_and(|slots| slots.is_stalled(&topic));
         if verdict == Verdict::Undecided && !has_hung {
-            let delay = cx.config.retry_initial.min(MAX_UNCHARGED_DELAY);
-            event.backoff_until = Some(cx.now + delay.mul_f64(0.5 + cx.rng.f64() / 2.0));
+            back_off(cx, event, MAX_UNCHARGED_DELAY);
             cx.log_event(
                 event,
                 error.kind().as_str(),
@@ -601,8 +662,12 @@ impl<'a> Dispatch<'a> {
     ) {
         let awaits_handler = error.awaits_handler();
         if self.topics.has_room_for(topic) {
+            let delay = error.retry_delay();
             let error = error.report();
             let is_new = self.topics.pause(topic, pause, &error, cx.now, cx.rng.f64());
+            if let Some(delay) = delay {
+                self.topics.delay(topic, due_at(delay, cx.now), cx.now, cx.rng.f64());
+            }
             if is_new && cx.reporter.may_log(Lines::Topics, cx.now) {
                 tracing::warn!(route = cx.config.name, topic, error, "topic paused until the error is resolved");
             }
@@ -724,6 +789,12 @@ impl<'a> Dispatch<'a> {
         Gauges::set(&cx.reporter.gauges.paused_topics, self.topics.len());
         cx.reporter.gauges.set_breaker(self.destination.breaker.state(), self.destination.error().is_some());
     }
+}
+
+/// Delays an event by at most `max` after a failure that uses no attempt.
+fn back_off(cx: &mut Context<'_>, event: &mut Event, max: Duration) {
+    let delay = cx.config.retry_initial.min(max);
+    event.backoff_until = Some(cx.now + delay.mul_f64(0.5 + cx.rng.f64() / 2.0));
 }
 
 fn topic_of<'a>(publisher: &'a dyn Publisher, event: &'a Envelope) -> Result<Cow<'a, str>, String> {

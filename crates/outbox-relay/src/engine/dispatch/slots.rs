@@ -1,13 +1,19 @@
-//! Limits the concurrent requests of each topic, so that a topic that hangs cannot occupy them all. Pure.
+//! Limits the concurrent requests of each topic, so that a topic that is slow or hangs cannot occupy them all. Pure.
 //!
-//! A topic starts with few slots and gains one with each response while its events are waiting.
+//! A topic starts with few slots and gains one with each response while its events are waiting. Handlers are few, so
+//! each starts with all its slots. Instead, the slow ones together get only as many as one topic may have.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
+use outbox_core::{Capabilities, ErrorKind};
 use tokio::time::Instant;
 
+use super::capacity::{Capacity, Refusal};
+use crate::RouteConfig;
+use crate::engine::command::Published;
 use crate::engine::queue::Hold;
 
 const INITIAL_SLOTS: usize = 2;
@@ -16,73 +22,192 @@ const INITIAL_SLOTS: usize = 2;
 /// as for a paused topic, so that they do not fill the queue and keep other topics' events from being read.
 const STALL: Duration = Duration::from_secs(1);
 
-/// Beyond this many topics, idle ones are forgotten and start again with [`INITIAL_SLOTS`].
+/// A handler whose calls take this long on average is *slow*, and its waiting events are set aside too. They may then
+/// be read twice, which would cost a quicker handler throughput.
+const SLOW: Duration = Duration::from_millis(50);
+
+/// The latest call's weight in the average duration is one in this many.
+const SMOOTHING: u32 = 8;
+
+/// Beyond this many topics, idle ones are forgotten and start again like new ones.
 const MAX_IDLE_TOPICS: usize = 10_000;
+
+/// How a request ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reply {
+    Acknowledged,
+    Failed,
+    Missing,
+}
+
+impl Reply {
+    /// Classifies a publish call of one event.
+    pub(super) fn of(result: &Published) -> Self {
+        let Published::Outcomes(outcomes) = result else { return Self::Missing };
+        match outcomes.first() {
+            Some(Ok(_)) => Self::Acknowledged,
+            Some(Err(error)) if error.kind() != ErrorKind::Unconfirmed => Self::Failed,
+            _ => Self::Missing,
+        }
+    }
+}
 
 #[derive(Debug)]
 struct Topic {
-    in_flight: usize,
-    limit: usize,
+    /// When each request in flight started. They may end in another order, which leaves their average duration the same.
+    in_flight: VecDeque<Instant>,
+    /// The slots that the topic has gained. `capacity` is lower while the topic refuses requests.
+    slots: usize,
+    capacity: Capacity,
+    average_duration: Option<Duration>,
     /// When a request last ended, or the first one started.
     progressed: Instant,
     is_stalled: bool,
 }
 
+impl Topic {
+    fn is_slow(&self) -> bool {
+        self.is_stalled || self.average_duration.is_some_and(|average| average >= SLOW)
+    }
+
+    fn may_be_slow(&self) -> bool {
+        self.is_slow() || self.average_duration.is_none()
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Slots {
-    max: usize,
+    total: usize,
+    per_topic: usize,
+    /// The limits that replace `per_topic`.
+    own_limits: BTreeMap<String, usize>,
+    are_handlers: bool,
     /// Topics with requests in flight.
     busy: HashMap<Arc<str>, Topic>,
-    /// The concurrency limit that each idle topic had reached, which applies again at its next request.
-    idle: HashMap<Arc<str>, usize>,
+    /// What is known about each idle topic, which applies again at its next request.
+    idle: HashMap<Arc<str>, Topic>,
 }
 
 impl Slots {
-    pub(super) fn new(max: usize) -> Self {
-        Self { max: max.max(1), busy: HashMap::default(), idle: HashMap::default() }
+    /// Returns `None` unless the publisher limits the requests per topic.
+    pub(super) fn new(capabilities: Capabilities, config: &RouteConfig) -> Option<Self> {
+        Some(Self {
+            total: capabilities.max_requests?,
+            per_topic: capabilities.max_requests_per_topic?.max(1),
+            own_limits: config.topic_concurrency.clone(),
+            are_handlers: capabilities.topics_are_handlers,
+            busy: HashMap::default(),
+            idle: HashMap::default(),
+        })
     }
 
     /// Returns why the topic cannot start another request now, or `None` if it has a free slot.
     pub(super) fn hold(&self, topic: &str) -> Option<Hold> {
-        let (name, topic) = self.busy.get_key_value(topic).filter(|(_, topic)| topic.in_flight >= topic.limit)?;
-        Some(if topic.is_stalled { Hold::Park(Arc::clone(name)) } else { Hold::AwaitSlot(Arc::clone(name)) })
+        let (name, topic) = self.busy.get_key_value(topic).filter(|(name, topic)| self.is_full(name, topic))?;
+        let name = Arc::clone(name);
+        Some(if self.are_handlers && topic.is_slow() {
+            Hold::Backlog(name)
+        } else if topic.is_stalled {
+            Hold::Park(name)
+        } else {
+            Hold::AwaitSlot(name)
+        })
+    }
+
+    fn is_full(&self, name: &str, topic: &Topic) -> bool {
+        if topic.in_flight.len() >= topic.slots.min(topic.capacity.limit()) {
+            return true;
+        }
+        let must_share = self.are_handlers && self.per_topic < self.total && !self.own_limits.contains_key(name);
+        must_share && topic.may_be_slow() && self.has_slow_share(topic)
+    }
+
+    /// Whether a slow handler has its part of the slots. One that has less may exceed their common limit until the
+    /// others' calls end, but leaves the last slot to the quick handlers.
+    fn has_slow_share(&self, topic: &Topic) -> bool {
+        let slow = || self.busy.values().filter(|topic| topic.may_be_slow());
+        let in_flight: usize = slow().map(|topic| topic.in_flight.len()).sum();
+        let part = self.per_topic / slow().count().max(1);
+        in_flight >= self.per_topic && (topic.in_flight.len() >= part || in_flight + 1 >= self.total)
+    }
+
+    fn max_slots(&self, topic: &str) -> usize {
+        self.own_limits.get(topic).copied().unwrap_or(self.per_topic)
+    }
+
+    fn initial_slots(&self, topic: &str) -> usize {
+        if self.are_handlers { self.max_slots(topic) } else { INITIAL_SLOTS.min(self.max_slots(topic)) }
     }
 
     /// Occupies one of the topic's request slots and returns the topic's name as a shared string.
-    pub(super) fn take(&mut self, topic: &str, now: Instant) -> Arc<str> {
-        let (name, limit) =
-            self.idle.remove_entry(topic).unwrap_or_else(|| (topic.into(), INITIAL_SLOTS.min(self.max)));
-        let first = Topic { in_flight: 0, limit, progressed: now, is_stalled: false };
-        self.busy.entry(Arc::clone(&name)).or_insert(first).in_flight += 1;
+    pub(super) fn take(&mut self, name: &str, now: Instant) -> Arc<str> {
+        let known = self.busy.remove_entry(name).or_else(|| self.idle.remove_entry(name));
+        let (name, mut topic) = known.unwrap_or_else(|| {
+            let topic = Topic {
+                in_flight: VecDeque::new(),
+                slots: self.initial_slots(name),
+                capacity: Capacity::new(self.max_slots(name)),
+                average_duration: None,
+                progressed: now,
+                is_stalled: false,
+            };
+            (name.into(), topic)
+        });
+        if topic.in_flight.is_empty() {
+            topic.progressed = now;
+        }
+        topic.in_flight.push_back(now);
+        self.busy.insert(Arc::clone(&name), topic);
         name
     }
 
-    /// Frees a request slot and adjusts the topic's limit. Returns whether the topic's requests had been hanging.
-    pub(super) fn release(&mut self, name: &Arc<str>, has_responded: bool, is_awaited: bool, now: Instant) -> bool {
-        let Some(topic) = self.busy.get_mut(name) else { return false };
-        let was_stalled = std::mem::take(&mut topic.is_stalled);
-        (topic.in_flight, topic.progressed) = (topic.in_flight - 1, now);
-        if has_responded && (is_awaited || was_stalled) {
-            topic.limit = (topic.limit + 1).min(self.max);
-        } else if was_stalled {
-            topic.limit = INITIAL_SLOTS.min(self.max);
+    /// Records that the topic refused a request, whose slot has yet to be released.
+    pub(super) fn refused(&mut self, topic: &str, delay: Option<Duration>, now: Instant) -> Refusal {
+        let Some(topic) = self.busy.get_mut(topic) else { return Refusal::Pause };
+        topic.capacity.lower_to(topic.slots);
+        match topic.capacity.refused(topic.in_flight.len() - 1, delay, now) {
+            // Only a pause can make a topic wait, so it gets one more try.
+            Refusal::TooSoon(_) => {
+                topic.capacity.forget_acknowledgement();
+                Refusal::Excess
+            }
+            refusal => refusal,
         }
-        if topic.in_flight == 0 {
+    }
+
+    /// Frees a request slot and adjusts the topic's limit. Returns whether the topic's requests had been hanging.
+    pub(super) fn release(&mut self, name: &str, reply: Reply, is_awaited: bool, now: Instant) -> bool {
+        let Some((name, mut topic)) = self.busy.remove_entry(name) else { return false };
+        let was_stalled = std::mem::take(&mut topic.is_stalled);
+        let took = now - topic.in_flight.pop_front().unwrap_or(now);
+        topic.average_duration = Some((topic.average_duration.unwrap_or(took) * (SMOOTHING - 1) + took) / SMOOTHING);
+        topic.progressed = now;
+        if reply == Reply::Acknowledged {
+            topic.capacity.acknowledged(now);
+        }
+        if reply != Reply::Missing && (is_awaited || was_stalled) {
+            topic.slots = topic.slots.saturating_add(1).min(self.max_slots(&name));
+        } else if was_stalled {
+            topic.slots = self.initial_slots(&name);
+        }
+        if topic.in_flight.is_empty() {
             if self.idle.len() >= MAX_IDLE_TOPICS {
                 self.idle.clear();
             }
-            self.idle.insert(Arc::clone(name), topic.limit);
-            self.busy.remove(name);
+            self.idle.insert(name, topic);
+        } else {
+            self.busy.insert(name, topic);
         }
         was_stalled
     }
 
-    /// Marks the topic as stalled if all its requests have hung for [`STALL`]. Returns whether it is stalled.
-    pub(super) fn detect_stall(&mut self, topic: &str, now: Instant) -> bool {
-        self.busy.get_mut(topic).is_some_and(|topic| {
-            topic.is_stalled |= topic.in_flight >= topic.limit && now >= topic.progressed + STALL;
-            topic.is_stalled
-        })
+    /// Marks the topic as stalled if all its requests have hung for [`STALL`].
+    pub(super) fn detect_stall(&mut self, name: &str, now: Instant) {
+        let hangs =
+            self.busy.get(name).is_some_and(|topic| now >= topic.progressed + STALL && self.is_full(name, topic));
+        if hangs && let Some(topic) = self.busy.get_mut(name) {
+            topic.is_stalled = true;
+        }
     }
 
     pub(super) fn is_stalled(&self, topic: &str) -> bool {
@@ -90,8 +215,8 @@ impl Slots {
     }
 
     pub(super) fn next_stall(&self, now: Instant) -> Option<Instant> {
-        let saturated = self.busy.values().filter(|topic| topic.in_flight >= topic.limit);
-        saturated.map(|topic| topic.progressed + STALL).filter(|at| *at > now).min()
+        let saturated = self.busy.iter().filter(|(name, topic)| self.is_full(name, topic));
+        saturated.map(|(_, topic)| topic.progressed + STALL).filter(|at| *at > now).min()
     }
 }
 
@@ -99,24 +224,39 @@ impl Slots {
 mod tests {
     use super::*;
 
+    const LIMITS: Capabilities = Capabilities::CAUTIOUS.with_max_requests(8).with_max_requests_per_topic(6);
+
     /// Takes every free slot of the topic and returns how many there were.
-    fn fill(slots: &mut Slots, now: Instant) -> usize {
-        std::iter::from_fn(|| slots.hold("a").is_none().then(|| slots.take("a", now))).count()
+    fn fill(slots: &mut Slots, topic: &str, now: Instant) -> usize {
+        std::iter::from_fn(|| slots.hold(topic).is_none().then(|| slots.take(topic, now))).count()
     }
 
     #[test]
     fn concurrency_limit_of_a_topic_grows_with_responses_and_resets_on_timeout() {
-        let (mut slots, now, topic) = (Slots::new(6), Instant::now(), Arc::from("a"));
+        let (mut slots, now) = (Slots::new(LIMITS, &RouteConfig::new("r")).unwrap(), Instant::now());
         for expected in [2, 4, 6, 6] {
-            assert_eq!(fill(&mut slots, now), expected);
-            (0..expected).for_each(|_| assert!(!slots.release(&topic, true, true, now)));
+            assert_eq!(fill(&mut slots, "a", now), expected);
+            (0..expected).for_each(|_| assert!(!slots.release("a", Reply::Acknowledged, true, now)));
         }
-        assert_eq!(fill(&mut slots, now), 6);
+        assert_eq!(fill(&mut slots, "a", now), 6);
+        slots.detect_stall("a", now);
         assert!(matches!(slots.hold("a"), Some(Hold::AwaitSlot(_))) && slots.hold("b").is_none());
         assert_eq!(slots.next_stall(now), Some(now + STALL));
-        assert!(!slots.detect_stall("a", now) && slots.detect_stall("a", now + STALL));
+        slots.detect_stall("a", now + STALL);
         assert!(matches!(slots.hold("a"), Some(Hold::Park(_))));
-        assert_eq!((0..6).filter(|_| slots.release(&topic, false, false, now + STALL)).count(), 1);
-        assert_eq!(fill(&mut slots, now), 2);
+        assert_eq!((0..6).filter(|_| slots.release("a", Reply::Missing, false, now + STALL)).count(), 1);
+        assert_eq!(fill(&mut slots, "a", now), 2);
+    }
+
+    #[test]
+    fn slow_handlers_divide_one_limit_and_leave_the_last_slot() {
+        let mut slots = Slots::new(LIMITS.with_handlers_as_topics(), &RouteConfig::new("r")).unwrap();
+        let now = Instant::now();
+        assert_eq!(["a", "b"].map(|topic| fill(&mut slots, topic, now)), [6, 1]);
+        for expected in [[0, 1], [0, 1], [0, 0], [1, 0]] {
+            slots.release("a", Reply::Acknowledged, true, now + SLOW);
+            assert_eq!(["a", "b"].map(|topic| fill(&mut slots, topic, now + SLOW)), expected);
+        }
+        assert!(matches!(slots.hold("a"), Some(Hold::Backlog(_))));
     }
 }

@@ -13,6 +13,9 @@ use crate::telemetry::problem::describe_pause;
 /// The first pause of a topic; doubles up to the route's `probe_max`.
 const INITIAL_PAUSE: Duration = Duration::from_millis(250);
 
+/// The same for a handler, where each probe calls a dependency that is down.
+const INITIAL_HANDLER_PAUSE: Duration = Duration::from_secs(1);
+
 /// The limit on paused topics, since a template with aggregate IDs can produce any number. Beyond it, the whole
 /// destination is paused.
 pub(super) const MAX_PAUSED_TOPICS: usize = 10_000;
@@ -28,6 +31,8 @@ const SILENT_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 struct Paused {
     until: Instant,
+    /// The end of the delay that the topic has asked for.
+    not_before: Instant,
     streak: u32,
     probing: bool,
     why: Pause,
@@ -53,11 +58,12 @@ pub(super) struct Topics {
     silent_probed: Option<Instant>,
     /// When an event was last waiting to be published alone.
     isolation_waited: Option<Instant>,
-    probe_max: Duration,
+    backoff: Backoff,
 }
 
 impl Topics {
-    pub(super) fn new(probe_max: Duration) -> Self {
+    pub(super) fn new(probe_max: Duration, are_handlers: bool) -> Self {
+        let initial = if are_handlers { INITIAL_HANDLER_PAUSE } else { INITIAL_PAUSE };
         let (refused, silent) = (Schedule::new(), Schedule::new());
         Self {
             paused: BTreeMap::new(),
@@ -66,7 +72,7 @@ impl Topics {
             calls: [0; 2],
             silent_probed: None,
             isolation_waited: None,
-            probe_max,
+            backoff: Backoff::new(initial, probe_max),
         }
     }
 
@@ -75,6 +81,7 @@ impl Topics {
         let Some(paused) = self.paused.get(topic) else {
             let paused = Paused {
                 until: now,
+                not_before: now,
                 streak: 1,
                 probing: false,
                 why,
@@ -99,6 +106,18 @@ impl Topics {
         false
     }
 
+    /// Keeps a paused topic from being probed or resumed before `until`.
+    pub(super) fn delay(&mut self, topic: &str, until: Instant, now: Instant, random: f64) {
+        if let Some((name, mut paused)) = self.remove(topic) {
+            paused.not_before = paused.not_before.max(until);
+            self.wait(name, paused, now, random);
+        }
+    }
+
+    pub(super) fn is_delayed(&self, topic: &str, now: Instant) -> bool {
+        self.paused.get(topic).is_some_and(|paused| now < paused.not_before)
+    }
+
     /// Extends a topic's pause to all its events, including those that have not failed.
     pub(super) fn hold_all(&mut self, topic: &str) {
         if let Some(paused) = self.paused.get_mut(topic) {
@@ -113,7 +132,7 @@ impl Topics {
     /// Schedules the topic's next probe, with a backoff that grows with its consecutive failures.
     fn wait(&mut self, name: Arc<str>, mut paused: Paused, now: Instant, random: f64) {
         paused.probing = false;
-        paused.until = now + Backoff::new(INITIAL_PAUSE, self.probe_max).jittered(paused.streak, random);
+        paused.until = paused.not_before.max(now + self.backoff.jittered(paused.streak, random));
         self.schedule(paused.why).insert((paused.until, Arc::clone(&name)));
         self.paused.insert(name, paused);
     }
@@ -258,7 +277,7 @@ mod tests {
     #[test]
     fn topic_is_paused_probed_and_resumed() {
         let now = Instant::now();
-        let mut topics = Topics::new(MAX);
+        let mut topics = Topics::new(MAX, false);
         assert!(topics.pause("a", Pause::Refused, "no route", now, 1.0));
         assert!(
             !topics.pause("a", Pause::Refused, "no route", now, 1.0),
@@ -280,7 +299,7 @@ mod tests {
 
     #[test]
     fn topic_that_waits_for_a_handler_hides_no_failing_one() {
-        let mut topics = Topics::new(MAX);
+        let mut topics = Topics::new(MAX, false);
         topics.pause("a", Pause::Refused, "no handler", Instant::now(), 1.0);
         topics.set_awaits_handler("a", true);
         assert!(topics.awaits_handler());
@@ -292,7 +311,7 @@ mod tests {
     #[test]
     fn probes_of_unresponsive_topics_have_a_concurrency_limit_and_yield_to_events_sent_in_isolation() {
         let now = Instant::now();
-        let mut topics = Topics::new(MAX);
+        let mut topics = Topics::new(MAX, false);
         assert_eq!(topics.due(now), None);
         for topic in ["a", "b", "c", "d", "e"] {
             topics.pause(topic, Pause::Silent, "no confirm", now, 1.0);

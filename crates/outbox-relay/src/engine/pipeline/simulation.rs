@@ -188,6 +188,7 @@ impl World {
         if !capabilities.keeps_order_in_batch && rng.bool() {
             capabilities = capabilities.with_max_requests(rng.usize(1..5));
             capabilities.max_requests_per_topic = rng.bool().then(|| rng.usize(1..3));
+            capabilities.topics_are_handlers = seed.is_multiple_of(3);
         }
         let broker = Arc::new(Mutex::new(Broker { seed, ..Broker::default() }));
         let script = Arc::clone(&broker);

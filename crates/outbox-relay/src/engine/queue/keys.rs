@@ -23,13 +23,15 @@ pub(super) enum State {
     Parked(Arc<str>),
     /// The event's topic has reached its limit of concurrent requests.
     Saturated(Arc<str>),
+    /// The same for a slow handler, whose events must not keep others from being read.
+    Backlogged(Arc<str>),
     Suspect,
     CrashTest,
 }
 
 impl State {
     pub(super) fn is_stuck(&self) -> bool {
-        matches!(self, Self::Delayed(_) | Self::Parked(_) | Self::Suspect)
+        matches!(self, Self::Delayed(_) | Self::Parked(_) | Self::Backlogged(_) | Self::Suspect)
     }
 }
 
@@ -58,13 +60,13 @@ pub(crate) struct Load {
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     queues: HashMap<u64, KeyQueue>,
-    /// The total number and size of queued events. Index 1 counts keys that wait for a retry, a paused topic or
-    /// isolation, and index 0 the others.
+    /// The total number and size of queued events. Index 1 counts stuck keys, and index 0 the others.
     loads: [Load; 2],
     ready: VecDeque<u64>,
     timers: BinaryHeap<Reverse<(Instant, u64)>>,
     parked: BTreeMap<Arc<str>, VecDeque<u64>>,
     saturated: BTreeMap<Arc<str>, VecDeque<u64>>,
+    backlogged: BTreeMap<Arc<str>, VecDeque<u64>>,
     suspects: VecDeque<u64>,
     /// Keys whose first event must be tested for crashing the relay. Events with no recorded crash are in the first
     /// list and are tested first.
@@ -150,11 +152,14 @@ impl Keys {
 
     /// Removes a key that has no events.
     pub(super) fn remove(&mut self, key: u64) {
-        if let Some(KeyQueue { state: State::Parked(topic), .. }) = self.queues.remove(&key)
-            && let Some(parked) = self.parked.get_mut(&topic)
-        {
-            parked.pop_back_if(|last| *last == key);
-            parked.pop_front_if(|first| *first == key);
+        let list = match self.queues.remove(&key).map(|queue| queue.state) {
+            Some(State::Parked(topic)) => self.parked.get_mut(&topic),
+            Some(State::Backlogged(topic)) => self.backlogged.get_mut(&topic),
+            _ => None,
+        };
+        if let Some(list) = list {
+            list.pop_back_if(|last| *last == key);
+            list.pop_front_if(|first| *first == key);
         }
     }
 
@@ -171,6 +176,7 @@ impl Keys {
                 if was_tried { parked.push_back(key) } else { parked.push_front(key) }
             }
             State::Saturated(topic) => self.saturated.entry(Arc::clone(topic)).or_default().push_back(key),
+            State::Backlogged(topic) => self.backlogged.entry(Arc::clone(topic)).or_default().push_back(key),
             State::Suspect => self.suspects.push_back(key),
             State::CrashTest => {
                 let has_crashed = head_is(|head| head.crashes > 0);
@@ -186,6 +192,7 @@ impl Keys {
             State::Ready => self.ready.len(),
             State::Parked(topic) => self.parked.get(topic).map_or(0, VecDeque::len),
             State::Saturated(topic) => self.saturated.get(topic).map_or(0, VecDeque::len),
+            State::Backlogged(topic) => self.backlogged.get(topic).map_or(0, VecDeque::len),
             State::Suspect => self.suspects.len(),
             State::CrashTest => self.crash_tests[0].len() + self.crash_tests[1].len(),
             State::InFlight | State::Delayed(_) => 0,
@@ -199,6 +206,7 @@ impl Keys {
                 State::Ready => self.ready.pop_front(),
                 State::Parked(topic) => pop_topic(&mut self.parked, topic),
                 State::Saturated(topic) => pop_topic(&mut self.saturated, topic),
+                State::Backlogged(topic) => pop_topic(&mut self.backlogged, topic),
                 State::Suspect => self.suspects.pop_front(),
                 State::CrashTest => self.crash_tests.iter_mut().find_map(VecDeque::pop_front),
                 State::InFlight | State::Delayed(_) => None,
@@ -241,6 +249,10 @@ impl Keys {
 
     pub(super) fn saturated_topics(&self) -> impl Iterator<Item = &Arc<str>> {
         self.saturated.keys()
+    }
+
+    pub(super) fn backlogged_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.backlogged.keys()
     }
 
     /// The first `count` keys that wait for each paused topic.

@@ -1,7 +1,7 @@
 //! Decides which events may be published next, within a memory limit.
 //!
 //! Events of one key wait for each other; different keys are independent. A key is *stuck* while its first event waits
-//! for a retry, a paused topic or isolation. Events leave memory in one of two ways:
+//! for a retry, a paused topic, a slow handler or isolation. Events leave memory in one of two ways:
 //!
 //! - An event that does not fit is *spilled*. The queue remembers its ID, and a *refill* reads it again.
 //! - An event that was deleted, or whose bucket is released, is *forgotten*.
@@ -41,6 +41,9 @@ const DUE_TOLERANCE: Duration = Duration::from_millis(500);
 /// How many waiting events of each paused topic are checked against the store, to notice that an operator deleted them.
 const REFRESHED_PER_TOPIC: usize = 100;
 
+/// This many keys of a slow handler stay in memory even beyond the limit, to keep it busy while others are read again.
+const MIN_BACKLOGGED_KEYS: usize = 16;
+
 /// One key may queue `queue_events` divided by this number, so a backlog spread over at least this many aggregates is
 /// read without spilling. Once this many keys have spilled, the limit drops to [`EVENTS_PER_KEY`].
 const PREFETCH_KEYS: usize = 32;
@@ -69,6 +72,8 @@ pub(super) enum Hold {
     Park(Arc<str>),
     /// The topic has reached its limit of concurrent requests. The key waits for [`Queue::offer_slot`].
     AwaitSlot(Arc<str>),
+    /// The same for a slow handler. The key counts as stuck, and may be spilled.
+    Backlog(Arc<str>),
 }
 
 /// A waiting event whose stored state is to be checked, in case an operator has retried or deleted it.
@@ -98,13 +103,15 @@ pub(super) struct Queue {
     spill: Spill,
     /// The last batch held several events of a key.
     has_runs: bool,
-    /// The memory limit for events that wait for a retry, a paused topic or isolation.
+    /// The memory limit for the events of stuck keys.
     budget: Load,
     /// The byte limit for the queued events of one key.
     refill_bytes: usize,
     /// For each paused topic, the ordering keys that were spilled while waiting for it. A refill reloads their events
     /// when the topic resumes.
     spilled_parked: HashMap<Arc<str>, BTreeSet<u64>>,
+    /// For each slow handler, the first row ID and the ordering key of each key that was spilled while waiting for it.
+    spilled_backlog: BTreeMap<Arc<str>, BTreeSet<(i64, u64)>>,
     /// The blocked events that were spilled, by row ID.
     spilled_blocked: BTreeMap<i64, SpilledBlocked>,
     isolated: Buckets,
@@ -128,6 +135,7 @@ impl Queue {
             budget: Load { events: config.queue_events, bytes: config.queue_bytes },
             refill_bytes: (config.max_batch_bytes / 4).max(1),
             spilled_parked: HashMap::new(),
+            spilled_backlog: BTreeMap::new(),
             spilled_blocked: BTreeMap::new(),
             isolated: Buckets::NONE,
             retest_from: now + CRASH_RETEST_DELAY,
@@ -154,7 +162,7 @@ impl Queue {
         self.stuck().events > self.budget.events || self.stuck().bytes > self.budget.bytes
     }
 
-    /// The number and size of queued events that do not wait for a retry, a paused topic or isolation.
+    /// The number and size of queued events whose keys are not stuck.
     pub(super) fn active(&self) -> Load {
         self.keys.load(false)
     }
@@ -199,7 +207,9 @@ impl Queue {
     /// crashing the relay counts as remaining work, even while it is delayed.
     pub(super) fn is_idle(&self) -> bool {
         let is_stuck = self.active().events == 0 && !self.wants_refill() && !self.has_suspect();
-        is_stuck && self.heads().all(|head| (head.crashes == 0 || head.blocked) && !head.is_backing_off())
+        is_stuck
+            && self.backlogged_topics().next().is_none()
+            && self.heads().all(|head| (head.crashes == 0 || head.blocked) && !head.is_backing_off())
     }
 
     /// Whether the key has events to publish that do not wait for a retry delay or an operator.
@@ -353,23 +363,49 @@ impl Queue {
             match self.keys.head(key).and_then(&hold) {
                 Some(Hold::Park(topic)) => self.transition(key, State::Parked(topic), now),
                 Some(Hold::AwaitSlot(topic)) => self.transition(key, State::Saturated(topic), now),
+                Some(Hold::Backlog(topic)) => self.transition(key, State::Backlogged(topic), now),
                 None => return Some(key),
             }
         }
     }
 
     /// The topics that have keys waiting for a request slot.
-    pub(super) fn saturated_topics(&self) -> Vec<Arc<str>> {
-        self.keys.saturated_topics().cloned().collect()
+    pub(super) fn saturated_topics(&self) -> BTreeSet<Arc<str>> {
+        self.keys.saturated_topics().chain(self.backlogged_topics()).cloned().collect()
+    }
+
+    fn backlogged_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.keys.backlogged_topics().chain(self.spilled_backlog.keys())
     }
 
     pub(super) fn awaits_slot(&self, topic: &Arc<str>) -> bool {
         self.keys.waiting(&State::Saturated(Arc::clone(topic))) > 0
     }
 
-    /// Wakes up to `count` keys that wait for one of the topic's request slots, and returns how many were woken.
-    pub(super) fn offer_slot(&mut self, topic: &Arc<str>, count: usize, now: Instant) -> usize {
-        self.release(&State::Saturated(Arc::clone(topic)), count, now)
+    /// Wakes the next key that waits for one of the topic's request slots. Returns whether there was one.
+    pub(super) fn offer_slot(&mut self, topic: &Arc<str>, now: Instant) -> bool {
+        let backlogged = State::Backlogged(Arc::clone(topic));
+        if self.keys.waiting(&backlogged) <= MIN_BACKLOGGED_KEYS {
+            self.reload_backlogged(topic, now);
+        }
+        self.release(&backlogged, 1, now) > 0 || self.release(&State::Saturated(Arc::clone(topic)), 1, now) > 0
+    }
+
+    /// Starts the refill of a slow handler's oldest spilled key. Reloading all of them would only spill them again.
+    fn reload_backlogged(&mut self, topic: &str, now: Instant) {
+        let Some(spilled) = self.spilled_backlog.get_mut(topic) else { return };
+        while let Some((_, store_key)) = spilled.pop_first() {
+            self.spill.open(store_key, now);
+            if self.spill.is_coming(store_key) {
+                return;
+            }
+        }
+        self.spilled_backlog.remove(topic);
+    }
+
+    /// Wakes all keys that were held with [`Hold::AwaitSlot`]. Returns whether there were any.
+    pub(super) fn wake_saturated(&mut self, topic: &Arc<str>, now: Instant) -> bool {
+        self.release(&State::Saturated(Arc::clone(topic)), usize::MAX, now) > 0
     }
 
     pub(super) fn unpark(&mut self, topic: &Arc<str>, now: Instant) {
@@ -439,7 +475,9 @@ impl Queue {
             }
             Some(head) => match head.not_before.max(head.backoff_until) {
                 Some(due) if due > now => State::Delayed(due),
-                _ if matches!(queue.state, State::Parked(_) | State::Saturated(_)) => queue.state.clone(),
+                _ if matches!(queue.state, State::Parked(_) | State::Saturated(_) | State::Backlogged(_)) => {
+                    queue.state.clone()
+                }
                 // Crash isolation also publishes the event alone, so it takes precedence over isolation for lost
                 // acknowledgements.
                 _ if head.suspicion.is_suspect() && !self.needs_crash_test(head) => State::Suspect,
@@ -471,7 +509,7 @@ impl Queue {
         self.refill_if_low(key);
     }
 
-    /// Spills all events of a key that waits for a retry, an operator or a paused topic, and schedules their refill.
+    /// Spills all events of a stuck key, and schedules their refill.
     fn spill_stuck(&mut self, key: u64, now: Instant) {
         let (Some(queue), Some(head)) = (self.keys.get(key), self.keys.head(key)) else { return };
         let store_key = queue.store_key;
@@ -485,6 +523,15 @@ impl Queue {
             // The last key of a paused topic stays in memory, because an event is needed to probe the topic.
             State::Parked(topic) if self.keys.waiting(&queue.state) > 1 => {
                 self.spilled_parked.entry(Arc::clone(topic)).or_default().insert(store_key);
+                now + MAX_REFILL_DELAY
+            }
+            State::Backlogged(topic) if self.keys.waiting(&queue.state) > MIN_BACKLOGGED_KEYS => {
+                let spilled = self.spilled_backlog.entry(Arc::clone(topic)).or_default();
+                // Entries outlive a refill that the delay starts. A key without one is still read after its delay.
+                if spilled.len() >= MAX_SPILLED_KEYS {
+                    spilled.pop_first();
+                }
+                spilled.insert((head.id(), store_key));
                 now + MAX_REFILL_DELAY
             }
             // Events that await isolation stay in memory. The window size already limits their number.
@@ -626,6 +673,7 @@ impl Queue {
     pub(super) fn rewind(&mut self) {
         self.spill.clear();
         self.spilled_parked.clear();
+        self.spilled_backlog.clear();
         self.spilled_blocked.clear();
         self.forgotten.append(&mut self.spilled);
     }

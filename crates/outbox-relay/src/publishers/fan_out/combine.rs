@@ -9,6 +9,7 @@ pub(super) fn capabilities(mut one: Capabilities, other: Capabilities) -> Capabi
     one.deduplicates &= other.deduplicates;
     one.reports_duplicates &= other.reports_duplicates;
     one.pipelines_batches &= other.pipelines_batches;
+    one.topics_are_handlers &= other.topics_are_handlers;
     one.max_event_bytes = lower(one.max_event_bytes, other.max_event_bytes);
     one.max_requests = lower(one.max_requests, other.max_requests);
     one.max_requests_per_topic = lower(one.max_requests_per_topic, other.max_requests_per_topic);

@@ -1,0 +1,137 @@
+//! Finds how many concurrent requests a destination or topic accepts. Pure.
+//!
+//! Each refusal lowers the limit by one, so a burst leaves it at the number of requests that were accepted.
+//! Acknowledgements raise it slowly. In an outage it falls until a request is refused although it is the only one.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The limit grows by one after as many acknowledgements as it allows requests, but no fewer than this.
+const MIN_ACKS_PER_STEP: usize = 8;
+
+/// A lone request that is refused this soon after an acknowledgement has met a rate limit or a worker that is not free yet.
+const RECENT_ACK: Duration = Duration::from_secs(1);
+
+/// The bounds of the wait after such a refusal.
+const MIN_REST: Duration = Duration::from_millis(5);
+const MAX_REST: Duration = Duration::from_millis(100);
+
+/// A refusal that asks for a delay stops all requests, so the limit does not grow for this many times that delay.
+const FREEZE_FACTOR: u32 = 20;
+const MAX_FREEZE: Duration = Duration::from_secs(60);
+
+/// What a refused request means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refusal {
+    /// Other requests are in flight, so the lower limit is enough.
+    Excess,
+    /// It was the only request, but another has just succeeded. The next one should wait this long.
+    TooSoon(Duration),
+    /// Nothing is accepted, or a delay was requested.
+    Pause,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Growth {
+    /// After an outage, which says nothing about capacity, each acknowledgement raises the limit.
+    Fast,
+    Slow {
+        acks: usize,
+    },
+    Frozen {
+        until: Instant,
+    },
+}
+
+#[derive(Debug)]
+pub(super) struct Capacity {
+    max: usize,
+    limit: usize,
+    growth: Growth,
+    acknowledged_at: Option<Instant>,
+}
+
+impl Capacity {
+    pub(super) fn new(max: usize) -> Self {
+        let max = max.max(1);
+        Self { max, limit: max, growth: Growth::Fast, acknowledged_at: None }
+    }
+
+    pub(super) const fn limit(&self) -> usize {
+        self.limit
+    }
+
+    pub(super) fn lower_to(&mut self, limit: usize) {
+        self.limit = limit.clamp(1, self.limit);
+    }
+
+    pub(super) fn acknowledged(&mut self, now: Instant) {
+        self.acknowledged_at = Some(now);
+        match self.growth {
+            Growth::Frozen { until } if now < until => return,
+            Growth::Slow { acks } if acks + 1 < self.limit.max(MIN_ACKS_PER_STEP) => {
+                self.growth = Growth::Slow { acks: acks + 1 };
+                return;
+            }
+            Growth::Frozen { .. } | Growth::Slow { .. } => self.growth = Growth::Slow { acks: 0 },
+            Growth::Fast => {}
+        }
+        self.limit = self.limit.saturating_add(1).min(self.max);
+    }
+
+    /// Makes the next refusal of a lone request a [`Refusal::Pause`], unless an acknowledgement comes first.
+    pub(super) fn forget_acknowledgement(&mut self) {
+        self.acknowledged_at = None;
+    }
+
+    /// Records a refusal while `others` requests are still in flight. `delay` is the wait that it asks for.
+    pub(super) fn refused(&mut self, others: usize, delay: Option<Duration>, now: Instant) -> Refusal {
+        self.lower_to(self.limit - 1);
+        if matches!(self.growth, Growth::Fast) {
+            self.growth = Growth::Slow { acks: 0 };
+        }
+        let since_ack = self.acknowledged_at.map(|at| now - at);
+        match (delay.filter(|delay| !delay.is_zero()), since_ack) {
+            (None, _) if others > 0 => Refusal::Excess,
+            (None, Some(since)) if since < RECENT_ACK => Refusal::TooSoon(since.clamp(MIN_REST, MAX_REST)),
+            (Some(delay), _) if others > 0 => {
+                self.growth = Growth::Frozen { until: now + delay.saturating_mul(FREEZE_FACTOR).min(MAX_FREEZE) };
+                Refusal::Pause
+            }
+            _ => {
+                self.limit = 1;
+                self.growth = Growth::Fast;
+                Refusal::Pause
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_leaves_the_limit_at_the_accepted_requests_from_where_it_grows_slowly() {
+        let (mut capacity, now) = (Capacity::new(32), Instant::now());
+        for others in (4..32).rev() {
+            assert_eq!(capacity.refused(others, None, now), Refusal::Excess);
+        }
+        (1..MIN_ACKS_PER_STEP).for_each(|_| capacity.acknowledged(now));
+        assert_eq!(capacity.limit(), 4);
+        capacity.acknowledged(now);
+        assert_eq!(capacity.limit(), 5);
+    }
+
+    #[test]
+    fn lone_refusals_become_an_outage_after_which_the_limit_returns_quickly() {
+        let (mut capacity, now) = (Capacity::new(32), Instant::now());
+        capacity.acknowledged(now);
+        assert_eq!(capacity.refused(0, None, now), Refusal::TooSoon(MIN_REST));
+        assert_eq!(capacity.refused(0, None, now + RECENT_ACK), Refusal::Pause);
+        assert_eq!(capacity.limit(), 1);
+        (0..40).for_each(|_| capacity.acknowledged(now + RECENT_ACK));
+        assert_eq!(capacity.limit(), 32);
+    }
+}
