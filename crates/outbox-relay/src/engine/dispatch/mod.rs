@@ -136,8 +136,8 @@ impl<'a> Dispatch<'a> {
         self.records.drain(..)
     }
 
-    pub(super) fn is_publishing(&self) -> bool {
-        self.publishing > 0
+    pub(super) fn calls_in_flight(&self) -> usize {
+        self.publishing
     }
 
     pub(super) fn is_testing_crash(&self) -> bool {

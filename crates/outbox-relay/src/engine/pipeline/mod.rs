@@ -111,9 +111,18 @@ impl<'a> Pipeline<'a> {
         self.report();
 
         let stop = self.stop?;
-        let is_drained = !self.dispatch.is_publishing() && self.completion.may_end(now) && !self.lease.is_rebalancing();
+        let calls = self.dispatch.calls_in_flight();
+        let is_drained = calls == 0 && self.completion.may_end(now) && !self.lease.is_rebalancing();
         if !is_drained && self.grace_ends.is_none_or(|ends| now < ends) {
             return None;
+        }
+        if calls > 0 && stop == Stop::Shutdown {
+            tracing::warn!(
+                route = self.cx.config.name,
+                calls,
+                shutdown_grace = ?self.cx.config.shutdown_grace,
+                "cancelling calls that outlasted shutdown_grace; their events will be delivered again"
+            );
         }
         self.cx.reporter.leaves_locked(self.cx.window.locked());
         Some(stop)

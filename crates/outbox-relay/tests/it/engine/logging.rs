@@ -159,3 +159,17 @@ async fn very_slow_read_makes_the_relay_not_ready_and_its_full_duration_is_logge
     assert_eq!(running.health.status().not_ready(), None);
     assert!(lines.0.lock().unwrap().iter().any(|line| line.contains("seconds=19.")), "{lines:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn call_that_is_cut_at_shutdown_is_logged() {
+    let (lines, _guard) = LogCapture::begin();
+    for (grace, cut) in [(20 * SECOND, 1), (30 * SECOND, 0)] {
+        let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(25 * SECOND)));
+        insert(&store, ["a"]);
+        let running = run(config().with_shutdown_grace(grace), &store, &publisher);
+        publisher.wait_for(1).await;
+        running.stop().await;
+        assert_eq!(lines.take().iter().filter(|line| line.contains("outlasted shutdown_grace")).count(), cut);
+        assert_eq!(store.view(|view| view.pending()), cut);
+    }
+}
