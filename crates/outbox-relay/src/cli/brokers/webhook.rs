@@ -124,7 +124,7 @@ const KEYS: &[Key] = &[
         "request_timeout",
         Kind::Duration,
         Default::Is("15s"),
-        "Request timeout: 100ms to 1h. This plus `connect_timeout` and the queue wait must be less than `publish_timeout`. A low value causes duplicates when the endpoint is slow.",
+        "Request timeout: 100ms to 1h. Raising it or `connect_timeout` raises the route's `publish_timeout` and `shutdown_grace` by as much, unless they are set. A low value causes duplicates when the endpoint is slow.",
     ),
     key(
         WEBHOOK,

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::time::Duration;
 
+use outbox_core::units::parse_duration;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
@@ -79,8 +81,24 @@ impl Layers {
     pub(crate) fn route_defaults(&self, route: Option<usize>, name: String) -> RouteConfig {
         let mut brokers = self.brokers.keys().filter(|(scope, _)| Some(scope.route) == route).peekable();
         let has_only_kafka = brokers.peek().is_some() && brokers.all(|(_, broker)| broker == "kafka");
-        let config = RouteConfig::new(name);
+        let mut config = RouteConfig::new(name);
+        let longer = self.webhook_excess(route, "request_timeout") + self.webhook_excess(route, "connect_timeout");
+        config.publish_timeout += longer;
+        config.shutdown_grace += longer;
         if has_only_kafka { config.with_large_batches() } else { config }
+    }
+
+    /// The most by which a webhook of the route raises this timeout above its default.
+    fn webhook_excess(&self, route: Option<usize>, timeout: &str) -> Duration {
+        let name = format!("route.webhook.{timeout}");
+        let default = self.registry.find(&name).and_then(|(key, _)| parse_duration(&key.default_text()?).ok());
+        let set = self.values.iter().filter(|(path, _)| path.route == route && path.key == name);
+        let excesses = set.filter_map(|(_, found)| match &found.raw {
+            Raw::Quoted(text) | Raw::Bare(text) => parse_duration(text).ok()?.checked_sub(default?),
+            _ => None,
+        });
+        // The webhook reports a timeout of more than an hour as invalid.
+        excesses.max().unwrap_or_default().min(Duration::from_hours(1))
     }
 
     /// Parses a configuration file. Errors never quote its text, which may contain secrets.

@@ -205,3 +205,18 @@ fn kafka_route_has_larger_defaults_unless_a_key_is_set() {
     let keys = ["route[0].window", "route[1].window", "route[1].batch_size", "route[1].queue_events"];
     assert_eq!(keys.map(shown), [None, Some("6000"), Some("1000"), None]);
 }
+
+#[cfg(feature = "webhook")]
+#[test]
+fn timeouts_of_a_route_follow_its_webhook_unless_they_are_set() {
+    let text = format!("{DATABASE}[[route]]\n[route.webhook]\nurl = 'http://localhost/'\nsigning = 'none'\n");
+    let seconds = |timeout: &str, flags: &[&str]| {
+        let text = format!("{text}request_timeout = '{timeout}'\n");
+        let settings = load_text_for(&text, &[], flags, &["webhook"]).unwrap();
+        let config = &settings.routes[0].config;
+        (config.publish_timeout.as_secs(), config.shutdown_grace.as_secs())
+    };
+    assert_eq!(seconds("1s", &[]), (30, 20));
+    assert_eq!(seconds("60s", &[]), (75, 65));
+    assert_eq!(seconds("60s", &["relay.publish_timeout=2m", "relay.shutdown_grace=3s"]), (120, 3));
+}
