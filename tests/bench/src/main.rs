@@ -16,10 +16,12 @@ mod debezium_kafka;
 mod defaults;
 mod delay;
 mod everyday;
+mod handler_isolation;
 mod held_snapshot;
 mod hot_aggregate;
 mod isolation;
 mod latency;
+mod load_shedding;
 mod machine;
 mod maintenance;
 mod memory;
@@ -217,6 +219,16 @@ const SCENARIOS: &[Scenario] = &[
         name: "mapping",
         about: "a source with a mapping against one that reads the native format",
         run: |settings, servers| Box::pin(consumer::run_mapping(settings, servers)),
+    },
+    Scenario {
+        name: "handler-isolation",
+        about: "a handler's latency while another is down and a third takes 2 s",
+        run: |settings, servers| Box::pin(handler_isolation::run(settings, servers)),
+    },
+    Scenario {
+        name: "load-shedding",
+        about: "throughput to an HTTP handler with 1, 4 or 16 workers that refuses excess requests",
+        run: |settings, servers| Box::pin(load_shedding::run(settings, servers)),
     },
     Scenario {
         name: "memory",
