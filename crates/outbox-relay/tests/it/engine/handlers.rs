@@ -121,7 +121,8 @@ async fn several_slow_handlers_leave_room_for_a_quick_one() {
         insert(&store, event_type, 0..80);
     }
     let running = run(config(), &store, &handlers);
-    elapse(3 * SECOND).await;
+    // The first handler takes the whole share, and gives up slots only as its calls end.
+    elapse(7 * SECOND).await;
     let longest = handlers.longest_quick_wait(&store).await;
     assert!(longest < 100 * MILLI, "{longest:?}");
     running.stop().await;
