@@ -74,8 +74,7 @@ impl<S: 'static> Handlers<S> {
         kinds.dedup();
         for names in kinds {
             let handler = Arc::clone(&handler);
-            let erased: Box<Erased<S>> =
-                Box::new(move |cx| Ok(handler(E::decode(names, cx.event.payload.data())?, cx)));
+            let erased: Box<Erased<S>> = Box::new(move |cx| Ok(handler(E::decode_event(names, &cx.event)?, cx)));
             self.0.entry(names.0).or_default().entry(names.1).or_default().push(erased);
         }
     }

@@ -144,7 +144,10 @@ pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishReport, Publish
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};
 #[doc(hidden)]
-pub use {decode::decode_json as __decode_json, serde::Deserialize as __Deserialize};
+pub use {
+    decode::field::Field as __Field, decode::field::OneWayField as __OneWayField,
+    decode::json::decode_json as __decode_json, serde::Deserialize as __Deserialize,
+};
 // Re-exported so that derived code can refer to `Serialize` even if the user's crate renames its serde dependency.
 #[cfg(feature = "derive")]
 #[doc(hidden)]

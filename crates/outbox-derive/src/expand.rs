@@ -79,10 +79,12 @@ fn decode(item: &DeriveInput, cases: &[(Path, Case)], core: &Path) -> TokenStrea
         })
         .collect();
     let (mut names, mut attempts) = (Vec::new(), Vec::new());
-    for (path, case) in cases {
+    // The parts of `decode_event`.
+    let (mut forwards, mut fills) = (Vec::new(), Vec::new());
+    for (position, (path, case)) in cases.iter().enumerate() {
         let predicates = &mut generics.make_where_clause().predicates;
         match case {
-            Case::Transparent(Field { member, ty }) => {
+            Case::Transparent(Field { member, ty, .. }) => {
                 predicates.push(parse_quote!(for<'__any> #ty: #core::Decode));
                 names.push(quote!(<#ty as #core::Decode>::type_names()));
                 attempts.push(quote! {
@@ -90,13 +92,24 @@ fn decode(item: &DeriveInput, cases: &[(Path, Case)], core: &Path) -> TokenStrea
                         return <#ty as #core::Decode>::decode(__names, __payload).map(|__field| #path { #member: __field });
                     }
                 });
+                forwards.push(quote! {
+                    if <#ty as #core::Decode>::type_names().contains(&__names) {
+                        return <#ty as #core::Decode>::decode_event(__names, __event).map(|__field| #path { #member: __field });
+                    }
+                });
+                fills.push(quote!(#path { .. } => {}));
             }
-            Case::Declared { aggregate_type, event_type, .. } => {
+            Case::Declared { aggregate_type, event_type, event_id, headers, .. } => {
+                let variant = match input::variant_index(item, position) {
+                    Some(index) => quote!(::std::option::Option::Some(#index)),
+                    None => quote!(::std::option::Option::None),
+                };
+                fills.push(fill(path, event_id.as_ref(), headers.as_ref(), core));
                 predicates.push(parse_quote!(for<'__de> Self: #core::__Deserialize<'__de>));
                 names.push(quote!(::std::vec![(#aggregate_type, #event_type)]));
                 attempts.push(quote! {
                     if __names == (#aggregate_type, #event_type) {
-                        return #core::__decode_json(__names, __payload, |__event: &Self| match __event { #(#declared,)* });
+                        return #core::__decode_json(__names, #variant, __payload, |__event: &Self| match __event { #(#declared,)* });
                     }
                 });
             }
@@ -114,8 +127,32 @@ fn decode(item: &DeriveInput, cases: &[(Path, Case)], core: &Path) -> TokenStrea
                 #(#attempts)*
                 ::std::result::Result::Err(#core::wire::Unreadable::new("the event type", "is not one of this type's"))
             }
+
+            fn decode_event(__names: #core::TypeNames, __event: &#core::Envelope) -> ::std::result::Result<Self, #core::wire::Unreadable> {
+                #(#forwards)*
+                let mut __decoded = <Self as #core::Decode>::decode(__names, __event.payload.data())?;
+                match &mut __decoded { #(#fills)* }
+                ::std::result::Result::Ok(__decoded)
+            }
         }
     }
+}
+
+/// Generates the match arm that copies the message's ID and headers into a decoded event. An ID in the payload is kept.
+fn fill(path: &Path, event_id: Option<&Field>, headers: Option<&Field>, core: &Path) -> TokenStream {
+    let (mut bindings, mut calls) = (Vec::new(), Vec::new());
+    if let Some(Field { member, is_skipped: true, .. }) = event_id {
+        bindings.push(quote!(#member: __id));
+        calls.push(quote!(#core::__Field(__id).fill_event_id(__event)));
+    }
+    // One field may supply both, but a pattern can bind it only once.
+    if let Some(Field { member, .. }) = headers
+        && event_id.is_none_or(|id| id.member != *member)
+    {
+        bindings.push(quote!(#member: __headers));
+        calls.push(quote!(#core::__Field(__headers).fill_headers(__event)));
+    }
+    quote!(#path { #(#bindings,)* .. } => { #(#calls;)* })
 }
 
 /// Returns the trait bounds that the generated code needs for one struct or enum variant. As in [`decode`], a type that

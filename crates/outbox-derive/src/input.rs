@@ -1,5 +1,6 @@
 //! Parses and validates the `#[event(…)]` attributes.
 
+use proc_macro2::TokenTree;
 use syn::meta::ParseNestedMeta;
 use syn::{Attribute, Data, DeriveInput, Error, Fields, Ident, LitStr, Member, Path, Result, Type, parse_quote};
 
@@ -29,6 +30,8 @@ pub(crate) enum Case<'a> {
 pub(crate) struct Field<'a> {
     pub(crate) member: Member,
     pub(crate) ty: &'a Type,
+    /// Whether serde leaves the field at its default value.
+    pub(crate) is_skipped: bool,
 }
 
 /// The attributes of a type or variant.
@@ -73,7 +76,12 @@ fn case<'a>(name: &Ident, fields: &'a Fields, own: Options, outer: &Options) -> 
                 _ => return Err(meta.error("expected `aggregate_id`, `event_id` or `headers` on a field")),
             };
             no_value(key, meta)?;
-            set_once(slot, Field { member: member.clone(), ty: &field.ty }, key, meta)
+            set_once(
+                slot,
+                Field { member: member.clone(), ty: &field.ty, is_skipped: is_skipped(&field.attrs) },
+                key,
+                meta,
+            )
         })?;
     }
     if own.transparent.or(outer.transparent).is_some() {
@@ -84,7 +92,7 @@ fn case<'a>(name: &Ident, fields: &'a Fields, own: Options, outer: &Options) -> 
         }
         let only = fields.iter().zip(fields.members()).next().filter(|_| fields.len() == 1);
         let (field, member) = only.ok_or_else(|| error("is `transparent` and must have exactly one field"))?;
-        return Ok(Case::Transparent(Field { member, ty: &field.ty }));
+        return Ok(Case::Transparent(Field { member, ty: &field.ty, is_skipped: false }));
     }
     let required = |key: &str, own: Option<LitStr>, outer: &Option<LitStr>| {
         own.or_else(|| outer.clone()).ok_or_else(|| error(&format!("needs `#[event({key} = \"...\")]`")))
@@ -96,6 +104,23 @@ fn case<'a>(name: &Ident, fields: &'a Fields, own: Options, outer: &Options) -> 
         event_id,
         headers,
     })
+}
+
+/// Returns the index by which serde knows the variant at `position`, or `None` for a struct.
+pub(crate) fn variant_index(input: &DeriveInput, position: usize) -> Option<u32> {
+    let Data::Enum(data) = &input.data else { return None };
+    let earlier = data.variants.iter().take(position).filter(|variant| !is_skipped(&variant.attrs));
+    u32::try_from(earlier.count()).ok()
+}
+
+/// Whether serde does not deserialize a field or variant.
+fn is_skipped(attributes: &[Attribute]) -> bool {
+    attributes
+        .iter()
+        .filter(|attribute| attribute.path().is_ident("serde"))
+        .filter_map(|attribute| attribute.meta.require_list().ok())
+        .flat_map(|list| list.tokens.clone())
+        .any(|token| matches!(token, TokenTree::Ident(key) if key == "skip" || key == "skip_deserializing"))
 }
 
 fn options(attributes: &[Attribute]) -> Result<Options> {

@@ -48,6 +48,12 @@ mod tests;
 /// | `transparent` | type or variant | Forwards every method to the only field, an `Event` that may be in a `Box` or `Arc` |
 /// | `crate = path` | type | The path to `outbox_core`, if the dependency is renamed |
 ///
+/// In a handler, a `headers` or `event_id` field with `#[serde(skip)]` holds the value of the received message. A type of
+/// your own needs `From<Headers>` or `From<EventId>` for that.
+///
+/// An enum is sent as serde serializes it, by default as `{"Paid": {"order": 7}}`. Such an enum also decodes
+/// `{"order": 7}`, as the variant with the event's type. With `#[serde(tag)]` or `#[serde(untagged)]`, serde selects the variant.
+///
 /// Names are never inferred from identifiers, so renaming a Rust type cannot change how its events are routed.
 #[proc_macro_derive(Event, attributes(event))]
 pub fn derive_event(input: proc_macro::TokenStream) -> proc_macro::TokenStream {

@@ -1,8 +1,9 @@
 //! The code that `#[derive(Event)]` generates.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outbox_core::{self as renamed, Envelope, Event, EventId, Headers, NewEvent, Payload};
+use outbox_core::{self as renamed, Decode as _, Envelope, Event, EventId, Headers, NewEvent, Payload};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -84,8 +85,6 @@ fn event_id_and_headers_are_kept_through_generics_wrappers_and_smart_pointers() 
 
 #[test]
 fn deserializable_events_and_enums_of_them_are_decoded_by_their_type_names() {
-    use outbox_core::Decode as _;
-
     #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize, outbox_core::Event)]
     #[event(aggregate_type = "door")]
     #[serde(untagged)]
@@ -121,4 +120,84 @@ fn receive_only_event_needs_no_serialize() {
     }
 
     assert_eq!(<Any as outbox_core::Decode>::decode(("order", "paid"), b"7").unwrap(), Any::Paid(Paid(7)));
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+enum Method {
+    Card,
+}
+
+#[derive(Debug, PartialEq, Deserialize, Event)]
+#[event(aggregate_type = "order")]
+#[serde(rename_all = "snake_case")]
+enum Payment {
+    #[event(event_type = "requested")]
+    Requested(#[event(aggregate_id)] u8),
+    #[event(event_type = "paid")]
+    Paid {
+        #[event(aggregate_id)]
+        #[serde(default)]
+        order: u8,
+        #[serde(default)]
+        methods: BTreeMap<String, Method>,
+    },
+}
+
+#[test]
+fn event_type_selects_the_variant_of_a_payload_without_a_tag() {
+    let paid = |json: &str| Payment::decode(("order", "paid"), json.as_bytes());
+    for json in [r#"{"order":7}"#, r#"{"paid":{"order":7}}"#] {
+        assert_eq!(paid(json).unwrap(), Payment::Paid { order: 7, methods: BTreeMap::new() });
+    }
+    assert_eq!(Payment::decode(("order", "requested"), b"7").unwrap(), Payment::Requested(7));
+    for json in [r#"{"paid":{"order":"seven"}}"#, r#"{"requested":7}"#] {
+        assert!(paid(json).is_err(), "{json} must not decode as default values");
+    }
+}
+
+#[test]
+fn mismatch_names_the_field_and_tells_an_addition_from_a_defect() {
+    for (json, problem, is_possibly_newer) in [
+        (r#"{"order":"s3cret"}"#, "field `order`: expected u8", false),
+        (r#"{"paid":{"order":"s3cret"}}"#, "field `paid.order`: expected u8", false),
+        (r#"{"methods":{"s3cret@example.com":"s3cret"}}"#, "field `methods.*`: unknown enum value", true),
+    ] {
+        let error = Payment::decode(("order", "paid"), json.as_bytes()).unwrap_err();
+        assert!(error.to_string().contains(problem) && !error.to_string().contains("s3cret"), "{error}");
+        assert_eq!(error.is_possibly_newer(), is_possibly_newer, "{error}");
+    }
+}
+
+#[test]
+fn skipped_fields_receive_the_id_and_headers_if_their_types_convert() {
+    #[derive(Debug, PartialEq, Deserialize, Event)]
+    #[event(aggregate_type = "order", event_type = "noted")]
+    struct Noted {
+        #[event(aggregate_id)]
+        order: u8,
+        #[event(event_id)]
+        #[serde(skip)]
+        id: Uuid,
+        #[event(headers)]
+        #[serde(skip)]
+        headers: Headers,
+    }
+    #[derive(Event)]
+    #[event(transparent)]
+    struct Shared(Arc<Noted>);
+    #[derive(Deserialize, Event)]
+    #[event(aggregate_type = "order", event_type = "noted")]
+    struct OneWay {
+        #[event(aggregate_id)]
+        order: u8,
+        #[event(headers)]
+        #[serde(skip)]
+        headers: [(String, String); 1],
+    }
+
+    let event = Envelope::new(1, ID, expected("order", "noted", r#"{"order":17}"#).with_header("a", "b"));
+    let Shared(noted) = Shared::decode_event(("order", "noted"), &event).unwrap();
+    assert_eq!(*noted, Noted { order: 17, id: ID.into(), headers: event.headers.clone() });
+    let one_way = OneWay::decode_event(("order", "noted"), &event).unwrap();
+    assert_eq!((one_way.order, one_way.headers[0].0.as_str()), (17, ""));
 }
