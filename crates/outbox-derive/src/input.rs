@@ -61,7 +61,7 @@ pub(crate) fn parse(input: &DeriveInput) -> Result<Input<'_>> {
         }
         _ => return Err(Error::new_spanned(&input.ident, "`Event` requires a struct or a non-empty enum")),
     }
-    Ok(Input { core: outer.core.unwrap_or_else(|| parse_quote!(::outbox_core)), cases })
+    Ok(Input { core: outer.core.unwrap_or_else(crate::core_path::find), cases })
 }
 
 fn case<'a>(name: &Ident, fields: &'a Fields, own: Options, outer: &Options) -> Result<Case<'a>> {

@@ -1,6 +1,7 @@
 //! The `#[derive(Event)]` macro, which implements `outbox_core::Event` for a struct or enum with a JSON payload.
 //!
-//! Use it through the `derive` feature of `outbox-core` instead of depending on this crate directly.
+//! Use it through the `derive` feature of `outbox-core`, or as `outbox_consumer::Event`, instead of
+//! depending on this crate directly.
 //!
 //! # Example
 //!
@@ -31,6 +32,7 @@
 //! [`Event`](derive@Event) lists all attributes. To write events to PostgreSQL, use the `outbox-pg` crate with sqlx, or
 //! `outbox-producer` with other drivers.
 
+mod core_path;
 mod expand;
 mod input;
 #[cfg(test)]
