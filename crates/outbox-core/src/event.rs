@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
+use std::ops::Deref;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -23,6 +24,8 @@ pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
 /// A unique event ID, identical in the outbox, in every delivery and in the consumer's inbox.
 ///
 /// This library generates version 7 UUIDs. IDs generated in SQL may be of any version.
+///
+/// It dereferences to its [`Uuid`], so bind it in a query as `*id`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct EventId(Uuid);
@@ -38,6 +41,14 @@ impl EventId {
     #[must_use]
     pub const fn as_uuid(&self) -> Uuid {
         self.0
+    }
+}
+
+impl Deref for EventId {
+    type Target = Uuid;
+
+    fn deref(&self) -> &Uuid {
+        &self.0
     }
 }
 
