@@ -183,6 +183,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     }
 
     /// Does not create or upgrade the local queue and the inbox at startup, for a role that may not.
+    /// [`Service::migrate`](outbox_relay::Service::migrate) still does.
     #[must_use]
     pub const fn without_migrations(mut self) -> Self {
         self.source.migrates = false;
@@ -232,10 +233,11 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             .with_filter(outbox_core::Filter::default())
             .with_publish_timeout(self.timeout + TRANSACTION_MARGIN);
         self.source.admission = Some(Arc::<TypeRecord>::clone(&types));
+        let inbox = self.source.inbox.clone();
         let source = Source::new(&database, self.source).map_err(|error| vec![error])?;
         let intake = source.health();
         let relay = PgRelay::builder(database).with_name(name).with_source(source).route(route, Arc::new(dispatcher));
-        Ok(Parts { relay, intake, types })
+        Ok(Parts { relay: relay.for_consumer(inbox), intake, types })
     }
 
     fn problems(&self) -> Vec<ConfigError> {

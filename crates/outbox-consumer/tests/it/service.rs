@@ -111,6 +111,16 @@ async fn failed_server_stops_the_consumers_before_the_relay() {
 }
 
 #[tokio::test]
+async fn spawned_migration_creates_all_tables_of_a_consumer() {
+    let case = Case::new();
+    let consumer = consumer(&case, "test").handle(placed).without_migrations();
+    let service = Service::builder().consumer(consumer).build().unwrap();
+    tokio::spawn(async move { service.migrate().await }).await.unwrap().unwrap();
+    let tables = "consumer_test.events, consumer_test.handled_types, inbox.processed_events, inbox.replicas";
+    assert_eq!(case.db.psql(&format!("SELECT count(*) FROM {tables}")).unwrap(), "0");
+}
+
+#[tokio::test]
 async fn builder_names_the_outbox_of_each_mistake() {
     let case = Case::new();
     let builder = Service::builder().relay(relay(&case)).relay(relay(&case)).consumer(consumer(&case, "empty"));

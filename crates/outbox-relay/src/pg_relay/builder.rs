@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use outbox_core::units::format_duration;
 use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher, Routes};
+use outbox_pg::inbox::Inbox;
 use outbox_pg::queues::Queue;
 #[cfg(feature = "wal")]
 use outbox_pg::wal::{Capture, CaptureConfig};
@@ -53,6 +54,8 @@ pub struct PgRelayBuilder {
     has_queue_relays: bool,
     components: Components,
     shared: Option<SharedConnections>,
+    /// Set if the relay calls the handlers of a Rust consumer.
+    pub(crate) inbox: Option<Inbox>,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
     #[cfg(feature = "source")]
@@ -77,6 +80,7 @@ impl PgRelayBuilder {
             has_queue_relays: false,
             components: Components::default(),
             shared: None,
+            inbox: None,
             #[cfg(feature = "wal")]
             capture: None,
             #[cfg(feature = "source")]
@@ -185,6 +189,14 @@ impl PgRelayBuilder {
         self.components.add(source.health());
         self.components.source = Some(source.describe());
         self.source = Some(source);
+        self
+    }
+
+    /// Declares that the relay calls the handlers of a Rust consumer with this inbox, whose tables a service migrates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_consumer(mut self, inbox: Inbox) -> Self {
+        self.inbox = Some(inbox);
         self
     }
 

@@ -82,6 +82,7 @@ impl ServiceBuilder {
         for (name, builder) in self.relays {
             publishers.extend(builder.publishers());
             let database = builder.database().clone();
+            let inbox = builder.inbox.clone();
             #[cfg(feature = "source")]
             let intake = builder.source().map(crate::source::Source::health);
             match share(builder, &mut connections).and_then(PgRelayBuilder::build) {
@@ -90,6 +91,7 @@ impl ServiceBuilder {
                         queue: self.queues.iter().find(|queue| queue.name() == name).cloned(),
                         name,
                         database,
+                        inbox,
                         health: relay.health(),
                         #[cfg(feature = "source")]
                         intake,

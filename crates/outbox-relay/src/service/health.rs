@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use outbox_pg::PgConfig;
+use outbox_pg::inbox::Inbox;
 use outbox_pg::outboxes::Backlog;
 use outbox_pg::queues::Queue;
 
@@ -19,6 +20,8 @@ pub(crate) struct Member {
     pub(crate) health: PgRelayHealth,
     /// Set if the outbox is the queue of a destination.
     pub(crate) queue: Option<Queue>,
+    /// Set if the outbox is the local queue of Rust handlers.
+    pub(super) inbox: Option<Inbox>,
     #[cfg(feature = "source")]
     pub(super) intake: Option<Arc<crate::source::IntakeHealth>>,
 }
@@ -91,6 +94,7 @@ impl ServiceHealth {
             database,
             health,
             queue: None,
+            inbox: None,
             #[cfg(feature = "source")]
             intake: None,
         }])

@@ -20,13 +20,14 @@ mod builder;
 mod error;
 mod health;
 mod idle;
+mod migration;
 mod running;
 mod signal;
 
 use std::sync::Arc;
 
 use outbox_core::{Provision, Publisher};
-use outbox_pg::{SharedConnections, migrate};
+use outbox_pg::SharedConnections;
 
 pub use self::builder::ServiceBuilder;
 pub use self::error::{ServerResult, ServiceError};
@@ -35,7 +36,7 @@ pub(crate) use self::health::Member;
 pub use self::health::ServiceHealth;
 use self::running::Running;
 pub use self::signal::shutdown_signal;
-use crate::{HandlerError, Observer, PgRelay};
+use crate::{Observer, PgRelay};
 
 /// The relays and consumers of one process. Those with the same database settings share their connections.
 ///
@@ -74,25 +75,13 @@ impl Service {
         observer
     }
 
-    /// Creates or upgrades the outbox and the queues of each relay, with [`migrate::ensure`]. Consumers migrate
-    /// their own tables when they start.
+    /// Creates or upgrades the tables of every relay, queue and consumer, with [`outbox_pg::migrate::ensure`]. That
+    /// includes consumers that are built `without_migrations`. It contacts no broker, so a migration job can call it and exit.
     ///
     /// # Errors
     /// Fails if a database is unavailable or the role may not change the schema.
-    pub async fn migrate(&self) -> Result<(), ServiceError> {
-        for member in self.health.members().iter().filter(|member| !member.is_consumer()) {
-            let migrate = async {
-                let (mut connection, schema) = (member.database.connect().await?, &member.database.schema);
-                migrate::ensure(&mut connection, schema).await?;
-                if let Some(queue) = &member.queue {
-                    queue.set_up(&mut connection).await?;
-                }
-                Ok::<_, HandlerError>(())
-            };
-            let context = format!("cannot migrate outbox `{}`", member.name);
-            Box::pin(migrate).await.map_err(|error| ServiceError::caused(context, error))?;
-        }
-        Ok(())
+    pub fn migrate(&self) -> impl Future<Output = Result<(), ServiceError>> + Send + use<> {
+        migration::migrate_all(self.health())
     }
 
     /// Returns once every source has claimed its schema. The relays of a source's queues do not wait for that themselves.
