@@ -36,6 +36,11 @@ pub(crate) fn event(event_type: &str, number: u32) -> NewEvent {
     NewEvent::new("order", "a", event_type, Payload::raw_json(number.to_string()))
 }
 
+/// Like [`event`], for another aggregate.
+pub(crate) fn event_of(order: u32, event_type: &str, number: u32) -> NewEvent {
+    NewEvent::new("order", order.to_string(), event_type, Payload::raw_json(number.to_string()))
+}
+
 pub(crate) fn sequence(count: u32) -> String {
     (0..count).map(|number| number.to_string()).collect::<Vec<_>>().join(" ")
 }

@@ -131,6 +131,28 @@ async fn builder_names_the_outbox_of_each_mistake() {
 
 mod slow {
     use super::*;
+    use crate::fixture::Replica;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn trickle_after_a_burst_keeps_few_handler_connections() {
+        const ARE_FEW: &str = "SELECT count(*) <= 3 FROM pg_stat_activity
+                                WHERE datname = current_database() AND application_name = 'outbox-relay handler'";
+        let case = Case::new();
+        let all_running = Arc::new(tokio::sync::Barrier::new(8));
+        let handler = async move |received: Placed, cx: &mut Context| {
+            if received.0 == 1 {
+                all_running.wait().await;
+            }
+            write(cx, "handled").await
+        };
+        let _replica = Replica::start(case.builder().handle(handler));
+        (0..8).for_each(|order| drop(case.queue.send(&crate::fixture::event_of(order, "placed", 1))));
+        case.wait_for("SELECT count(*) FROM ledger", "8");
+        until(|| {
+            case.queue.send(&event("placed", 0));
+            case.db.psql(ARE_FEW).unwrap() == "t"
+        });
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn idle_relay_and_consumer_keep_at_most_six_named_connections() {

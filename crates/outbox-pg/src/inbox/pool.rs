@@ -1,7 +1,7 @@
 //! The connections of a consumer's handlers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use outbox_core::{ConfigError, StoreError, StoreErrorKind};
@@ -9,7 +9,7 @@ use sqlx::pool::PoolConnection;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, PgConnection, PgPool, PgTransaction, Postgres};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::PgConfig;
 use crate::db::connect::Connector;
@@ -42,6 +42,9 @@ pub struct HandlerPool {
     current: Mutex<Option<Arc<HandlerHost>>>,
     host_check: CheckTimer,
     connection_check: CheckTimer,
+    created: Instant,
+    /// When every open connection was last in use, in seconds since `created`.
+    last_busy: AtomicU64,
 }
 
 /// The server on which a handler's transaction runs.
@@ -49,7 +52,9 @@ pub struct HandlerPool {
 pub struct HandlerHost {
     pool: PgPool,
     server: ServerId,
-    begin: Arc<str>,
+    /// The role's `statement_timeout` in milliseconds.
+    own_timeout: Option<i64>,
+    applies_remotely: bool,
     is_pooled: bool,
     has_failed: AtomicBool,
 }
@@ -64,6 +69,14 @@ impl HandlerHost {
     /// Makes the next transaction select a host again.
     pub fn report_outage(&self) {
         self.has_failed.store(true, Relaxed);
+    }
+
+    fn begin_sql(&self, limit: Duration) -> AssertSqlSafe<String> {
+        let limit = i64::try_from(limit.as_millis()).unwrap_or(i64::MAX);
+        let (statement, idle) = (self.own_timeout.unwrap_or(limit).min(limit).to_string(), limit.to_string());
+        let durability = if self.applies_remotely { "remote_apply" } else { "on" };
+        let values = [("{statement_ms}", &*statement), ("{idle_ms}", &*idle), ("{durability}", durability)];
+        AssertSqlSafe(filled(include_str!("sql/handler_begin.sql"), &values))
     }
 }
 
@@ -95,6 +108,8 @@ impl HandlerPool {
             current: Mutex::default(),
             host_check: CheckTimer::new(),
             connection_check: CheckTimer::new(),
+            created: Instant::now(),
+            last_busy: AtomicU64::new(0),
         }
     }
 
@@ -132,8 +147,20 @@ impl HandlerPool {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn begin(&self) -> Result<(PgTransaction<'static>, Arc<HandlerHost>), StoreError> {
+        self.begin_limited(self.limit).await
+    }
+
+    /// Like [`begin`](Self::begin), with another limit for statements and idle time.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    #[doc(hidden)]
+    pub async fn begin_limited(
+        &self,
+        limit: Duration,
+    ) -> Result<(PgTransaction<'static>, Arc<HandlerHost>), StoreError> {
         let mut last_host = None;
-        let error = match timeout(BEGIN_TIMEOUT, Box::pin(self.begin_twice(&mut last_host))).await {
+        let error = match timeout(BEGIN_TIMEOUT, Box::pin(self.begin_twice(limit, &mut last_host))).await {
             Ok(Ok(begun)) => return Ok(begun),
             Ok(Err(error)) => error,
             Err(_) => StoreError::new(StoreErrorKind::Unavailable, format!("no response within {BEGIN_TIMEOUT:?}")),
@@ -148,18 +175,36 @@ impl HandlerPool {
     /// `last_host`, so that the caller knows it even after a timeout.
     async fn begin_twice(
         &self,
+        limit: Duration,
         last_host: &mut Option<Arc<HandlerHost>>,
     ) -> Result<(PgTransaction<'static>, Arc<HandlerHost>), StoreError> {
         let first = self.host().await?;
         *last_host = Some(Arc::clone(&first));
-        if let Ok(tx) = first.pool.begin_with(AssertSqlSafe(Arc::clone(&first.begin))).await {
+        if let Ok(tx) = first.pool.begin_with(first.begin_sql(limit)).await {
+            self.close_surplus(&first.pool);
             return Ok((tx, first));
         }
         first.report_outage();
         let second = self.host().await?;
         *last_host = Some(Arc::clone(&second));
-        let tx = second.pool.begin_with(AssertSqlSafe(Arc::clone(&second.begin))).await.map_err(failed)?;
+        let tx = second.pool.begin_with(second.begin_sql(limit)).await.map_err(failed)?;
         Ok((tx, second))
+    }
+
+    /// Closes one connection if some have been spare for [`IDLE_TIMEOUT`]. sqlx uses its connections in turn, so a trickle
+    /// of events keeps all of them from timing out.
+    fn close_surplus(&self, pool: &PgPool) {
+        if self.given.is_some() {
+            return;
+        }
+        let now = self.created.elapsed().as_secs();
+        if pool.num_idle() == 0 {
+            self.last_busy.store(now, Relaxed);
+        } else if now >= self.last_busy.load(Relaxed) + IDLE_TIMEOUT.as_secs()
+            && let Some(mut spare) = pool.try_acquire()
+        {
+            spare.close_on_drop();
+        }
     }
 
     /// Returns a connection from the pool without the settings of a handler's transaction.
@@ -217,12 +262,7 @@ impl HandlerPool {
             // The role may have no connection to spare. Unnamed statements work everywhere.
             Err(_) => true,
         };
-        let limit = i64::try_from(self.limit.as_millis()).unwrap_or(i64::MAX);
-        let (statement, idle) = (own_timeout.unwrap_or(limit).min(limit).to_string(), limit.to_string());
-        let durability = if applies_remotely { "remote_apply" } else { "on" };
-        let values = [("{statement_ms}", &*statement), ("{idle_ms}", &*idle), ("{durability}", durability)];
-        let begin = filled(include_str!("sql/handler_begin.sql"), &values).into();
-        Ok(HandlerHost { pool, server, begin, is_pooled, has_failed: AtomicBool::new(false) })
+        Ok(HandlerHost { pool, server, own_timeout, applies_remotely, is_pooled, has_failed: AtomicBool::new(false) })
     }
 }
 
