@@ -17,8 +17,8 @@ use crate::outbox::HandlerOutbox;
 /// | returns `Ok` | the transaction commits and the event leaves the queue |
 /// | returns an error, panics or times out | rolled back; retried after a backoff, then dead-lettered |
 /// | returns the `sqlx` error of a serialization failure or deadlock | rolled back; repeated up to 5 times before it uses an attempt |
-/// | returns the `sqlx` error of a database outage | rolled back; retried without using an attempt |
-/// | returns a [`PublishError`](outbox_core::PublishError) | rolled back; `Rejected` dead-letters at once, and `Unavailable` pauses all events without using an attempt |
+/// | returns the `sqlx` error of a database outage | rolled back; all handlers pause, without using an attempt |
+/// | returns a [`PublishError`](outbox_core::PublishError) | rolled back; `Rejected` dead-letters at once, and `Unavailable` pauses this event type without using an attempt. [`with_retry_delay`](outbox_core::PublishError::with_retry_delay) chooses the delay |
 ///
 /// Errors count the same when they are wrapped, for example by `anyhow` or `thiserror`.
 ///
@@ -36,6 +36,12 @@ impl<S> Context<S> {
     #[must_use]
     pub const fn event(&self) -> &Envelope {
         &self.event
+    }
+
+    /// Returns the number of this attempt, from 1. Outages and crashes repeat a call without raising it.
+    #[must_use]
+    pub const fn attempt(&self) -> u32 {
+        self.event.attempt
     }
 
     /// Returns the transaction's connection, for `execute` and `fetch`.

@@ -2,12 +2,10 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::FutureExt as _;
 use outbox_core::{
     Backoff, Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
@@ -20,9 +18,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 
 use crate::admission::TypeRecord;
+use crate::chain::Chain;
 use crate::context::Context;
 use crate::failure::{classify, incomplete, is_conflict, outage, unavailable};
-use crate::handler::{Erased, HandlerResult, Handlers};
+use crate::registry::Chains;
 
 /// How often a transaction is repeated after a conflict before that uses an attempt.
 const CONFLICT_RETRIES: u32 = 5;
@@ -38,7 +37,7 @@ pub(crate) struct Statements {
 }
 
 pub(crate) struct Dispatcher<S> {
-    pub(crate) handlers: Handlers<S>,
+    pub(crate) chains: Chains<S>,
     pub(crate) state: Arc<S>,
     pub(crate) pool: HandlerPool,
     pub(crate) types: Arc<TypeRecord>,
@@ -46,19 +45,29 @@ pub(crate) struct Dispatcher<S> {
     /// For connections through a transaction pooler.
     pub(crate) unnamed: Statements,
     pub(crate) concurrency: usize,
-    pub(crate) timeout: Duration,
 }
 
 impl<S: Send + Sync + 'static> Dispatcher<S> {
     async fn handle(&self, event: &Envelope) -> Outcome {
-        let Some(handlers) = self.handlers.get(&event.aggregate_type, &event.event_type) else {
+        let Some(chain) = self.chains.get(&event.aggregate_type, &event.event_type) else {
             return Box::pin(self.wait_for_handler(event)).await;
         };
+        let started = Instant::now();
+        let outcome = Box::pin(self.attempt(chain, event)).await;
+        chain.calls.record(&outcome, started.elapsed());
+        outcome.map_err(|error| match error.max_attempts().or(chain.options.max_attempts) {
+            Some(attempts) => error.with_max_attempts(attempts),
+            None => error,
+        })
+    }
+
+    /// Runs the event's transaction, and repeats it after a conflict.
+    async fn attempt(&self, chain: &Arc<Chain<S>>, event: &Envelope) -> Outcome {
         let (started, mut conflicts) = (Instant::now(), 0);
         loop {
-            let (tx, host) = self.pool.begin().await.map_err(unavailable)?;
+            let (tx, host) = self.pool.begin_limited(2 * chain.timeout).await.map_err(unavailable)?;
             let statements = if host.is_pooled() { &self.unnamed } else { &self.named };
-            let error = match self.call(handlers, event, tx, statements).await {
+            let error = match self.call(chain, event, tx, statements).await {
                 Ok(receipt) => return Ok(receipt),
                 Err(error) => error,
             };
@@ -67,7 +76,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             }
             conflicts += 1;
             if !is_conflict(&error) || conflicts > CONFLICT_RETRIES || started.elapsed() > CONFLICT_WINDOW {
-                return Err(classify(error));
+                return Err(classify(error, &chain.topic));
             }
             sleep(CONFLICT_BACKOFF.jittered(conflicts, fastrand::f64())).await;
         }
@@ -75,26 +84,20 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
 
     async fn call(
         &self,
-        handlers: &[Box<Erased<S>>],
+        chain: &Arc<Chain<S>>,
         event: &Envelope,
         tx: PgTransaction<'static>,
         Statements { queue, outbox }: &Statements,
     ) -> Result<Receipt, HandlerError> {
-        let failed = |detail: String| Err(PublishError::new(ErrorKind::Failed, detail).into());
         let mut cx = Context { tx, event: event.clone(), outbox: Arc::clone(outbox), state: Arc::clone(&self.state) };
-        let call = async {
-            for handler in handlers {
-                handler(&mut cx).map_err(|error| PublishError::new(ErrorKind::Rejected, error.to_string()))?.await?;
+        let deadline = Instant::now() + chain.timeout;
+        if let Err(error) = chain.run(&mut cx, deadline).await {
+            if Instant::now() >= deadline {
+                // A statement may still be running. Keeping the slot until the server ends it prevents this type's next
+                // events from taking the connections of other types.
+                drop(timeout(chain.timeout, cx.tx.rollback()).await);
             }
-            HandlerResult::Ok(())
-        };
-        match timeout(self.timeout, AssertUnwindSafe(call).catch_unwind()).await {
-            Ok(Ok(handled)) => handled?,
-            Ok(Err(panic)) => {
-                let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
-                return failed(format!("the handler panicked: {}", text.unwrap_or("no message")));
-            }
-            Err(_) => return failed(format!("the handler did not return within {:?}", self.timeout)),
+            return Err(error);
         }
         // This statement also fails if the handler ignored an SQL error, after which COMMIT would silently roll back.
         if !queue.complete(&mut cx.tx, event).await.map_err(incomplete)? {
@@ -132,14 +135,17 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
         "Event handlers".to_owned()
     }
 
-    /// The relay passes one event per call, so a slow handler delays no other aggregate.
+    /// The relay passes one event per call, so a slow handler delays no other aggregate. No type gets every
+    /// connection, unless it is the only one.
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.with_max_requests(self.concurrency)
+        let total = self.concurrency;
+        let per_type = if self.types.handled().len() == 1 { total } else { (total * 3 / 4).max(1) };
+        Capabilities::CAUTIOUS.with_max_requests(total).with_max_requests_per_topic(per_type).with_handlers_as_topics()
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        match self.handlers.get(&event.aggregate_type, &event.event_type) {
-            Some(_) => Cow::Borrowed(&event.event_type),
+        match self.chains.get(&event.aggregate_type, &event.event_type) {
+            Some(chain) => Cow::Borrowed(&chain.topic),
             // Waiting for a handler must not hold back the same event type of other aggregate types.
             None => Cow::Owned(format!("{}/{}", event.aggregate_type, event.event_type)),
         }

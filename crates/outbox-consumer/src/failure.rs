@@ -2,7 +2,9 @@
 
 use std::error::Error;
 use std::fmt::Display;
+use std::time::Duration;
 
+use outbox_core::wire::Unreadable;
 use outbox_core::{ErrorKind, PublishError};
 use outbox_relay::HandlerError;
 use sqlx::error::DatabaseError;
@@ -16,6 +18,9 @@ const OUTAGE_STATES: [&str; 5] = ["0800", "53100", "53300", "57P", "25006"];
 const CONFLICT_STATES: [&str; 2] = ["40001", "40P01"];
 
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
+/// How often an event is retried while it waits for a version that can decode it.
+const DECODE_RETRIES: u32 = 10;
 
 fn causes(error: &HandlerError) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(Some(&**error as &(dyn Error + 'static)), |&error| error.source())
@@ -54,10 +59,15 @@ pub(crate) fn outage(error: &HandlerError) -> Option<&(dyn Error + 'static)> {
     causes(error).find(|cause| has_state(*cause, &OUTAGE_STATES) || is_disconnected(*cause))
 }
 
-/// An outage of the database uses no attempt. Any other error uses one, unless the handler classified it.
-pub(crate) fn classify(error: HandlerError) -> PublishError {
+/// An outage of the database pauses all handlers, and one that the handler reports pauses only its `topic`. Any other
+/// error uses an attempt, unless the handler classified it.
+pub(crate) fn classify(error: HandlerError, topic: &str) -> PublishError {
+    let confine = |error: PublishError| match error.kind() {
+        ErrorKind::Failed | ErrorKind::Rejected => error,
+        _ => error.with_topic(topic),
+    };
     let error = match error.downcast::<PublishError>() {
-        Ok(classified) => return *classified,
+        Ok(classified) => return confine(*classified),
         Err(error) => error,
     };
     let mut detail = "the handler failed".to_owned();
@@ -67,10 +77,21 @@ pub(crate) fn classify(error: HandlerError) -> PublishError {
         }
     }
     match (PublishError::find_in(&*error), outage(&error)) {
-        (Some(classified), _) => classified.with_detail(detail),
+        (Some(classified), _) => confine(classified.with_detail(detail)),
         (None, Some(outage)) => unavailable(outage),
         (None, None) => PublishError::new(ErrorKind::Failed, detail),
     }
+}
+
+/// Rejects a payload that does not match its type. If a later version may accept it, it is first retried for `wait`. The
+/// attempts measure that time, because they survive a restart. Pausing the type would also hold its readable events.
+pub(crate) fn unreadable(error: &Unreadable, attempt: u32, wait: Duration) -> PublishError {
+    if !error.is_possibly_newer() || attempt > DECODE_RETRIES {
+        return PublishError::new(ErrorKind::Rejected, error.to_string());
+    }
+    PublishError::new(ErrorKind::Failed, format!("{error}; waiting for a version that can read it"))
+        .with_retry_delay(wait / DECODE_RETRIES)
+        .with_max_attempts(DECODE_RETRIES + 1)
 }
 
 /// Converts a failure to remove a handled event from the local queue. A missing privilege is the event's fault only if
@@ -97,6 +118,14 @@ mod tests {
     struct Transparent(#[from] sqlx::Error);
 
     #[test]
+    fn only_a_database_outage_pauses_other_types() {
+        let down = || PublishError::new(ErrorKind::Unavailable, "the mail API is down").with_topic("other");
+        assert_eq!(classify(down().into(), "paid").topic(), Some("paid"));
+        assert_eq!(classify(anyhow::Error::new(down()).into(), "paid").topic(), Some("paid"));
+        assert_eq!(classify(sqlx::Error::PoolTimedOut.into(), "paid").topic(), None);
+    }
+
+    #[test]
     fn lost_connection_is_an_outage_behind_any_wrapper() {
         let wrappers: [fn(sqlx::Error) -> HandlerError; 4] = [
             Into::into,
@@ -106,10 +135,10 @@ mod tests {
         ];
         let reset = || std::io::Error::from(std::io::ErrorKind::ConnectionReset);
         for wrap in wrappers {
-            assert_eq!(classify(wrap(sqlx::Error::Io(reset()))).kind(), ErrorKind::Unavailable);
-            assert_eq!(classify(wrap(sqlx::Error::PoolTimedOut)).kind(), ErrorKind::Unavailable);
-            assert_eq!(classify(wrap(sqlx::Error::RowNotFound)).kind(), ErrorKind::Failed);
+            assert_eq!(classify(wrap(sqlx::Error::Io(reset())), "paid").kind(), ErrorKind::Unavailable);
+            assert_eq!(classify(wrap(sqlx::Error::PoolTimedOut), "paid").kind(), ErrorKind::Unavailable);
+            assert_eq!(classify(wrap(sqlx::Error::RowNotFound), "paid").kind(), ErrorKind::Failed);
         }
-        assert_eq!(classify(reset().into()).kind(), ErrorKind::Failed, "only the driver's I/O errors count");
+        assert_eq!(classify(reset().into(), "paid").kind(), ErrorKind::Failed, "only the driver's I/O errors count");
     }
 }

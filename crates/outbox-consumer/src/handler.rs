@@ -1,12 +1,8 @@
-//! Handler functions, and their lookup by an event's type names.
-
-use std::collections::HashMap;
-use std::sync::Arc;
+//! The functions that can be handlers.
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use outbox_core::wire::Unreadable;
-use outbox_core::{Decode, TypeNames};
 use outbox_relay::HandlerError;
 
 use crate::context::Context;
@@ -32,6 +28,7 @@ where
 
 /// An async function or closure whose future can move between threads. It is implemented automatically, and exists
 /// because a bound on `AsyncFnOnce` cannot require that.
+#[diagnostic::on_unimplemented(note = "a handler is `async fn(event: E, cx: &mut Context) -> Result<(), Error>`")]
 pub trait HandlerFn<'a, E, S: 'a, Error> {
     /// Handles one event.
     fn start(self, event: E, cx: &'a mut Context<S>) -> BoxFuture<'a, HandlerResult>;
@@ -51,39 +48,3 @@ where
 /// Decodes the context's event and starts one handler.
 pub(crate) type Erased<S> =
     dyn for<'a> Fn(&'a mut Context<S>) -> Result<BoxFuture<'a, HandlerResult>, Unreadable> + Send + Sync;
-
-type ByEventType<S> = HashMap<&'static str, Vec<Box<Erased<S>>>>;
-
-/// The handlers by aggregate type, then by event type, in the order of their registration.
-pub(crate) struct Handlers<S>(HashMap<&'static str, ByEventType<S>>);
-
-impl<S: 'static> Handlers<S> {
-    pub(crate) fn new() -> Self {
-        Self(HashMap::new())
-    }
-
-    /// Registers a handler for each kind of `E`.
-    pub(crate) fn add<E: Decode>(
-        &mut self,
-        handler: impl for<'a> Fn(E, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync + 'static,
-    ) {
-        let handler = Arc::new(handler);
-        let mut kinds = E::type_names();
-        // Several variants of one enum may share their names.
-        kinds.sort_unstable();
-        kinds.dedup();
-        for names in kinds {
-            let handler = Arc::clone(&handler);
-            let erased: Box<Erased<S>> = Box::new(move |cx| Ok(handler(E::decode_event(names, &cx.event)?, cx)));
-            self.0.entry(names.0).or_default().entry(names.1).or_default().push(erased);
-        }
-    }
-
-    pub(crate) fn get(&self, aggregate_type: &str, event_type: &str) -> Option<&[Box<Erased<S>>]> {
-        self.0.get(aggregate_type)?.get(event_type).map(Vec::as_slice)
-    }
-
-    pub(crate) fn names(&self) -> Vec<TypeNames> {
-        self.0.iter().flat_map(|(aggregate, events)| events.keys().map(|event| (*aggregate, *event))).collect()
-    }
-}

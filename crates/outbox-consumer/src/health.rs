@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use outbox_core::TypeNames;
 use outbox_relay::PgRelayHealth;
-use outbox_relay::problems::Code;
+use outbox_relay::metrics::handlers::{self, Calls};
+use outbox_relay::problems::{Code, Component, Problem};
 use outbox_relay::source::IntakeHealth;
 
 use crate::skipped::{SkippedType, SkippedTypes};
@@ -19,6 +21,23 @@ pub struct ConsumerCounters {
     pub duplicates: AtomicU64,
     /// Events that were skipped because no handler has their type.
     pub unhandled: AtomicU64,
+}
+
+/// Adds the handlers' metrics to the relay's.
+#[derive(Debug)]
+pub(crate) struct HandlerMetrics {
+    pub(crate) consumer: String,
+    pub(crate) calls: Vec<(TypeNames, Arc<Calls>)>,
+}
+
+impl Component for HandlerMetrics {
+    fn problems(&self) -> Vec<Problem> {
+        Vec::new()
+    }
+
+    fn metrics(&self) -> String {
+        handlers::render(&self.consumer, &self.calls)
+    }
 }
 
 /// The health and metrics of a [`Consumer`](crate::Consumer). Cheap to clone; never accesses the database or the broker.

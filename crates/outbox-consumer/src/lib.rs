@@ -45,6 +45,7 @@
 //! runs consumers together with a relay and your server. The manual's page is `docs/guides/consuming.md`.
 
 mod admission;
+mod chain;
 mod consumer;
 mod context;
 mod dispatcher;
@@ -52,16 +53,20 @@ mod failure;
 mod handler;
 mod health;
 mod message;
+mod options;
 mod outbox;
+mod registry;
 mod skipped;
 
 pub use bytes::Bytes;
+pub use chain::{HandlerFailure, Next};
 pub use consumer::Consumer;
 pub use consumer::builder::ConsumerBuilder;
 pub use context::Context;
 pub use handler::{Handler, HandlerFn, HandlerResult};
 pub use health::{ConsumerCounters, ConsumerHealth};
 pub use message::{MappingResult, Message, derived_id};
+pub use options::HandlerOptions;
 pub use outbox::HandlerOutbox;
 pub use outbox_core::wire::{Format, Unreadable};
 pub use outbox_core::{

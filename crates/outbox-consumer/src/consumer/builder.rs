@@ -13,29 +13,42 @@ use sqlx::PgPool;
 
 use super::Consumer;
 use crate::admission::TypeRecord;
+use crate::chain::Next;
 use crate::context::Context;
 use crate::dispatcher::{Dispatcher, Statements};
-use crate::handler::{Handler, HandlerFn, Handlers};
-use crate::health::ConsumerHealth;
+use crate::handler::{Handler, HandlerFn};
+use crate::health::{ConsumerHealth, HandlerMetrics};
 use crate::message::{MappingResult, Message};
+use crate::options::{CONCURRENCIES, HandlerOptions, TIMEOUTS};
+use crate::registry::{Chains, Registry};
 
 /// The limit on the events that are read ahead and on those in flight. Handlers need far fewer than a broker does.
 const BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
-/// Added to the handler's timeout to get the route's. It covers getting a connection from any pool, and the commit.
+/// The part of the route's timeout that covers getting a connection from any pool, and the commit.
 const TRANSACTION_MARGIN: Duration = Duration::from_secs(40);
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How much longer than the longest handler a shutdown waits, for its commit.
+const SHUTDOWN_MARGIN: Duration = Duration::from_secs(5);
+
+const DEFAULT_CONCURRENCY: u32 = 8;
+
+/// The connections that the default concurrency leaves to other types, beside the handler with the highest of its own.
+const RESERVED_CONNECTIONS: u32 = 2;
 
 /// Builds a [`Consumer`]. `S` is the type of the handlers' state.
 pub struct ConsumerBuilder<S = ()> {
     source: SourceConfig,
     database: PgConfig,
     state: S,
-    handlers: Handlers<S>,
+    handlers: Registry<S>,
     retired: Vec<TypeNames>,
     handler_wait: Duration,
     route: RouteConfig,
     pool: Option<PgPool>,
-    concurrency: u32,
+    concurrency: Option<u32>,
     timeout: Duration,
 }
 
@@ -50,18 +63,19 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     pub(crate) fn new(name: String, database: PgConfig, subscriber: Box<dyn Subscriber>, state: S) -> Self {
         Self {
             route: RouteConfig::new(&name)
+                .with_shutdown_grace(DEFAULT_TIMEOUT + SHUTDOWN_MARGIN)
                 .with_queue_bytes(BUFFER_BYTES)
                 .with_window_bytes(BUFFER_BYTES)
                 .with_max_batch_bytes(BUFFER_BYTES / 4),
             source: SourceConfig::new(name, subscriber),
             database,
             state,
-            handlers: Handlers::new(),
+            handlers: Registry::new(),
             retired: Vec::new(),
             handler_wait: Duration::from_secs(300),
             pool: None,
-            concurrency: 8,
-            timeout: Duration::from_secs(30),
+            concurrency: None,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 
@@ -87,22 +101,65 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// # }
     /// ```
     #[must_use]
-    pub fn handle<E, Error, F>(mut self, handler: F) -> Self
+    pub fn handle<E, Error, F>(self, handler: F) -> Self
     where
         E: Decode,
         Error: Into<HandlerError> + 'static,
-        F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>,
+        F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>, // if unused, add `_: &mut Context`
         F: for<'a> HandlerFn<'a, E, S, Error> + Clone + Send + Sync + 'static,
     {
-        self.handlers.add(move |event, cx| HandlerFn::start(handler.clone(), event, cx));
+        self.handle_with::<E, Error, F>(HandlerOptions::default(), handler)
+    }
+
+    /// Like [`handle`](Self::handle), with the handler's own concurrency, timeout or attempts.
+    #[must_use]
+    pub fn handle_with<E, Error, F>(mut self, options: HandlerOptions, handler: F) -> Self
+    where
+        E: Decode,
+        Error: Into<HandlerError> + 'static,
+        F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>, // if unused, add `_: &mut Context`
+        F: for<'a> HandlerFn<'a, E, S, Error> + Clone + Send + Sync + 'static,
+    {
+        self.handlers.add(options, move |event, cx| HandlerFn::start(handler.clone(), event, cx));
         self
     }
 
-    /// Like [`handle`](Self::handle), for a handler that returns [`HandlerResult`](crate::HandlerResult) or that
-    /// implements [`Handler`] itself.
+    /// Registers a type that implements [`Handler`] itself, or a closure that cannot be cloned. For any other handler,
+    /// use [`handle`](Self::handle).
     #[must_use]
     pub fn on<E: Decode>(mut self, handler: impl for<'a> Handler<'a, E, S>) -> Self {
-        self.handlers.add(move |event, cx| handler.call(event, cx));
+        self.handlers.add(HandlerOptions::default(), move |event, cx| handler.call(event, cx));
+        self
+    }
+
+    /// Runs an async function around the handlers of every event, in their transaction and within their timeout. The first
+    /// wrapper is the outermost. Handlers may be registered before or after it.
+    ///
+    /// The wrapper's result replaces the handlers'. `Ok` commits, even if they failed halfway or did not run.
+    ///
+    /// ```
+    /// # use outbox_consumer::{ConsumerBuilder, Context, Next};
+    /// async fn report(next: Next, cx: &mut Context) -> anyhow::Result<()> {
+    ///     let result = next.run(cx).await;
+    ///     if let Err(error) = &result {
+    ///         eprintln!("attempt {} of {} failed: {error}", cx.attempt(), cx.event().event_id);
+    ///     }
+    ///     Ok(result?)
+    /// }
+    /// # fn example(billing: ConsumerBuilder) -> ConsumerBuilder {
+    ///
+    /// billing.wrap(report)
+    /// # }
+    /// ```
+    #[must_use]
+    #[doc(alias = "middleware", alias = "layer")]
+    pub fn wrap<Error, F>(mut self, wrapper: F) -> Self
+    where
+        Error: Into<HandlerError> + 'static,
+        F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>,
+        F: for<'a> HandlerFn<'a, Next<S>, S, Error> + Clone + Send + Sync + 'static,
+    {
+        self.handlers.wrap(move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
         self
     }
 
@@ -115,6 +172,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     }
 
     /// Sets how long events wait after the last replica with their handler has stopped, before they are dead-lettered.
+    /// An event with an unknown enum value waits as long for a version that can read it.
+    ///
     /// From 1 s to 30 days; default 5 minutes. Below 2 minutes, give every version the same value.
     #[must_use]
     pub const fn with_handler_wait(mut self, wait: Duration) -> Self {
@@ -130,14 +189,16 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Sets how many handlers run at once, from 1 to 1,000, each on a connection of its own. Default 8.
+    /// Sets how many handlers run at once, from 1 to 1,000, each on a connection of its own. Default 8, or two more
+    /// than the highest [`HandlerOptions::concurrency`] if that is more.
     #[must_use]
     pub const fn with_concurrency(mut self, handlers: u32) -> Self {
-        self.concurrency = handlers;
+        self.concurrency = Some(handlers);
         self
     }
 
-    /// Sets the timeout for all handlers of one event, from 10 ms to 1 hour. Default 30 s.
+    /// Sets the timeout for all handlers of one event, from 10 ms to 1 hour. Default 30 s. The timeouts for
+    /// statements and for shutdown follow it.
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -212,11 +273,16 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let schema = schema.map_err(|error| vec![ConfigError::new("name", error.to_string())])?;
         let outbox = Outbox::new(self.database.schema.clone());
         let database = self.database.with_schema(schema.clone());
-        let pool = HandlerPool::new(&database, self.pool, self.concurrency, 2 * self.timeout);
         let queue = LocalQueue::new(&self.source.inbox, &name, schema.clone());
         let types = Arc::new(TypeRecord::new(self.handlers.names(), self.retired, schema, self.handler_wait));
+        let chains = self.handlers.into_chains(self.timeout, self.handler_wait);
+        let concurrency = self.concurrency.unwrap_or_else(|| default_concurrency(&chains));
+        let pool = HandlerPool::new(&database, self.pool, concurrency, 2 * self.timeout);
+        let route = fit_route(self.route, &chains);
+        let calls = chains.iter().map(|(names, chain)| (names, Arc::clone(&chain.calls))).collect();
+        let metrics = Arc::new(HandlerMetrics { consumer: name.clone(), calls });
         let dispatcher = Dispatcher {
-            handlers: self.handlers,
+            chains,
             state: Arc::new(self.state),
             pool: pool.map_err(|error| vec![error])?,
             types: Arc::clone(&types),
@@ -225,39 +291,52 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
                 queue: queue.without_named_statements(),
                 outbox: Arc::new(outbox.without_named_statements()),
             },
-            concurrency: self.concurrency as usize,
-            timeout: self.timeout,
+            concurrency: concurrency as usize,
         };
-        let route = self
-            .route
-            .with_filter(outbox_core::Filter::default())
-            .with_publish_timeout(self.timeout + TRANSACTION_MARGIN);
         self.source.admission = Some(Arc::<TypeRecord>::clone(&types));
         let inbox = self.source.inbox.clone();
         let source = Source::new(&database, self.source).map_err(|error| vec![error])?;
         let intake = source.health();
         let relay = PgRelay::builder(database).with_name(name).with_source(source).route(route, Arc::new(dispatcher));
-        Ok(Parts { relay: relay.for_consumer(inbox), intake, types })
+        Ok(Parts { relay: relay.for_consumer(inbox).with_component(metrics), intake, types })
     }
 
     fn problems(&self) -> Vec<ConfigError> {
-        let retires_handled = self.retired.iter().any(|names| self.handlers.get(names.0, names.1).is_some());
+        let retires_handled = self.retired.iter().any(|names| self.handlers.names().contains(names));
         let rules = [
             (!self.handlers.names().is_empty(), "on", "register at least one handler"),
-            ((1..=1_000).contains(&self.concurrency), "concurrency", "must be 1 to 1,000"),
-            (
-                (Duration::from_millis(10)..=Duration::from_hours(1)).contains(&self.timeout),
-                "timeout",
-                "must be 10ms to 1h",
-            ),
+            (self.concurrency.is_none_or(|total| CONCURRENCIES.contains(&total)), "concurrency", "must be 1 to 1,000"),
+            (TIMEOUTS.contains(&self.timeout), "timeout", "must be 10ms to 1h"),
             (!retires_handled, "retire", "a retired type must have no handler"),
             ((1..=30 * 86_400).contains(&self.handler_wait.as_secs()), "handler_wait", "must be 1s to 30 days"),
         ];
         let broken = rules.into_iter().filter(|(holds, ..)| !holds);
         let mut problems = self.source.problems();
         problems.extend(broken.map(|(_, field, problem)| ConfigError::new(field, problem)));
+        problems.extend(self.handlers.problems(self.concurrency.unwrap_or(*CONCURRENCIES.end())));
         problems
     }
+}
+
+fn default_concurrency<S>(chains: &Chains<S>) -> u32 {
+    let highest = chains.iter().filter_map(|(_, chain)| chain.options.concurrency).max().unwrap_or_default();
+    DEFAULT_CONCURRENCY.max(highest + RESERVED_CONNECTIONS)
+}
+
+/// Derives the route's limits from those of the handlers. A `shutdown_grace` that the user has changed is kept.
+fn fit_route<S>(mut route: RouteConfig, chains: &Chains<S>) -> RouteConfig {
+    let mut longest = Duration::ZERO;
+    for (_, chain) in chains.iter() {
+        longest = longest.max(chain.timeout);
+        if let Some(events) = chain.options.concurrency {
+            route = route.with_topic_concurrency(chain.topic.as_str(), events as usize);
+        }
+    }
+    if route.shutdown_grace == DEFAULT_TIMEOUT + SHUTDOWN_MARGIN {
+        route.shutdown_grace = longest + SHUTDOWN_MARGIN;
+    }
+    // A handler that times out may take as long again to roll back.
+    route.with_filter(outbox_core::Filter::default()).with_publish_timeout(2 * longest + TRANSACTION_MARGIN)
 }
 
 /// Lets [`ServiceBuilder::consumer`](outbox_relay::service::ServiceBuilder::consumer) run the consumer.
@@ -277,5 +356,46 @@ impl<S: Send + Sync + 'static> TryFrom<ConsumerBuilder<S>> for PgRelayBuilder {
 impl<S> fmt::Debug for ConsumerBuilder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerBuilder").field("name", &self.source.name).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_testkit::memory::MemoryQueue;
+
+    use super::*;
+    use crate::HandlerResult;
+
+    #[derive(serde::Deserialize, outbox_core::Event)]
+    #[event(aggregate_type = "order", event_type = "paid")]
+    struct Paid(#[event(aggregate_id)] u8);
+
+    fn builder(handlers: &[HandlerOptions]) -> ConsumerBuilder {
+        let mut builder = Consumer::builder("test", PgConfig::default(), MemoryQueue::new().subscriber());
+        for options in handlers {
+            builder = builder.handle_with(*options, async |_: Paid, _: &mut Context| HandlerResult::Ok(()));
+        }
+        builder
+    }
+
+    #[test]
+    fn limits_follow_the_handlers_unless_they_are_set() {
+        let minute = Duration::from_secs(60);
+        let consumer = builder(&[HandlerOptions::default().with_timeout(minute).with_concurrency(20)]);
+        let chains = consumer.handlers.into_chains(consumer.timeout, consumer.handler_wait);
+        assert_eq!(default_concurrency(&chains), 22);
+        let route = fit_route(consumer.route, &chains);
+        assert!(route.shutdown_grace > minute && route.publish_timeout > 2 * minute);
+        assert_eq!(fit_route(route.with_shutdown_grace(minute / 6), &chains).shutdown_grace, minute / 6);
+    }
+
+    #[test]
+    fn invalid_or_conflicting_options_name_their_handler() {
+        let none = HandlerOptions::default();
+        assert!(builder(&[none.with_concurrency(2), none, none.with_max_attempts(3)]).problems().is_empty());
+        let invalid = none.with_concurrency(5).with_timeout(Duration::ZERO).with_max_attempts(0);
+        let problems = builder(&[invalid, none.with_concurrency(2)]).with_concurrency(4).problems();
+        let fields: Vec<_> = problems.iter().filter_map(|error| error.field.strip_prefix("handler[paid].")).collect();
+        assert_eq!(fields, ["options", "concurrency", "timeout", "max_attempts"]);
     }
 }

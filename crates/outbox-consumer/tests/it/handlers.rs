@@ -1,11 +1,11 @@
 //! The ways to write a handler.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use outbox_consumer::{Consumer, Context, EnqueueError, ErrorKind, PublishError, SchemaName};
+use outbox_consumer::{Consumer, Context, EnqueueError, ErrorKind, Next, PublishError, SchemaName};
 use sqlx::{Executor as _, PgConnection};
 
 use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, placed};
@@ -89,7 +89,40 @@ async fn outage_and_deadlock_behind_anyhow_use_no_attempt() {
         }
         Ok(())
     };
-    let _replica = Replica::start(case.builder().handle(flaky));
+    let _replica =
+        Replica::start(case.builder().handle(flaky).wrap(async |next: Next, cx: &mut Context| next.run(cx).await));
     case.queue.send(&event("placed", 1));
     case.wait_for(ENTRIES, "billed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrappers_share_the_transaction_and_see_failures() {
+    static REPORTED: Mutex<String> = Mutex::new(String::new());
+    async fn report(next: Next, cx: &mut Context) -> anyhow::Result<()> {
+        let result = next.run(cx).await;
+        if let Err(error) = &result {
+            REPORTED.lock().unwrap().push_str(&error.to_string());
+        }
+        Ok(result?)
+    }
+    async fn as_tenant(next: Next, cx: &mut Context) -> anyhow::Result<()> {
+        let tenant = cx.event().header("tenant").context("no tenant")?.to_owned();
+        sqlx::query("SELECT set_config('app.tenant', $1, true)").bind(tenant).execute(cx.db()).await?;
+        Ok(next.run(cx).await?)
+    }
+    async fn bill(event: Placed, cx: &mut Context) -> anyhow::Result<()> {
+        let insert = sqlx::query("INSERT INTO ledger (entry) VALUES (current_setting('app.tenant') || $1)");
+        insert.bind(*cx.event().event_id).execute(cx.db()).await?;
+        assert_ne!(event.0, 1, "a defect");
+        Ok(())
+    }
+    let case = Case::new();
+    let _replica = Replica::start(case.builder().wrap(report).handle(bill).wrap(as_tenant));
+    case.queue.send(&event("placed", 0));
+    case.queue.send(&event("placed", 1).with_header("tenant", "red"));
+    let billed = case.queue.send(&event("placed", 2).with_header("tenant", "blue"));
+    case.wait_for(ENTRIES, &format!("blue{}", billed.event_id));
+    case.wait_for(DEAD, "2");
+    let reported = REPORTED.lock().unwrap();
+    assert!(reported.contains("no tenant") && reported.contains("a defect"), "{reported}");
 }

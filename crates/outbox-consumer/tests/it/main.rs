@@ -5,6 +5,7 @@ mod connections;
 mod deploys;
 mod fixture;
 mod handlers;
+mod isolation;
 mod messages;
 mod own_parts;
 mod released;

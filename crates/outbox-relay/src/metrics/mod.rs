@@ -12,6 +12,9 @@
 //! Values are read from atomics, without a registry. `docs/reference/metrics.md` lists all families.
 
 mod families;
+#[cfg(feature = "source")]
+#[doc(hidden)]
+pub mod handlers;
 #[cfg(feature = "postgres")]
 pub(crate) mod merge;
 #[cfg(feature = "postgres")]
@@ -235,7 +238,7 @@ fn histograms(text: &mut Text, routes: &[RouteHealth]) {
     for (family, pick) in HISTOGRAMS {
         text.family(family);
         for route in routes {
-            text.histogram(family, route.name(), &pick(&route.counters().recorded).snapshot());
+            text.histogram(family, &[route.name()], &pick(&route.counters().recorded).snapshot());
         }
     }
 }

@@ -139,7 +139,7 @@ fn histogram_buckets_are_cumulative() {
         histogram.observe(std::time::Duration::from_millis(millis));
     }
     let mut text = Text::default();
-    text.histogram(&families::READ, "r", &histogram.snapshot());
+    text.histogram(&families::READ, &["r"], &histogram.snapshot());
     let text = text.into_string();
     for line in [
         r#"outbox_read_duration_seconds_bucket{route="r",le="0.001"} 1"#,

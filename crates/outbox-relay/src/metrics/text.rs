@@ -37,17 +37,18 @@ impl Text {
         }
     }
 
-    pub(super) fn histogram(&mut self, family: &Family, route: &str, snapshot: &Snapshot) {
+    pub(super) fn histogram(&mut self, family: &Family, labels: &[&str], snapshot: &Snapshot) {
+        let labels: Vec<(&str, &str)> = family.labels.iter().copied().zip(labels.iter().copied()).collect();
         let name = family.name;
         let bucket = format!("{name}_bucket");
         let bounds = BOUNDS_MS.iter().map(|millis| seconds(*millis)).chain(["+Inf".to_owned()]);
         let mut below = 0;
         for (bound, count) in bounds.zip(&snapshot.counts) {
             below += count;
-            self.sample(&bucket, [("route", route), ("le", bound.as_str())].into_iter(), below);
+            self.sample(&bucket, labels.iter().copied().chain([("le", bound.as_str())]), below);
         }
-        self.sample(&format!("{name}_sum"), [("route", route)].into_iter(), snapshot.sum.as_secs_f64());
-        self.sample(&format!("{name}_count"), [("route", route)].into_iter(), snapshot.count());
+        self.sample(&format!("{name}_sum"), labels.iter().copied(), snapshot.sum.as_secs_f64());
+        self.sample(&format!("{name}_count"), labels.iter().copied(), snapshot.count());
     }
 
     fn sample<'a>(&mut self, name: &str, labels: impl Iterator<Item = (&'a str, &'a str)>, value: impl Display) {

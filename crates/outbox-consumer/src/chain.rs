@@ -1,0 +1,113 @@
+//! Runs the wrappers and the handlers of one event type.
+
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use outbox_core::{ErrorKind, PublishError};
+use outbox_relay::HandlerError;
+use outbox_relay::metrics::handlers::Calls;
+use tokio::time::{Instant, timeout_at};
+
+use crate::context::Context;
+use crate::failure::unreadable;
+use crate::handler::{Erased, HandlerResult};
+use crate::options::HandlerOptions;
+
+/// How long wrappers may run after the handlers have timed out, to report that.
+const WRAPPER_GRACE: Duration = Duration::from_secs(1);
+
+pub(crate) type Wrapper<S> = dyn for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync;
+
+/// Everything that runs in the transaction of one event type.
+pub(crate) struct Chain<S> {
+    /// The outermost first.
+    pub(crate) wrappers: Vec<Arc<Wrapper<S>>>,
+    pub(crate) handlers: Vec<Box<Erased<S>>>,
+    /// The name under which the relay pauses and limits this type.
+    pub(crate) topic: String,
+    pub(crate) options: HandlerOptions,
+    /// That of the options, or else the consumer's.
+    pub(crate) timeout: Duration,
+    pub(crate) handler_wait: Duration,
+    pub(crate) calls: Arc<Calls>,
+}
+
+impl<S: Send + Sync + 'static> Chain<S> {
+    pub(crate) async fn run(self: &Arc<Self>, cx: &mut Context<S>, deadline: Instant) -> HandlerResult {
+        let first = Next { chain: Arc::clone(self), position: 0, deadline };
+        self.guarded(deadline + WRAPPER_GRACE, first.call(cx)).await
+    }
+
+    async fn call_handlers(&self, cx: &mut Context<S>) -> HandlerResult {
+        let attempt = cx.attempt();
+        for handler in &self.handlers {
+            handler(&mut *cx).map_err(|error| unreadable(&error, attempt, self.handler_wait))?.await?;
+        }
+        Ok(())
+    }
+
+    /// Turns a panic or a timeout into an error.
+    async fn guarded(&self, deadline: Instant, call: impl Future<Output = HandlerResult>) -> HandlerResult {
+        let detail = match timeout_at(deadline, AssertUnwindSafe(call).catch_unwind()).await {
+            Ok(Ok(result)) => return result,
+            Ok(Err(panic)) => {
+                let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
+                format!("the handler panicked: {}", text.unwrap_or("no message"))
+            }
+            Err(_) => format!("the handler did not return within {:?}", self.timeout),
+        };
+        Err(PublishError::new(ErrorKind::Failed, detail).into())
+    }
+}
+
+/// The handlers of an event, as a [wrapper](crate::ConsumerBuilder::wrap) receives them.
+#[must_use = "the event is skipped unless the wrapper calls `run`"]
+pub struct Next<S = ()> {
+    chain: Arc<Chain<S>>,
+    /// The index of the next wrapper.
+    position: usize,
+    deadline: Instant,
+}
+
+impl<S: Send + Sync + 'static> Next<S> {
+    /// Runs the remaining wrappers and the handlers.
+    ///
+    /// # Errors
+    /// Fails if a handler fails, panics or times out, or if the payload does not match its type.
+    pub fn run(self, cx: &mut Context<S>) -> BoxFuture<'_, Result<(), HandlerFailure>> {
+        Box::pin(async move { self.call(cx).await.map_err(HandlerFailure) })
+    }
+
+    async fn call(self, cx: &mut Context<S>) -> HandlerResult {
+        let Self { chain, position, deadline } = self;
+        if position == chain.wrappers.len() {
+            return chain.guarded(deadline, chain.call_handlers(cx)).await;
+        }
+        let next = Self { chain: Arc::clone(&chain), position: position + 1, deadline };
+        let wrapped = (chain.wrappers[position])(next, cx);
+        wrapped.await
+    }
+}
+
+impl<S> fmt::Debug for Next<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Next").field("topic", &self.chain.topic).finish_non_exhaustive()
+    }
+}
+
+/// The error of [`Next::run`]. Returning it from a wrapper has the same effect as the handler's own error.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct HandlerFailure(HandlerError);
+
+impl HandlerFailure {
+    /// Returns the error of the handler or of the next wrapper, for example to downcast it.
+    #[must_use]
+    pub fn into_inner(self) -> HandlerError {
+        self.0
+    }
+}

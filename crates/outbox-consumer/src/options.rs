@@ -1,0 +1,55 @@
+//! The settings of one handler.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+pub(crate) const CONCURRENCIES: RangeInclusive<u32> = 1..=1_000;
+pub(crate) const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_hours(1);
+
+/// Overrides the consumer's settings for one handler; see [`handle_with`](crate::ConsumerBuilder::handle_with).
+///
+/// The options apply to each of the handler's event types separately. Handlers of the same type share a transaction, so
+/// they share their options too, and must not set different values.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HandlerOptions {
+    /// How many events a replica handles at once, from 1 to 1,000. Default: three quarters of the
+    /// [consumer's concurrency](crate::ConsumerBuilder::with_concurrency), or all of it if there is no other type.
+    pub concurrency: Option<u32>,
+    /// The timeout for one event, from 10 ms to 1 hour. Default: [the consumer's](crate::ConsumerBuilder::with_timeout).
+    pub timeout: Option<Duration>,
+    /// The attempts per event, at least 1. Default: [the consumer's](crate::ConsumerBuilder::with_route).
+    pub max_attempts: Option<u32>,
+}
+
+impl HandlerOptions {
+    /// Sets [`Self::concurrency`].
+    #[must_use]
+    pub const fn with_concurrency(mut self, events: u32) -> Self {
+        self.concurrency = Some(events);
+        self
+    }
+
+    /// Sets [`Self::timeout`].
+    #[must_use]
+    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Sets [`Self::max_attempts`].
+    #[must_use]
+    pub const fn with_max_attempts(mut self, attempts: u32) -> Self {
+        self.max_attempts = Some(attempts);
+        self
+    }
+
+    /// Takes the values that are not set from `other`.
+    pub(crate) fn or(self, other: Self) -> Self {
+        Self {
+            concurrency: self.concurrency.or(other.concurrency),
+            timeout: self.timeout.or(other.timeout),
+            max_attempts: self.max_attempts.or(other.max_attempts),
+        }
+    }
+}

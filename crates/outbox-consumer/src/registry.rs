@@ -1,0 +1,123 @@
+//! Collects handlers, their options and wrappers, and looks them up by an event's type names.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use outbox_core::{ConfigError, Decode, TypeNames};
+
+use crate::chain::{Chain, Next, Wrapper};
+use crate::context::Context;
+use crate::handler::{Erased, HandlerResult};
+use crate::options::{HandlerOptions, TIMEOUTS};
+
+/// The handlers of one event type, in the order of their registration.
+struct Registered<S> {
+    handlers: Vec<Box<Erased<S>>>,
+    options: HandlerOptions,
+    /// Whether two handlers set an option to different values.
+    has_conflict: bool,
+}
+
+pub(crate) struct Registry<S> {
+    by_names: BTreeMap<TypeNames, Registered<S>>,
+    wrappers: Vec<Arc<Wrapper<S>>>,
+}
+
+impl<S: 'static> Registry<S> {
+    pub(crate) fn new() -> Self {
+        Self { by_names: BTreeMap::new(), wrappers: Vec::new() }
+    }
+
+    /// Registers a handler for each kind of `E`.
+    pub(crate) fn add<E: Decode>(
+        &mut self,
+        options: HandlerOptions,
+        handler: impl for<'a> Fn(E, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync + 'static,
+    ) {
+        let handler = Arc::new(handler);
+        let mut kinds = E::type_names();
+        // Several variants of one enum may share their names.
+        kinds.sort_unstable();
+        kinds.dedup();
+        for names in kinds {
+            let handler = Arc::clone(&handler);
+            let erased: Box<Erased<S>> = Box::new(move |cx| Ok(handler(E::decode_event(names, &cx.event)?, cx)));
+            let first = Registered { handlers: Vec::new(), options, has_conflict: false };
+            let registered = self.by_names.entry(names).or_insert(first);
+            registered.handlers.push(erased);
+            registered.has_conflict |= registered.options.or(options) != options.or(registered.options);
+            registered.options = registered.options.or(options);
+        }
+    }
+
+    pub(crate) fn wrap(
+        &mut self,
+        wrapper: impl for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync + 'static,
+    ) {
+        self.wrappers.push(Arc::new(wrapper));
+    }
+
+    pub(crate) fn names(&self) -> Vec<TypeNames> {
+        self.by_names.keys().copied().collect()
+    }
+
+    /// Returns every invalid option, given how many handlers the consumer may run at once.
+    pub(crate) fn problems(&self, total: u32) -> Vec<ConfigError> {
+        let concurrencies = format!("must be 1 to {total}, the consumer's limit");
+        let mut problems = Vec::new();
+        for ((_, event_type), Registered { options, has_conflict, .. }) in &self.by_names {
+            let rules = [
+                (!*has_conflict, "options", "handlers of one type share a transaction, so their options must agree"),
+                (
+                    options.concurrency.is_none_or(|own| (1..=total).contains(&own)),
+                    "concurrency",
+                    concurrencies.as_str(),
+                ),
+                (options.timeout.is_none_or(|own| TIMEOUTS.contains(&own)), "timeout", "must be 10ms to 1h"),
+                (options.max_attempts != Some(0), "max_attempts", "must be at least 1"),
+            ];
+            for (_, field, problem) in rules.into_iter().filter(|(holds, ..)| !holds) {
+                problems.push(ConfigError::new(format!("handler[{event_type}].{field}"), problem));
+            }
+        }
+        problems
+    }
+
+    pub(crate) fn into_chains(self, timeout: Duration, handler_wait: Duration) -> Chains<S> {
+        let names = self.names();
+        let mut chains = Chains(BTreeMap::new());
+        for ((aggregate_type, event_type), Registered { handlers, options, .. }) in self.by_names {
+            let is_unique = names.iter().filter(|other| other.1 == event_type).count() == 1;
+            let chain = Chain {
+                wrappers: self.wrappers.clone(),
+                handlers,
+                topic: if is_unique { event_type.to_owned() } else { format!("{aggregate_type}/{event_type}") },
+                options,
+                timeout: options.timeout.unwrap_or(timeout),
+                handler_wait,
+                calls: Arc::default(),
+            };
+            chains.0.entry(aggregate_type).or_default().insert(event_type, Arc::new(chain));
+        }
+        chains
+    }
+}
+
+type ByEventType<S> = BTreeMap<&'static str, Arc<Chain<S>>>;
+
+/// The chains by aggregate type, then by event type.
+pub(crate) struct Chains<S>(BTreeMap<&'static str, ByEventType<S>>);
+
+impl<S> Chains<S> {
+    pub(crate) fn get(&self, aggregate_type: &str, event_type: &str) -> Option<&Arc<Chain<S>>> {
+        self.0.get(aggregate_type)?.get(event_type)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (TypeNames, &Arc<Chain<S>>)> {
+        self.0
+            .iter()
+            .flat_map(|(aggregate, events)| events.iter().map(move |(event, chain)| ((*aggregate, *event), chain)))
+    }
+}
