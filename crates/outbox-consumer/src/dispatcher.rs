@@ -9,13 +9,14 @@ use async_trait::async_trait;
 use outbox_core::{
     Backoff, Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
-use outbox_pg::Outbox;
 use outbox_pg::inbox::{HandlerPool, LocalQueue};
+use outbox_pg::{EventTrace, Outbox};
 use outbox_relay::source::Admission as _;
 use outbox_relay::{HandlerError, WAITING_FOR_HANDLER};
 use sqlx::PgTransaction;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::Instrument as _;
+use tracing::field::Empty;
+use tracing::{Instrument as _, Span};
 
 use crate::admission::TypeRecord;
 use crate::chain::Chain;
@@ -37,6 +38,7 @@ pub(crate) struct Statements {
 }
 
 pub(crate) struct Dispatcher<S> {
+    pub(crate) name: String,
     pub(crate) chains: Chains<S>,
     pub(crate) state: Arc<S>,
     pub(crate) pool: HandlerPool,
@@ -48,6 +50,26 @@ pub(crate) struct Dispatcher<S> {
 }
 
 impl<S: Send + Sync + 'static> Dispatcher<S> {
+    /// Creates the span of one call. Without trace propagation it is a root, because the relay's span never ends.
+    fn span(&self, event: &Envelope) -> Span {
+        macro_rules! handle_span {
+            ($($start:tt)*) => {
+                tracing::info_span!(
+                    $($start)*,
+                    consumer = self.name.as_str(),
+                    event_id = %event.event_id,
+                    event_type = event.event_type.as_str(),
+                    attempt = event.attempt,
+                    traceparent = event.header("traceparent"),
+                    otel.kind = EventTrace::IS_ENABLED.then_some("consumer"),
+                    otel.status_code = Empty,
+                    error.kind = Empty,
+                )
+            };
+        }
+        if EventTrace::IS_ENABLED { handle_span!("handle") } else { handle_span!(parent: None, "handle") }
+    }
+
     async fn handle(&self, event: &Envelope) -> Outcome {
         let Some(chain) = self.chains.get(&event.aggregate_type, &event.event_type) else {
             return Box::pin(self.wait_for_handler(event)).await;
@@ -154,9 +176,14 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         for (index, event) in events.iter().enumerate() {
-            let (event_type, traceparent) = (&event.event_type, event.header("traceparent"));
-            let span = tracing::info_span!("handle", event_id = %event.event_id, event_type, traceparent);
-            report.set(index, Box::pin(self.handle(event)).instrument(span).await);
+            let trace = EventTrace::of(event);
+            let span = trace.in_scope(|| self.span(event));
+            // If a filter disables the span, those of the handler still continue the trace.
+            let outcome = trace.around(Box::pin(self.handle(event)).instrument(span.clone())).await;
+            if let Err(error) = &outcome {
+                span.record("otel.status_code", "error").record("error.kind", error.kind().as_str());
+            }
+            report.set(index, outcome);
         }
         report
     }

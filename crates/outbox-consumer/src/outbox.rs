@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{Envelope, Event, EventId, Headers, Payload, PayloadError};
-use outbox_pg::{Cancellation, EnqueueError, Writer};
+use outbox_pg::{Cancellation, EnqueueError, EventTrace, Writer};
 
 /// The W3C headers that tie events to one trace.
 const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
@@ -82,7 +82,9 @@ impl<E: Event + ?Sized> Event for Traced<'_, E> {
         if headers.keys().any(|name| name.eq_ignore_ascii_case(TRACE_HEADERS[0])) {
             return headers;
         }
-        for name in TRACE_HEADERS {
+        // The writer adds the context of an active span, which makes the handler the new event's parent.
+        let inherited: &[&str] = if EventTrace::has_local_span() { &["baggage"] } else { &TRACE_HEADERS };
+        for &name in inherited {
             if let Some(value) = self.cause.header(name) {
                 headers.insert(name.to_owned(), value.to_owned());
             }

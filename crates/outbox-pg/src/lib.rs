@@ -38,7 +38,7 @@
 //!
 //! | Feature | Effect |
 //! |---|---|
-//! | `opentelemetry` | Adds the current trace context to enqueued events |
+//! | `opentelemetry` | Adds the current trace context to enqueued events, which an embedded relay and handlers continue |
 //! | `wal` | Adds `wal`, for change data capture from the write-ahead log, and `adopt`, for existing outbox tables |
 //!
 //! # Where to go next
@@ -84,6 +84,8 @@ pub use maintenance::retention::{Partition, Retention, RetentionHealth};
 pub use maintenance::sampler::{Figures, LatestFigures, Sampler};
 pub use migrate::roles::Role;
 pub use outbox_core::ConfigError;
+#[doc(hidden)]
+pub use outbox_producer::EventTrace;
 pub use producer::error::EnqueueError;
 pub use producer::outbox::{MAX_ENQUEUED, Outbox};
 pub use producer::writer::{Cancellation, Writer};

@@ -50,6 +50,7 @@
 
 mod driver;
 mod error;
+mod event_trace;
 mod producer;
 mod row;
 #[cfg(feature = "tokio-postgres")]
@@ -61,4 +62,6 @@ mod trace;
 pub use self::tokio_postgres::TokioPostgres;
 pub use driver::{Driver, Parameter, Statement};
 pub use error::EnqueueError;
+#[doc(hidden)]
+pub use event_trace::EventTrace;
 pub use producer::Producer;

@@ -1,7 +1,7 @@
 //! Propagates the current span as [W3C Trace Context](https://www.w3.org/TR/trace-context/) headers.
 
 use opentelemetry::Context;
-use opentelemetry::trace::TraceContextExt as _;
+use opentelemetry::trace::{SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState};
 use outbox_core::Headers;
 
 /// Adds `traceparent` and `tracestate`, unless no span is active or the event has its own `traceparent`.
@@ -21,14 +21,40 @@ pub(crate) fn with_current_context(mut headers: Headers) -> Headers {
     headers
 }
 
+/// Parses `version-trace-parent-flags`. Versions above 0 may append more fields. An invalid `state` is ignored.
+pub(crate) fn parse(parent: &str, state: Option<&str>) -> Option<SpanContext> {
+    let is_hex = |part: &str| part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let mut parts = parent.split('-');
+    let mut field = |digits: usize| parts.next().filter(|part| part.len() == digits && is_hex(part));
+    let version = field(2)?;
+    let trace = TraceId::from_hex(field(32)?).ok()?;
+    let span = SpanId::from_hex(field(16)?).ok()?;
+    let flags = TraceFlags::new(u8::from_str_radix(field(2)?, 16).ok()?);
+    let is_whole = version != "ff" && (version != "00" || parts.next().is_none());
+    let state = state.and_then(|state| state.parse::<TraceState>().ok()).unwrap_or_default();
+    let context = SpanContext::new(trace, span, flags, true, state);
+    (is_whole && context.is_valid()).then_some(context)
+}
+
 #[cfg(test)]
 mod tests {
-    use opentelemetry::trace::{SpanContext, TraceFlags, TracerProvider as _};
+    use opentelemetry::trace::TracerProvider as _;
     use outbox_core::{NewEvent, Payload};
     use tracing_opentelemetry::OpenTelemetrySpanExt as _;
     use tracing_subscriber::layer::SubscriberExt as _;
 
     use super::*;
+
+    #[test]
+    fn only_a_valid_traceparent_is_continued() {
+        let valid = "00-000000000000000000000000000000ab-00000000000000cd-01";
+        let expected = SpanContext::new(0xab.into(), 0xcd.into(), TraceFlags::SAMPLED, true, "a=b".parse().unwrap());
+        assert_eq!(parse(valid, Some("a=b")), Some(expected));
+        for invalid in ["", "00-ab-cd-01", &valid.replace("ab", "00"), &valid.replace("cd", "ü"), &format!("{valid}-1")]
+        {
+            assert_eq!(parse(invalid, None), None, "{invalid}");
+        }
+    }
 
     #[test]
     fn current_trace_context_is_added_unless_the_event_has_its_own() {

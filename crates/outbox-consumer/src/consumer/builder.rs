@@ -282,6 +282,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let calls = chains.iter().map(|(names, chain)| (names, Arc::clone(&chain.calls))).collect();
         let metrics = Arc::new(HandlerMetrics { consumer: name.clone(), calls });
         let dispatcher = Dispatcher {
+            name: name.clone(),
             chains,
             state: Arc::new(self.state),
             pool: pool.map_err(|error| vec![error])?,

@@ -10,3 +10,4 @@ mod messages;
 mod own_parts;
 mod released;
 mod service;
+mod traces;

@@ -19,6 +19,7 @@ use super::PgRelay;
 use super::destination::{Destination, Target, queue_of, queue_route};
 use super::health::PgRelayHealth;
 use super::leftovers::{BuildRelay, Leftovers};
+use super::spans::with_spans;
 use crate::problems::{Component, Components};
 #[cfg(feature = "source")]
 use crate::source::Source;
@@ -320,6 +321,8 @@ impl PgRelayBuilder {
                 Some(source) => source.guard(publisher),
                 None => publisher,
             };
+            // A consumer has spans of its own.
+            let publisher = if self.inbox.is_some() { publisher } else { with_spans(publisher, &config.name) };
             relay = match &doorbell {
                 Some(doorbell) => relay.route_with_wakeup(config, publisher, doorbell.wakeup()),
                 None => relay.route(config, publisher),

@@ -4,6 +4,7 @@ pub(crate) mod builder;
 pub(crate) mod destination;
 pub(crate) mod health;
 mod leftovers;
+mod spans;
 
 use std::convert::Infallible;
 use std::pin::pin;

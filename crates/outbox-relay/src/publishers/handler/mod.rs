@@ -100,6 +100,8 @@ impl HandlerPublisher {
         };
         // The async block also catches a panic that occurs before the handler returns its future.
         let handling = AssertUnwindSafe(async { (self.handler)(event.clone()).await }).catch_unwind();
+        #[cfg(feature = "postgres")]
+        let handling = outbox_pg::EventTrace::of(event).around(handling);
         match tokio::time::timeout(self.timeout, handling).await {
             Ok(Ok(Ok(()))) => Ok(Receipt::confirmed()),
             Ok(Ok(Err(error))) => Err(classify("handler", error)),
