@@ -11,10 +11,12 @@
 //!
 //! # Example
 //!
-//! ```no_run
-//! use outbox_consumer::{Consumer, Context, PgConfig, shutdown_signal};
+//! A [`Service`] runs consumers, alone or together with a relay and your server:
 //!
-//! #[derive(serde::Deserialize, outbox_core::Event)]
+//! ```no_run
+//! use outbox_consumer::{Consumer, Context, Event, PgConfig, Service, shutdown_signal, url};
+//!
+//! #[derive(serde::Deserialize, Event)]
 //! #[event(aggregate_type = "order", event_type = "order.placed")]
 //! struct OrderPlaced {
 //!     #[event(aggregate_id)]
@@ -26,23 +28,24 @@
 //!     Ok(())
 //! }
 //!
-//! # async fn example(subscriber: impl outbox_core::Subscriber) -> Result<(), Box<dyn std::error::Error>> {
-//! // `subscriber` comes from a broker's crate, with its `subscriber` feature.
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! // This URL needs the `rabbitmq` feature of `outbox-relay`.
+//! let subscriber = url::subscriber("amqp://localhost?queue=billing")?;
 //! let database = PgConfig::new("postgres://localhost/app");
-//! let consumer = Consumer::builder("billing", database, subscriber).handle(bill).build()?;
-//! consumer.run(shutdown_signal()).await?;
+//! let consumer = Consumer::builder("billing", database, subscriber).handle(bill);
+//! Service::builder().consumer(consumer).build()?.run(shutdown_signal()).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
 //! # Cargo features
 //!
-//! This crate has no features, and depends on no broker.
+//! `opentelemetry`, off by default, continues each event's trace in its handlers. This crate depends on no broker.
 //!
 //! # Where to go next
 //!
-//! [`Context`] describes what a handler can do and how it fails, and [`ConsumerBuilder`] lists the settings. [`Service`]
-//! runs consumers together with a relay and your server. The manual's page is `docs/guides/consuming.md`.
+//! [`Context`] describes what a handler can do and how it fails, and [`ConsumerBuilder`] lists the settings.
+//! The manual's page is `docs/guides/consuming.md`.
 
 mod admission;
 mod chain;

@@ -50,8 +50,8 @@
 //! | Receive events | [`Envelope`], [`EventId`], [`Decode`], [`wire::Format::read`] |
 //! | Choose a route's events | [`Filter`] |
 //!
-//! Write events with the `outbox-pg` crate for sqlx, or `outbox-producer` for other drivers. Publish them with
-//! `outbox-relay`, and handle them with `outbox-consumer`.
+//! Write events with the `outbox-pg` crate for sqlx, or `outbox-producer` for other drivers. An
+//! `outbox_relay::Service` publishes them, and runs the handlers of `outbox-consumer`.
 //!
 //! ## In a broker adapter
 //!

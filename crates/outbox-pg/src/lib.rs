@@ -48,13 +48,13 @@
 //! | Write, schedule or cancel events | [`Outbox`], [`Writer`] |
 //! | Skip duplicates in a consumer | [`inbox`] |
 //! | Install the schema and its roles | [`migrate`] |
-//! | Publish events | The `outbox-relay` binary, or `outbox_relay::PgRelay` to embed a relay |
+//! | Publish events | `outbox_relay::Service` in your process, or the `outbox-relay` binary |
 //! | Serve many outboxes from one process | `outbox_relay::outboxes`, which builds on [`outboxes`] |
 //! | Inspect an outbox | [`check`], [`status`], [`events`], [`routes`], [`audit`] |
 //! | Manage events by state | [`retries`], [`blocked`], [`dead_letters`], [`scheduled`], [`history`] |
 //!
 //! [`PgStore`], [`Doorbell`], [`Retention`] and [`Sampler`] are the low-level parts of a relay. To embed one, use
-//! `outbox_relay::PgRelay`, which configures and runs them together.
+//! `outbox_relay::Service`, which configures and runs them together.
 
 mod admin;
 #[cfg(feature = "wal")]

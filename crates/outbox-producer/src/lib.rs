@@ -46,7 +46,7 @@
 //! - Create the outbox tables with `outbox-relay migrate up` or the `migrate` module of `outbox-pg`.
 //! - See [`Producer`] for batches, scheduled events and custom schemas.
 //! - Implement [`Driver`] to support another client library.
-//! - Run the `outbox-relay` binary or embed its library to publish committed events.
+//! - Publish committed events with `outbox_relay::Service` in your process, or with the `outbox-relay` binary.
 
 mod driver;
 mod error;

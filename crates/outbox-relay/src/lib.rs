@@ -10,22 +10,24 @@
 //!
 //! # Example
 //!
-//! This program creates the outbox schema, then prints every event as a line of JSON until Ctrl-C is pressed:
+//! A [`Service`] runs relays, consumers and your server together. This one creates the outbox schema, then
+//! prints every event as a line of JSON until Ctrl-C is pressed:
 //!
 //! ```no_run
-//! use outbox_relay::postgres::{PgConfig, migrate};
-//! use outbox_relay::{PgRelay, StdoutPublisher};
+//! use outbox_relay::postgres::PgConfig;
+//! use outbox_relay::{PgRelay, Service, StdoutPublisher, shutdown_signal};
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let database = PgConfig::new("postgres://localhost/app");
-//!     migrate::ensure(&mut database.connect().await?, &database.schema).await?;
 //!
 //!     // A route selects events, all of them by default, and sends them to one publisher.
-//!     let relay = PgRelay::builder(database).publish("events", StdoutPublisher::new()?).build()?;
+//!     let relay = PgRelay::builder(database).publish("events", StdoutPublisher::new()?);
+//!     let service = Service::builder().relay(relay).build()?;
+//!     service.migrate().await?;
 //!
-//!     // `run` shuts down gracefully when the future completes, and returns the future's output.
-//!     relay.run(tokio::signal::ctrl_c()).await??;
+//!     // `run` shuts down gracefully when the future completes.
+//!     service.run(shutdown_signal()).await?;
 //!     Ok(())
 //! }
 //! ```
@@ -37,7 +39,7 @@
 //!
 //! | Feature | Enables | Default |
 //! |---|---|---|
-//! | `postgres` | [`PgRelay`], and `outbox-pg` as [`postgres`] | yes |
+//! | `postgres` | [`Service`], [`PgRelay`], and `outbox-pg` as [`postgres`] | yes |
 //! | `wal` | Change data capture from the write-ahead log ([`PgRelayBuilder::with_capture`]); implies `postgres` | no |
 //! | `rabbitmq` | The RabbitMQ publisher, as [`rabbitmq`] | no |
 //! | `nats` | The NATS JetStream publisher, as [`nats`] | no |
@@ -58,10 +60,10 @@
 //!
 //! | Task | Start at |
 //! |---|---|
+//! | Add consumers and your server | [`Service`] |
 //! | Write events to the outbox | [`outbox_pg`] |
 //! | Configure filters, ordering, retries and memory limits | [`RouteConfig`] |
 //! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
-//! | Run a relay, consumers and your server together | [`Service`] |
 //! | Serve a schema or database per tenant | [`outboxes`] |
 //! | Choose the broker at run time | [`url`] |
 //! | Send every event to several brokers | [`FanOut`] |
@@ -73,7 +75,7 @@
 //! | Use a custom store, or publish the backlog and exit | [`Relay`], [`Relay::run_until_idle`] |
 //! | Support another broker | [`outbox_core::Publisher`], [`cli::Cli`] |
 //!
-//! The manual is in the repository's `docs` directory. Start with `guides/embedding.md`, and see
+//! The manual is in the repository's `docs` directory. Start with `guides/service.md`, and see
 //! `concepts/guarantees.md` for the exact delivery guarantees.
 
 mod config;

@@ -81,6 +81,8 @@ impl PgConfig {
 
     /// Uses the server and login of the application's pool. The relay still opens its own connections, under the
     /// [encryption](Self#encryption) rules above.
+    ///
+    /// The pool's `after_connect` hook is not copied. To keep it in handlers, also pass the pool to the consumer's `with_pool`.
     #[must_use]
     pub fn from_pool(pool: &PgPool) -> Self {
         Self::from_options(&pool.connect_options())
