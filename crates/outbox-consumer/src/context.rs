@@ -74,6 +74,10 @@ impl<S> Context<S> {
     ///
     /// # Errors
     /// Fails if the event is invalid, the outbox is not migrated or the database fails.
+    #[deprecated(
+        since = "0.1.5",
+        note = "use `cx.outbox().enqueue(event)`, whose error also converts to `anyhow::Error`"
+    )]
     pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, HandlerError> {
         Ok(self.outbox().enqueue(event).await?)
     }

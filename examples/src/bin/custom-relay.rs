@@ -12,8 +12,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [database, broker] = &arguments[..] else { return Err("usage: custom-relay DATABASE_URL BROKER_URL".into()) };
-    let relay =
-        PgRelay::builder(PgConfig::new(database)).route(RouteConfig::new("orders"), url::publisher(broker)?).build()?;
+    let relay = PgRelay::builder(PgConfig::new(database))
+        .publish(RouteConfig::new("orders"), url::publisher(broker)?)
+        .build()?;
 
     let mut terminate = signal(SignalKind::terminate())?;
     let shutdown = async {

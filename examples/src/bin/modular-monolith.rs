@@ -55,7 +55,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let billing_pool = pool.clone();
     let billing = HandlerPublisher::new(move |event| bill(billing_pool.clone(), inbox.clone(), event));
     let relay =
-        PgRelay::builder(PgConfig::new(database)).route(RouteConfig::new("billing"), Arc::new(billing)).build()?;
+        PgRelay::builder(PgConfig::new(database)).publish(RouteConfig::new("billing"), Arc::new(billing)).build()?;
     let shutdown = CancellationToken::new();
     let relay = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
 

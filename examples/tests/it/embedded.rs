@@ -42,7 +42,8 @@ async fn builder_enables_notifications_scheduling_history_and_health() {
 #[tokio::test]
 async fn builder_names_the_invalid_setting() {
     let database = || PgConfig::new("postgres://127.0.0.1/unused");
-    let routed = |database, route| PgRelay::builder(database).route(route, Arc::new(MemoryPublisher::new()));
+    let routed =
+        |database, route: RouteConfig| PgRelay::builder(database).publish(route, Arc::new(MemoryPublisher::new()));
     let valid = || routed(database(), RouteConfig::new("a"));
     let field = |builder: PgRelayBuilder| builder.build().unwrap_err().into_iter().next().unwrap().field;
     assert_eq!(field(PgRelay::builder(database())), "route");

@@ -68,7 +68,7 @@ impl<'a> Drain<'a> {
     ) -> Outcome<Figures> {
         let Self { servers, backlog, .. } = self;
         let mut connection = backlog.write(&servers.postgres()?).await?;
-        let relay = Relay::builder(Arc::new(store)).route(self.route(), Arc::clone(&publisher)).build();
+        let relay = Relay::builder(Arc::new(store)).publish(self.route(), Arc::clone(&publisher)).build();
         let relay = relay.map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
         // Connect to the broker before the measurement starts, as the baselines do.
         publisher.check().await?;

@@ -58,7 +58,7 @@ async fn measure_relays(relays: usize, queue: &Queue, drain: &Drain<'_>, url: &s
     let (shutdown, mut running, mut health) = (CancellationToken::new(), JoinSet::new(), Vec::new());
     for number in 1..=relays {
         let store = Arc::new(PgStore::new(&PgConfig::new(url), format!("bench-{number}"))?);
-        let relay = Relay::builder(store).route(drain.route(), queue.publisher()?).build();
+        let relay = Relay::builder(store).publish(drain.route(), queue.publisher()?).build();
         let relay = relay.map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
         health.extend(relay.health().routes().iter().cloned());
         running.spawn(relay.run(shutdown.clone().cancelled_owned()));

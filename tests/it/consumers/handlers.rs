@@ -39,7 +39,7 @@ async fn handle(event: Changed, cx: &mut Context<Fixed>) -> HandlerResult {
         "panic" => panic!("a defect"),
         "hang" => std::future::pending().await,
         "ignore" => drop(sqlx::query("SELECT 1 / 0").execute(cx.db()).await),
-        "emit" => drop(cx.enqueue(&changed(event.order, "emitted")).await?),
+        "emit" => drop(cx.outbox().enqueue(&changed(event.order, "emitted")).await?),
         _ => {}
     }
     Ok(())

@@ -39,7 +39,7 @@ async fn memory_publisher_records_committed_and_due_events() {
 
         let publisher = Arc::new(MemoryPublisher::new());
         let relay =
-            Relay::builder(store(&db)).route(config(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
+            Relay::builder(store(&db)).publish(config(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
         assert_eq!(relay.run_until_idle(std::future::pending()).await.unwrap(), Rest::Idle);
         let delivered = publisher.delivered();
         Expected::event("order.placed")
@@ -68,7 +68,8 @@ async fn run_until_idle_publishes_all_events_committed_before_the_call_despite_c
             let written = writers.is_empty();
             let before: Vec<EventId> =
                 outbox.pending(&mut conn).await.unwrap().into_iter().map(|event| event.event_id).collect();
-            let relay = Relay::builder(store(&db)).route(config(), Arc::<Recorder>::clone(&recorder)).build().unwrap();
+            let relay =
+                Relay::builder(store(&db)).publish(config(), Arc::<Recorder>::clone(&recorder)).build().unwrap();
             assert_eq!(relay.run_until_idle(std::future::pending()).await.unwrap(), Rest::Idle);
             let arrived: HashSet<EventId> = recorder.arrivals().into_iter().collect();
             let missing = before.iter().filter(|event| !arrived.contains(event)).count();

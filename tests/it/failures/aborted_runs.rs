@@ -77,7 +77,7 @@ async fn aborted_embedded_relay_restarts_without_losing_events() {
             }
             let store = Arc::clone(&stores[0]);
             let publisher = Arc::new(Slow(Arc::clone(&recorder)));
-            let relay = Relay::builder(store).route(short(), publisher).build().unwrap();
+            let relay = Relay::builder(store).publish(short(), publisher).build().unwrap();
             let (health, stop) = (relay.health(), CancellationToken::new());
             let before = recorder.arrivals().len();
             let drops = CancellationToken::new();

@@ -39,7 +39,7 @@ impl Running {
     fn start(builder: PgOutboxesBuilder, route: RouteConfig) -> Self {
         let publisher =
             Arc::new(MemoryPublisher::new().with_topic(|event| event.header(NAME_HEADER).unwrap().to_owned()));
-        let relay = builder.route(route, Arc::clone(&publisher) as Arc<dyn Publisher>).build().unwrap();
+        let relay = builder.publish(route, Arc::clone(&publisher) as Arc<dyn Publisher>).build().unwrap();
         let health = relay.health();
         Self { health, publisher, _task: AbortOnDropHandle::new(tokio::spawn(relay.run(std::future::pending()))) }
     }

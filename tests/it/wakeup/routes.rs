@@ -36,7 +36,7 @@ impl Relays {
                 let filter = Filter::default().aggregate_types([format!("type {route}")]).unwrap();
                 let config = RouteConfig::new(format!("r{route}")).with_filter(filter).with_lease(seconds(9));
                 let config = config.with_full_sweep_interval(FALLBACK);
-                builder = builder.route(config, Arc::clone(&recorder) as Arc<dyn Publisher>);
+                builder = builder.publish(config, Arc::clone(&recorder) as Arc<dyn Publisher>);
             }
             let relay = builder.build().unwrap();
             health.extend(relay.health().relay().routes().iter().cloned());

@@ -298,7 +298,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let inbox = self.source.inbox.clone();
         let source = Source::new(&database, self.source).map_err(|error| vec![error])?;
         let intake = source.health();
-        let relay = PgRelay::builder(database).with_name(name).with_source(source).route(route, Arc::new(dispatcher));
+        let relay = PgRelay::builder(database).with_name(name).with_source(source).publish(route, Arc::new(dispatcher));
         Ok(Parts { relay: relay.for_consumer(inbox).with_component(metrics), intake, types })
     }
 

@@ -57,7 +57,8 @@ async fn handlers_skip_a_host_that_is_down_and_follow_a_rotated_password() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_attempt_fails_behind_a_transaction_pooler() {
     async fn forward(received: Placed, cx: &mut Context) -> HandlerResult {
-        cx.enqueue(&event("billed", received.0)).await.map(drop)
+        cx.outbox().enqueue(&event("billed", received.0)).await?;
+        Ok(())
     }
     let (server, queue) = (server(Options::default()), MemoryQueue::new());
     let pooler = require("pgbouncer", Pooler::start(&format!("127.0.0.1:{}", server.port()), &|_| {}));

@@ -51,8 +51,8 @@ const PROMOTION_PACE: Duration = Duration::from_millis(100);
 /// # let store = Arc::new(store);
 /// let only_orders = Filter::default().aggregate_types(["order"])?;
 /// let relay = Relay::builder(store)
-///     .route(RouteConfig::new("orders").with_filter(only_orders), to_orders)
-///     .route(RouteConfig::new("rest"), to_rest)
+///     .publish(RouteConfig::new("orders").with_filter(only_orders), to_orders)
+///     .publish(RouteConfig::new("rest"), to_rest)
 ///     .build()?;
 /// relay.run(shutdown).await?;
 /// # let kinds = |publisher: &MemoryPublisher| publisher.view(|view| view.delivered()[0].aggregate_type.clone());
@@ -108,16 +108,19 @@ struct Added {
 
 impl RelayBuilder {
     /// Appends a route.
+    ///
+    /// `route` is a name or a [`RouteConfig`].
     #[must_use]
-    pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.routes.push(Added { config, publisher, wakeup: None });
+    pub fn publish(mut self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
+        self.routes.push(Added { config: route.into(), publisher: publisher.into_publisher(), wakeup: None });
         self
     }
 
-    /// Like [`route`](Self::route), with a route's name or its configuration, and any publisher.
+    /// The earlier form of [`publish`](Self::publish).
+    #[deprecated(since = "0.1.5", note = "use `publish`, which takes the same arguments")]
     #[must_use]
-    pub fn publish(self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
-        self.route(route.into(), publisher.into_publisher())
+    pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
+        self.publish(config, publisher)
     }
 
     /// Appends a route that uses a custom wake-up source instead of polling.

@@ -245,7 +245,7 @@ mod tests {
         let (store, hangs) = (MemoryStore::new(), Hold::new());
         store.script(Call::Acquire, Fault::HoldBefore(hangs.clone()));
         let publisher = Arc::new(MemoryPublisher::new());
-        let relay = Relay::builder(Arc::new(store)).route(RouteConfig::new("orders"), publisher).build();
+        let relay = Relay::builder(Arc::new(store)).publish(RouteConfig::new("orders"), publisher).build();
         let relay = relay.expect("a valid config");
         let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
         let database = outbox_pg::PgConfig::new("postgres://127.0.0.1/a");

@@ -59,16 +59,19 @@ impl PgOutboxesBuilder {
 
     /// Appends a route for all outboxes. Its limits on memory and in-flight events are divided among the outboxes
     /// that have a backlog.
+    ///
+    /// `route` is a name or a [`RouteConfig`].
     #[must_use]
-    pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.relays.routes.push((config, publisher, Arc::default()));
+    pub fn publish(mut self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
+        self.relays.routes.push((route.into(), publisher.into_publisher(), Arc::default()));
         self
     }
 
-    /// Like [`route`](Self::route), with a route's name or its configuration, and any publisher.
+    /// The earlier form of [`publish`](Self::publish).
+    #[deprecated(since = "0.1.5", note = "use `publish`, which takes the same arguments")]
     #[must_use]
-    pub fn publish(self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
-        self.route(route.into(), publisher.into_publisher())
+    pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
+        self.publish(config, publisher)
     }
 
     /// Sets the relay's label in `outbox-relay status`. Default `outbox-relay`.

@@ -18,7 +18,7 @@
 //!     .discover(Discovery::schemas(PgConfig::new("postgres://localhost/app"), [Pattern::new("tenant_*")?]))
 //!     .discover(Discovery::callback(shards))
 //!     .with_max_connections(20)
-//!     .route(RouteConfig::new("events"), Arc::new(StdoutPublisher::new()?))
+//!     .publish(RouteConfig::new("events"), Arc::new(StdoutPublisher::new()?))
 //!     .build()?;
 //! relay.run(shutdown).await;
 //! # Ok(())

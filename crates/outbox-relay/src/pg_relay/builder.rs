@@ -90,15 +90,18 @@ impl PgRelayBuilder {
     }
 
     /// Appends a route. Each event goes to the first route whose filter matches.
-    #[must_use]
-    pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.route_to(config, Target::Publisher { publisher, address: None })
-    }
-
-    /// Like [`route`](Self::route), with a route's name or its configuration, and any publisher.
+    ///
+    /// `route` is a name or a [`RouteConfig`].
     #[must_use]
     pub fn publish(self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
-        self.route(route.into(), publisher.into_publisher())
+        self.route_to(route.into(), Target::Publisher { publisher: publisher.into_publisher(), address: None })
+    }
+
+    /// The earlier form of [`publish`](Self::publish).
+    #[deprecated(since = "0.1.5", note = "use `publish`, which takes the same arguments")]
+    #[must_use]
+    pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
+        self.publish(config, publisher)
     }
 
     /// Appends a route that sends every event to 1 to 16 destinations, like a [`FanOut`](crate::FanOut). Any of them can
@@ -249,7 +252,7 @@ impl PgRelayBuilder {
         let publisher = Arc::clone(&to.publisher);
         move || {
             let relay = Self { options: options.clone(), ..Self::new(database.clone()) };
-            relay.route(route.clone(), Arc::clone(&publisher))
+            relay.publish(route.clone(), Arc::clone(&publisher))
         }
     }
 
@@ -325,7 +328,7 @@ impl PgRelayBuilder {
             let publisher = if self.inbox.is_some() { publisher } else { with_spans(publisher, &config.name) };
             relay = match &doorbell {
                 Some(doorbell) => relay.route_with_wakeup(config, publisher, doorbell.wakeup()),
-                None => relay.route(config, publisher),
+                None => relay.publish(config, publisher),
             };
         }
         let mut relay = relay.build().map_err(|errors| errors.into_iter().map(route_error).collect::<Vec<_>>())?;

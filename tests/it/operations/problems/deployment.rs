@@ -153,7 +153,7 @@ impl Deployment {
         let main = || PgRelay::builder(database.clone().with_schema(SchemaName::default()));
         match self.kind {
             Kind::Many => {
-                let relay = many(database).route(route("orders"), publisher).build().unwrap();
+                let relay = many(database).publish(route("orders"), publisher).build().unwrap();
                 Server::embedded(AdminRouter::for_outboxes(&relay, auth), stop, relay.run(stopped))
             }
             Kind::Consumer => {
@@ -175,7 +175,7 @@ impl Deployment {
                 Server::embedded(AdminRouter::for_service(&service, auth), stop, Box::pin(service.run(stopped)))
             }
             kind => {
-                let relay = PgRelay::builder(database).route(route("orders"), publisher);
+                let relay = PgRelay::builder(database).publish(route("orders"), publisher);
                 let relay = if kind == Kind::Capture { relay.with_capture(self.capture.clone()) } else { relay };
                 let relay = relay.build().unwrap();
                 Server::embedded(AdminRouter::new(&relay, auth), stop, relay.run(stopped))

@@ -74,7 +74,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     (config.window, config.retry_initial) = (window.parse()?, Duration::from_millis(100));
     let store = Arc::new(PgStore::new(&PgConfig::new(url), "killable")?);
     let publisher = Arc::new(AbortingPublisher { file, poison: poison.clone() });
-    let relay = Relay::builder(store).route(config, publisher).build()?;
+    let relay = Relay::builder(store).publish(config, publisher).build()?;
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let shutdown = async {
         terminate.recv().await;

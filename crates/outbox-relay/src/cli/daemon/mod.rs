@@ -106,7 +106,7 @@ impl AnyRelay {
         let mut relay = outboxes::builder(settings, many);
         for (route, target) in first.routes.iter().zip(targets(first, traces, transforms)?) {
             let publisher = target.into_publisher(&route.config, None).map_err(|error| CommandError::failed(&error))?;
-            relay = relay.route(route.config.clone(), publisher);
+            relay = relay.publish(route.config.clone(), publisher);
         }
         Ok(Self::Many(Box::new(relay.build().map_err(invalid)?)))
     }

@@ -64,8 +64,7 @@ async fn rejected_event_is_dead_lettered_only_after_the_other_destination_has_it
 #[tokio::test(start_paused = true)]
 async fn metrics_name_each_destination() {
     let (fan_out, _, new) = pair(MemoryPublisher::new(), MemoryPublisher::new());
-    let relay =
-        Relay::builder(Arc::new(MemoryStore::new())).route(config(), Arc::clone(&fan_out) as _).build().unwrap();
+    let relay = Relay::builder(Arc::new(MemoryStore::new())).publish(config(), Arc::clone(&fan_out)).build().unwrap();
     new.set_down();
     let event = outbox_core::Envelope::new(1, uuid::Uuid::nil().into(), crate::engine::fixture::event(1));
     assert_eq!(fan_out.publish(&[event]).await.len(), 1);

@@ -14,7 +14,7 @@ use crate::engine::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse
 
 fn relay(store: &MemoryStore, publisher: &Arc<impl Publisher>) -> Relay {
     let publisher = Arc::clone(publisher);
-    Relay::builder(Arc::new(store.clone())).route(config(), publisher).build().expect("a valid config")
+    Relay::builder(Arc::new(store.clone())).publish(config(), publisher).build().expect("a valid config")
 }
 
 async fn drain(store: &MemoryStore, publisher: &Arc<impl Publisher>) -> Rest {
@@ -43,7 +43,7 @@ async fn event_that_crashes_every_run_until_idle_call_is_eventually_dead_lettere
     let (publisher, mut deaths) = crashing_publisher("killer");
     for _ in 0..10 {
         let route =
-            Relay::builder(Arc::new(store.clone())).route(short_lease(), Arc::<MemoryPublisher>::clone(&publisher));
+            Relay::builder(Arc::new(store.clone())).publish(short_lease(), Arc::<MemoryPublisher>::clone(&publisher));
         tokio::select! {
             changed = deaths.changed() => changed.expect("the publisher is alive"),
             rest = route.build().expect("a valid config").run_until_idle(std::future::pending()) => {
@@ -175,8 +175,8 @@ async fn run_until_idle_handles_events_enqueued_by_handlers() {
     let only = |kind| RouteConfig::new(kind).with_filter(Filter::default().aggregate_types([kind]).expect("a pattern"));
     store.insert(&outbox_core::NewEvent::new("ping", "20", "served", outbox_core::Payload::raw_json("{}")));
     let relay = Relay::builder(Arc::new(store.clone()))
-        .route(only("ping"), passes_on(&store, "pong"))
-        .route(only("pong"), passes_on(&store, "ping"))
+        .publish(only("ping"), passes_on(&store, "pong"))
+        .publish(only("pong"), passes_on(&store, "ping"))
         .build()
         .expect("valid configs");
     assert_eq!(relay.run_until_idle(std::future::pending()).await.expect("the run succeeds"), Rest::Idle);

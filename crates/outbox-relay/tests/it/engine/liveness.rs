@@ -239,7 +239,7 @@ async fn panic_in_the_capabilities_check_or_close_method_of_a_publisher_does_not
         let publisher = Arc::new(PanicsAt(method, MemoryPublisher::new(), AtomicU64::new(0)));
         insert(&store, (0..20).map(|n| n % 5));
         let relay = Relay::builder(Arc::new(store.clone()))
-            .route(config(), Arc::clone(&publisher) as Arc<dyn Publisher>)
+            .publish(config(), Arc::clone(&publisher) as Arc<dyn Publisher>)
             .build()
             .expect("a valid config");
         let (health, shutdown) = (relay.health(), CancellationToken::new());

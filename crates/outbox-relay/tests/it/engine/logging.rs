@@ -77,7 +77,7 @@ async fn promotion_failures_are_logged_a_few_times_per_minute() {
     let store = MemoryStore::new();
     let mut config = config();
     config.poll_interval = SECOND;
-    let relay = Relay::builder(Arc::new(store.clone())).route(config, Arc::new(MemoryPublisher::new()));
+    let relay = Relay::builder(Arc::new(store.clone())).publish(config, Arc::new(MemoryPublisher::new()));
     let (relay, shutdown) = (relay.build().expect("a valid config"), CancellationToken::new());
     let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     let logged = async |about: &str| {

@@ -21,7 +21,7 @@ struct Running {
 impl Running {
     fn start(config: RouteConfig, store: &MemoryStore, publisher: &Arc<MemoryPublisher>) -> Self {
         let publisher = Arc::clone(publisher);
-        let relay = Relay::builder(Arc::new(store.clone())).route(config, publisher).build().expect("a valid config");
+        let relay = Relay::builder(Arc::new(store.clone())).publish(config, publisher).build().expect("a valid config");
         let (health, shutdown) = (relay.health(), CancellationToken::new());
         let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
         Self { health, shutdown, task }

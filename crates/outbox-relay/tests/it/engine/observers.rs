@@ -19,7 +19,7 @@ struct Running {
 
 fn start(config: RouteConfig, store: &MemoryStore, publisher: &Arc<MemoryPublisher>) -> Running {
     let publisher = Arc::clone(publisher);
-    let mut relay = Relay::builder(Arc::new(store.clone())).route(config, publisher).build().expect("a valid config");
+    let mut relay = Relay::builder(Arc::new(store.clone())).publish(config, publisher).build().expect("a valid config");
     let (observer, shutdown) = (relay.observe(), CancellationToken::new());
     let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     Running { observer, shutdown, task }

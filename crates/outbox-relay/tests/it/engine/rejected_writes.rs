@@ -275,7 +275,7 @@ async fn scheduled_event_behind_thousands_of_rejected_ones_is_promoted_in_second
     // Each relay needs its own publisher, because it closes the publisher when it stops.
     let relay = || {
         let (store, publisher) = (Arc::<RejectingStore>::clone(&rejecting), Arc::new(MemoryPublisher::new()));
-        let relay = Relay::builder(store).route(config(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
+        let relay = Relay::builder(store).publish(config(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
         (relay, publisher)
     };
     let shutdown = CancellationToken::new();

@@ -37,7 +37,7 @@ struct Running {
 fn run(store: &MemoryStore, routes: Vec<(RouteConfig, Arc<dyn Publisher>)>) -> Running {
     let mut relay = Relay::builder(Arc::new(store.clone()));
     for (config, publisher) in routes {
-        relay = relay.route(config, publisher);
+        relay = relay.publish(config, publisher);
     }
     let relay = relay.build().expect("valid configs");
     let (health, shutdown) = (relay.health(), CancellationToken::new());
@@ -319,7 +319,7 @@ fn builder_reports_errors_of_all_routes_together() {
     let build = |configs: Vec<RouteConfig>| {
         let mut relay = Relay::builder(Arc::new(MemoryStore::new()));
         for config in configs {
-            relay = relay.route(config, publisher());
+            relay = relay.publish(config, publisher());
         }
         relay.build().map(|_| ()).map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>())
     };
