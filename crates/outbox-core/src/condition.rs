@@ -113,6 +113,9 @@ pub struct RouteReport {
     /// The subscription from which the relay fills the outbox. Only its first route reports it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// Each subscription, if there are several. See [`all_sources`](Self::all_sources).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<SourceReport>,
     /// Each destination of a route that fans out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub destinations: Vec<DestinationReport>,
@@ -159,9 +162,31 @@ pub struct ReportedProblem {
     pub seconds: u64,
 }
 
+/// One of the subscriptions in a [`RouteReport`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct SourceReport {
+    /// Names the consumer and the subscription.
+    pub description: String,
+    /// Why the relay does not receive from it.
+    pub problem: Option<String>,
+}
+
 impl RouteReport {
     /// The maximum number of entries in [`paused_topics`](Self::paused_topics).
     pub const MAX_TOPICS: usize = 10;
+
+    /// Returns the state of each subscription from which the relay fills the outbox.
+    #[must_use]
+    pub fn all_sources(&self) -> Vec<SourceReport> {
+        if !self.sources.is_empty() {
+            return self.sources.clone();
+        }
+        let problem = self.problems.iter().find(|problem| problem.code == "intake_failing");
+        let problem = problem.map(|problem| problem.cause.clone());
+        Vec::from_iter(self.source.clone().map(|description| SourceReport { description, problem }))
+    }
 
     /// Serializes to ASCII JSON, like [`Condition::to_json`].
     #[must_use]
@@ -169,6 +194,7 @@ impl RouteReport {
         let mut short = self.clone();
         short.paused_topics.truncate(Self::MAX_TOPICS);
         let causes = short.problems.iter_mut().map(|problem| &mut problem.cause);
+        let causes = causes.chain(short.sources.iter_mut().flat_map(|source| &mut source.problem));
         for text in short.paused_topics.iter_mut().chain([&mut short.destination]).chain(causes).chain(&mut short.fault)
         {
             *text = sanitize(std::mem::take(text), MAX_TEXT_BYTES);

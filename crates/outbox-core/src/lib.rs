@@ -107,7 +107,7 @@ pub use backoff::Backoff;
 pub use beat::Beat;
 pub use bisect::Bisect;
 pub use buckets::{Buckets, fair_share};
-pub use condition::{BreakerState, Condition, DestinationReport, ReportedProblem, RouteReport};
+pub use condition::{BreakerState, Condition, DestinationReport, ReportedProblem, RouteReport, SourceReport};
 pub use config_error::{ConfigError, Errors};
 pub use decode::{Decode, TypeNames};
 pub use destination_stats::DestinationStats;

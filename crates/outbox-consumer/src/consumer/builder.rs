@@ -79,6 +79,16 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         }
     }
 
+    /// Also receives from another subscription, up to 16 in all. One that is down delays no other.
+    ///
+    /// An aggregate's events stay in order if they come through one subscription. An event that comes through several is
+    /// handled once.
+    #[must_use]
+    pub fn subscribe(mut self, subscriber: impl Subscriber + 'static) -> Self {
+        self.source.subscribers.push(Box::new(subscriber));
+        self
+    }
+
     /// Registers an async function or closure for the aggregate and event types of `E`. Its error can be
     /// `anyhow::Error` or any type that implements `Error`; see [`Context`] for the effects.
     ///
@@ -185,7 +195,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// without an ID gets one from the message's position in the broker; see also [`derived_id`](crate::derived_id).
     #[must_use]
     pub fn with_mapping(mut self, mapping: impl Fn(&Message) -> MappingResult + Send + Sync + 'static) -> Self {
-        self.source.mapping = Some(Box::new(move |message| mapping(&Message::new(message))));
+        self.source.mapping = Some(Arc::new(move |message| mapping(&Message::new(message))));
         self
     }
 

@@ -22,7 +22,7 @@ const WAIT_AFTER_REFUSAL: Duration = Duration::from_secs(3_600);
 
 /// One replica's claim to the schema of its local queue.
 ///
-/// A consumer's *identity* is its name, its subscription and its handler. A deploy may change any of them, so only a
+/// A consumer's *identity* is its name, its subscriptions and its handler. A deploy may change any of them, so only a
 /// replica that shares none with the schema's recent replicas belongs to another consumer.
 #[doc(hidden)]
 #[derive(Debug, Clone)]
@@ -36,8 +36,9 @@ pub struct SchemaClaim {
 impl SchemaClaim {
     /// The arguments are stored, so they must contain no secrets.
     #[must_use]
-    pub fn new(schema: SchemaName, name: &str, subscription: &str, handler: Option<&str>) -> Self {
-        let identity = [name, subscription].into_iter().chain(handler).map(str::to_owned).collect();
+    pub fn new(schema: SchemaName, name: &str, subscriptions: &[&str], handler: Option<&str>) -> Self {
+        let identity =
+            [name].into_iter().chain(subscriptions.iter().copied()).chain(handler).map(str::to_owned).collect();
         Self { id: Uuid::new_v4(), schema, identity }
     }
 }

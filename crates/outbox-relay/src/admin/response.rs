@@ -1,11 +1,11 @@
 //! Results of admin operations. Their JSON is the output of both the API and `--output json`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use outbox_core::{EventId, rfc3339_micros};
+use outbox_core::{EventId, RouteReport, rfc3339_micros};
 use outbox_pg::wal::CaptureStatus;
 use outbox_pg::{SchemaName, audit, blocked, dead_letters, retries, scheduled, status};
 use serde::Serialize;
@@ -153,9 +153,9 @@ pub(crate) struct Status {
     /// The subscriptions from which running relays fill the outbox. Absent if there is none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) sources: Vec<String>,
-    /// Those of the sources from which a relay receives.
+    /// The problem of each source from which no relay receives.
     #[serde(skip)]
-    receiving: BTreeSet<String>,
+    source_problems: BTreeMap<String, Option<String>>,
     /// The most urgent first. Empty if the outbox is healthy.
     #[schema(value_type = Vec<ProblemJson>)]
     pub(crate) problems: Vec<Problem>,
@@ -302,9 +302,9 @@ impl From<audit::Entry> for AuditEntry {
 }
 
 impl Status {
-    /// Whether any relay receives from this one of the `sources`.
-    pub(crate) fn is_receiving(&self, source: &str) -> bool {
-        self.receiving.contains(source)
+    /// Returns why no relay receives from this one of the `sources`.
+    pub(crate) fn source_problem(&self, source: &str) -> Option<&str> {
+        self.source_problems.get(source)?.as_deref()
     }
 
     pub(super) fn new(
@@ -321,13 +321,12 @@ impl Status {
             let member = routing.members.iter().find(|member| member.id == id)?;
             rules::of_member(&routing, member).into_iter().next()
         };
-        let members = routing.members.iter();
-        let sources: BTreeSet<String> = members.filter_map(|member| member.report.as_ref()?.source.clone()).collect();
-        let reports = routing.members.iter().filter_map(|member| member.report.as_ref());
-        let receiving = reports
-            .filter(|report| report.problems.iter().all(|problem| problem.code != Code::IntakeFailing.as_str()))
-            .filter_map(|report| report.source.clone())
-            .collect();
+        let mut source_problems = BTreeMap::new();
+        for source in routing.members.iter().flat_map(|member| &member.report).flat_map(RouteReport::all_sources) {
+            if source.problem.is_none() || !source_problems.contains_key(&source.description) {
+                source_problems.insert(source.description, source.problem);
+            }
+        }
         let owner = |owner: status::RouteOwner| Owner {
             route: owner.route,
             relay: owner.name,
@@ -352,8 +351,8 @@ impl Status {
             dead_letters: count(status.dead_letters),
             unrouted,
             paused_routes,
-            sources: sources.into_iter().collect(),
-            receiving,
+            sources: source_problems.keys().cloned().collect(),
+            source_problems,
             problems,
             capture,
             owners: status.owners.into_iter().map(owner).collect(),

@@ -41,6 +41,8 @@ struct Options {
     dead_letters: Option<Duration>,
     database_metrics: bool,
     crash_detection: bool,
+    /// Cancelled once a consumer has claimed its schema. Until then, the events in it may be another consumer's.
+    schema_claimed: Option<CancellationToken>,
 }
 
 /// Builds a [`PgRelay`].
@@ -71,6 +73,7 @@ impl PgRelayBuilder {
             dead_letters: None,
             database_metrics: true,
             crash_detection: true,
+            schema_claimed: None,
         };
         Self {
             database,
@@ -191,7 +194,7 @@ impl PgRelayBuilder {
     #[must_use]
     pub fn with_source(mut self, source: Source) -> Self {
         self.components.add(source.health());
-        self.components.source = Some(source.describe());
+        self.options.schema_claimed = Some(source.prepared());
         self.source = Some(source);
         self
     }
@@ -354,6 +357,7 @@ impl PgRelayBuilder {
             relay,
             store,
             leftovers,
+            schema_claimed: self.options.schema_claimed,
             doorbell,
             sampler: self.options.database_metrics.then_some(sampler),
             retention,

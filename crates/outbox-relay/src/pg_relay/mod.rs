@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use outbox_pg::{Doorbell, PgConfig, PgStore, Retention, Sampler};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::builder::PgRelayBuilder;
@@ -44,6 +45,8 @@ pub struct PgRelay {
     relay: Relay,
     store: Arc<PgStore>,
     leftovers: Arc<Leftovers>,
+    /// Set for a consumer and its queues.
+    schema_claimed: Option<CancellationToken>,
     doorbell: Option<Doorbell>,
     sampler: Option<Sampler>,
     retention: Option<Retention>,
@@ -101,9 +104,9 @@ impl PgRelay {
 
     #[cfg_attr(not(feature = "source"), expect(unused_mut, reason = "only a source is taken out"))]
     async fn run_until<T>(mut self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
+        let mut shutdown = pin!(shutdown);
         #[cfg(feature = "source")]
         if let Some(source) = self.source.take() {
-            let mut shutdown = pin!(shutdown);
             tokio::select! {
                 output = &mut shutdown => return Ok(output),
                 () = source.prepare() => {}
@@ -115,6 +118,12 @@ impl PgRelay {
                 Box::pin(self.deliver(shutdown)).await
             };
             return tokio::join!(deliver, Box::pin(source.run(&stop))).0;
+        }
+        if let Some(claimed) = &self.schema_claimed {
+            tokio::select! {
+                output = &mut shutdown => return Ok(output),
+                () = claimed.cancelled() => {}
+            }
         }
         self.deliver(shutdown).await
     }

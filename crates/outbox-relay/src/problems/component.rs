@@ -5,7 +5,7 @@ use std::panic::RefUnwindSafe;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{ReportedProblem, RouteReport};
+use outbox_core::{ReportedProblem, RouteReport, SourceReport};
 use tokio::time::Instant;
 
 use crate::engine::ProblemSource;
@@ -27,6 +27,12 @@ pub trait Component: Debug + Send + Sync + RefUnwindSafe + 'static {
         self.problems().into_iter().find(Problem::is_error)
     }
 
+    /// Returns the subscriptions from which it receives.
+    #[doc(hidden)]
+    fn sources(&self) -> Vec<SourceReport> {
+        Vec::new()
+    }
+
     /// Returns lines in the Prometheus text format, to append to the relay's metrics.
     fn metrics(&self) -> String {
         String::new()
@@ -46,8 +52,6 @@ impl Component for outbox_pg::wal::CaptureHealth {
 #[derive(Debug, Default)]
 pub(crate) struct Components {
     all: Vec<Arc<dyn Component>>,
-    /// Describes the relay's source, if it has one.
-    pub(crate) source: Option<String>,
     initial: Vec<Problem>,
     started: OnceLock<Instant>,
     /// When each current problem was first listed.
@@ -95,7 +99,9 @@ impl ProblemSource for Components {
             reported
         };
         report.problems = self.problems().into_iter().map(reported).collect();
-        report.source.clone_from(&self.source);
+        let sources: Vec<SourceReport> = self.all.iter().flat_map(|component| component.sources()).collect();
+        report.source = sources.first().map(|source| source.description.clone());
+        report.sources = if sources.len() > 1 { sources } else { Vec::new() };
     }
 }
 

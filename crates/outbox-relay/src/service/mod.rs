@@ -84,16 +84,6 @@ impl Service {
         migration::migrate_all(self.health())
     }
 
-    /// Returns once every source has claimed its schema. The relays of a source's queues do not wait for that themselves.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn prepare_sources(&mut self) {
-        for relay in &mut self.relays {
-            if let Some(source) = relay.source_mut() {
-                Box::pin(source.prepare()).await;
-            }
-        }
-    }
-
     async fn provision(&mut self) -> Result<(), ServiceError> {
         let Some(publishers) = self.to_provision.take() else { return Ok(()) };
         // Publishers go first, because they know the subjects of a NATS stream.
@@ -106,7 +96,9 @@ impl Service {
             let Some(source) = relay.source_mut() else { continue };
             let failed =
                 |error| ServiceError::caused(format!("cannot provision the subscription of `{}`", member.name), error);
-            source.subscriber_mut().provision(Provision::Create).await.map_err(failed)?;
+            for subscriber in source.subscribers_mut() {
+                subscriber.provision(Provision::Create).await.map_err(failed)?;
+            }
         }
         Ok(())
     }

@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::admission::{Counts, Gate};
 use super::decoder::Decoded;
-use super::health::IntakeHealth;
 use super::store::{Batch, Store};
+use super::subscription::Subscription;
 
 const BATCH: u64 = 500;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -33,7 +33,7 @@ pub(super) struct Intake {
     /// How many more events fit, as of the last count. Handling only ever adds to it.
     room: u64,
     store: Store,
-    health: Arc<IntakeHealth>,
+    health: Arc<Subscription>,
 }
 
 impl Intake {
@@ -42,7 +42,7 @@ impl Intake {
         gate: Arc<Gate>,
         max_backlog: u64,
         store: Store,
-        health: Arc<IntakeHealth>,
+        health: Arc<Subscription>,
     ) -> Self {
         Self { subscriber, gate, max_backlog, room: 0, store, health }
     }
@@ -139,7 +139,7 @@ impl Intake {
     }
 }
 
-async fn back_off(health: &IntakeHealth, failures: &mut u32, problem: String) {
+async fn back_off(health: &Subscription, failures: &mut u32, problem: String) {
     // The first failure is usually a connection that was closed while idle.
     if *failures > 0 {
         health.report(Some(problem));

@@ -13,12 +13,14 @@ mod intake;
 mod misfits;
 mod redriven;
 mod store;
+mod subscription;
 mod upkeep;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use outbox_core::{ConfigError, Publisher, Subscriber, TypeNames};
 use outbox_pg::PgConfig;
 use outbox_pg::inbox::{DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION, Replicas, SchemaClaim};
@@ -33,10 +35,14 @@ pub use self::health::IntakeHealth;
 use self::intake::Intake;
 use self::redriven::Redecoder;
 use self::store::Store;
+use self::subscription::Subscription;
 use self::upkeep::Upkeep;
 
 /// Leaves room for `consumer_` in a schema name.
 const MAX_NAME_BYTES: usize = 50;
+
+/// Each has a database connection while it receives, and is part of every lease renewal.
+pub(crate) const MAX_SUBSCRIPTIONS: usize = 16;
 
 pub(crate) const DEFAULT_MAX_BACKLOG: u64 = 50_000;
 
@@ -49,7 +55,8 @@ pub struct SourceConfig {
     pub name: String,
     /// Events are deduplicated per this name. Default: `name`.
     pub inbox_name: String,
-    pub subscriber: Box<dyn Subscriber>,
+    /// At least one. They receive independently of each other.
+    pub subscribers: Vec<Box<dyn Subscriber>>,
     /// Identifies where the routes deliver, without secrets. `None` if the handlers are in this process.
     pub handler: Option<String>,
     pub mapping: Option<Mapping>,
@@ -69,7 +76,7 @@ impl SourceConfig {
         Self {
             inbox_name: name.clone(),
             name,
-            subscriber,
+            subscribers: vec![subscriber],
             handler: None,
             mapping: None,
             admission: None,
@@ -83,7 +90,12 @@ impl SourceConfig {
     /// Returns every invalid setting.
     #[must_use]
     pub fn problems(&self) -> Vec<ConfigError> {
-        problems(&self.name, self.max_backlog, self.retention)
+        let mut problems = problems(&self.name, self.max_backlog, self.retention);
+        if self.subscribers.len() > MAX_SUBSCRIPTIONS {
+            problems
+                .push(ConfigError::new("subscribe", format!("a consumer has at most {MAX_SUBSCRIPTIONS} subscribers")));
+        }
+        problems
     }
 }
 
@@ -109,9 +121,11 @@ impl fmt::Debug for SourceConfig {
 #[derive(Debug)]
 pub struct Source {
     /// The mutex keeps a relay `Sync`, which a subscriber need not be.
-    intake: Mutex<Intake>,
+    intakes: Mutex<Vec<Intake>>,
     upkeep: Upkeep,
-    gate: Arc<Gate>,
+    gates: Vec<Arc<Gate>>,
+    /// Cancelled once the schema is claimed.
+    prepared: CancellationToken,
     pool: Arc<HandlerPool>,
     queue: LocalQueue,
     health: Arc<IntakeHealth>,
@@ -125,29 +139,50 @@ impl Source {
     pub fn new(database: &PgConfig, config: SourceConfig) -> Result<Self, ConfigError> {
         let pool = Arc::new(HandlerPool::for_intake(database)?);
         let queue = LocalQueue::new(&config.inbox, &config.inbox_name, database.schema.clone());
-        let decoder = Decoder::new(config.subscriber.subscription(), config.subscriber.decoding(), config.mapping);
-        let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
-        let health = Arc::new(IntakeHealth::new(&config.name));
-        let store = Store::new(Arc::clone(&pool), queue.clone());
-        let subscription = config.subscriber.subscription();
-        let schema_claim = subscription.as_deref().map(|subscription| {
-            SchemaClaim::new(database.schema.clone(), &config.name, subscription, config.handler.as_deref())
-        });
-        let intake = Intake::new(config.subscriber, Arc::clone(&gate), config.max_backlog, store, Arc::clone(&health));
+        let mut intakes = Vec::new();
+        let mut gates = Vec::new();
+        let mut subscriptions = Vec::new();
+        for subscriber in config.subscribers {
+            let subscription = Arc::new(Subscription::new(&config.name, subscriber.subscription()));
+            let decoder = Decoder::new(subscriber.subscription(), subscriber.decoding(), config.mapping.clone());
+            let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
+            // A pool of its own, because the pool times the checks of one connection.
+            let store = Store::new(Arc::new(HandlerPool::for_intake(database)?), queue.clone());
+            intakes.push(Intake::new(
+                subscriber,
+                Arc::clone(&gate),
+                config.max_backlog,
+                store,
+                Arc::clone(&subscription),
+            ));
+            gates.push(gate);
+            subscriptions.push(subscription);
+        }
+        let names: Vec<&str> = subscriptions.iter().filter_map(|subscription| subscription.name.as_deref()).collect();
+        let schema_claim = (!names.is_empty())
+            .then(|| SchemaClaim::new(database.schema.clone(), &config.name, &names, config.handler.as_deref()));
         let upkeep = Upkeep {
             name: config.inbox_name,
             pool: Arc::clone(&pool),
             schema: database.schema.clone(),
             admission: config.admission,
             replicas: Replicas::new(&config.inbox),
-            subscription,
+            subscriptions: subscriptions.iter().map(|each| (Arc::clone(each), Replicas::new(&config.inbox))).collect(),
             schema_claim,
             inbox: config.inbox,
             migrates: config.migrates,
             retention: config.retention,
-            health: Arc::clone(&health),
         };
-        Ok(Self { intake: Mutex::new(intake), upkeep, gate, pool, queue, health })
+        let health = Arc::new(IntakeHealth { name: config.name, subscriptions });
+        Ok(Self {
+            intakes: Mutex::new(intakes),
+            upkeep,
+            gates,
+            prepared: CancellationToken::new(),
+            pool,
+            queue,
+            health,
+        })
     }
 
     #[must_use]
@@ -155,33 +190,29 @@ impl Source {
         Arc::clone(&self.health)
     }
 
-    pub(crate) fn subscriber_mut(&mut self) -> &mut dyn Subscriber {
-        self.intake.get_mut().unwrap_or_else(PoisonError::into_inner).subscriber_mut()
+    pub(crate) fn subscribers_mut(&mut self) -> Vec<&mut dyn Subscriber> {
+        self.intakes.get_mut().unwrap_or_else(PoisonError::into_inner).iter_mut().map(Intake::subscriber_mut).collect()
     }
 
-    /// Names the source and its subscription for operators.
-    pub(crate) fn describe(&self) -> String {
-        let subscription = self.upkeep.subscription.as_deref().unwrap_or("its subscriber");
-        format!("{}, from {subscription}", self.health.name)
+    fn subscriptions(&self) -> impl Iterator<Item = &String> {
+        self.health.subscriptions.iter().filter_map(|subscription| subscription.name.as_ref())
     }
 
     /// Returns why the two must not both run, if they would split one subscription between different names.
     pub(crate) fn conflict_with(&self, other: &Self) -> Option<String> {
-        let subscription = self.upkeep.subscription.as_ref()?;
-        let is_split =
-            other.upkeep.subscription.as_ref() == Some(subscription) && other.upkeep.name != self.upkeep.name;
-        is_split.then(|| upkeep::conflict(&other.upkeep.name, subscription))
+        let shared = self.subscriptions().find(|own| other.subscriptions().any(|theirs| theirs == *own))?;
+        (other.upkeep.name != self.upkeep.name).then(|| upkeep::conflict(&other.upkeep.name, shared))
     }
 
     /// Wraps the publisher of a route, so that redriven undecodable messages are decoded again instead of published.
     /// A consumer with a handler for such messages receives them as they are.
     pub(crate) fn guard(&self, inner: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
-        if self.gate.admission.as_ref().is_some_and(|admission| admission.handled().contains(&UNDECODABLE)) {
+        if self.upkeep.admission.as_ref().is_some_and(|admission| admission.handled().contains(&UNDECODABLE)) {
             return inner;
         }
         Arc::new(Redecoder {
             inner,
-            gates: vec![Arc::clone(&self.gate)],
+            gates: self.gates.clone(),
             health: Arc::clone(&self.health),
             pool: Arc::clone(&self.pool),
             queue: self.queue.clone().without_named_statements(),
@@ -199,13 +230,19 @@ impl Source {
     /// belongs to another consumer, so no route may start before it does.
     pub(crate) async fn prepare(&self) {
         self.upkeep.prepare().await;
+        self.prepared.cancel();
+    }
+
+    /// Returns a token that is cancelled once [`prepare`](Self::prepare) has returned.
+    pub(crate) fn prepared(&self) -> CancellationToken {
+        self.prepared.clone()
     }
 
     /// Receives until `stop`, then acknowledges the current batch and leaves the subscription.
     pub(crate) async fn run(self, stop: &CancellationToken) {
-        let intake = self.intake.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let intakes = self.intakes.into_inner().unwrap_or_else(PoisonError::into_inner);
         tokio::join!(
-            intake.run(stop),
+            join_all(intakes.into_iter().map(|intake| intake.run(stop))),
             stop.run_until_cancelled(self.upkeep.purge()),
             stop.run_until_cancelled(self.upkeep.announce())
         );

@@ -46,7 +46,7 @@ impl Redecoder {
             let mut decoded: Vec<Decoded> =
                 messages.into_iter().filter_map(|message| admit(&self.gates, message, &recorded)).collect();
             if clash::separate(&self.queue, &mut tx, &mut decoded).await? {
-                self.health.misfits.on_clash();
+                self.health.subscriptions[0].misfits.on_clash();
             }
             let deliveries: Vec<Delivery> = decoded.into_iter().map(|message| message.into_delivery(by_key)).collect();
             self.queue.store_redriven(&mut tx, &deliveries).await?;

@@ -11,7 +11,7 @@ use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
 
 use super::admission::Admission;
-use super::health::IntakeHealth;
+use super::subscription::Subscription;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
@@ -35,14 +35,18 @@ pub(super) struct Upkeep {
     pub(super) admission: Option<Arc<dyn Admission>>,
     pub(super) inbox: Inbox,
     pub(super) replicas: Replicas,
-    pub(super) subscription: Option<String>,
+    /// Each subscription, with the entry by which this replica claims it.
+    pub(super) subscriptions: Vec<(Arc<Subscription>, Replicas)>,
     pub(super) schema_claim: Option<SchemaClaim>,
     pub(super) migrates: bool,
     pub(super) retention: Option<Duration>,
-    pub(super) health: Arc<IntakeHealth>,
 }
 
 impl Upkeep {
+    fn each(&self) -> impl Iterator<Item = &Subscription> {
+        self.subscriptions.iter().map(|(subscription, _)| &**subscription)
+    }
+
     /// Returns once the tables exist and the handled types are recorded, retrying through outages.
     ///
     /// Never returns if the schema belongs to another consumer. Trying again would take that consumer's waiting events
@@ -66,12 +70,12 @@ impl Upkeep {
         let refusal: Option<String> = loop {
             match attempt(prepare()).await {
                 Ok(refusal) => break refusal,
-                Err(error) => self.health.report(Some(format!("{step}: {error}"))),
+                Err(error) => self.each().for_each(|each| each.report(Some(format!("{step}: {error}")))),
             }
             sleep(RETRY_DELAY).await;
         };
         if let Some(refusal) = refusal {
-            self.health.refuse(&refusal);
+            self.each().for_each(|each| each.refuse(&refusal));
             std::future::pending::<()>().await;
         }
     }
@@ -86,7 +90,7 @@ impl Upkeep {
                 let mut connection = self.pool.connect().await?;
                 let refusal = self.claim_schema(&mut connection).await?;
                 match refusal {
-                    Some(_) => self.health.set_conflict(refusal),
+                    Some(_) => self.each().for_each(|each| each.set_conflict(refusal.clone())),
                     None => self.record(&mut connection, false).await?,
                 }
                 Ok(connection.close().await?)
@@ -121,22 +125,24 @@ impl Upkeep {
         if let Some(admission) = &self.admission {
             admission.announce(connection, may_create).await?;
         }
-        if let Some(subscription) = &self.subscription {
-            let was_refused = self.health.conflict().is_some();
-            let other = self.replicas.claim(connection, &self.name, subscription, was_refused).await?;
-            self.health.set_conflict(other.map(|other| conflict(&other, subscription) + AFTER_RENAMING));
+        for (subscription, entry) in &self.subscriptions {
+            let Some(name) = &subscription.name else { continue };
+            let other = entry.claim(connection, &self.name, name, subscription.conflict().is_some()).await?;
+            subscription.set_conflict(other.map(|other| conflict(&other, name) + AFTER_RENAMING));
         }
         Ok(())
     }
 
     /// Lets a consumer with another name that starts later take over the subscription at once.
     pub(super) async fn release(&self) {
-        if self.subscription.is_none() {
+        if self.each().all(|subscription| subscription.name.is_none()) {
             return;
         }
         let release = async {
             let mut connection = self.pool.connect().await?;
-            self.replicas.release(&mut connection).await?;
+            for (_, entry) in &self.subscriptions {
+                entry.release(&mut connection).await?;
+            }
             Ok(connection.close().await?)
         };
         if let Ok(Err(error)) = timeout(RELEASE_TIMEOUT, attempt(release)).await {
@@ -171,7 +177,7 @@ pub(super) fn conflict(other: &str, subscription: &str) -> String {
 fn schema_conflict(owner: &str, schema: &SchemaName) -> String {
     format!(
         "schema {} belongs to consumer `{owner}`, which has another subscription and handler, so each handler would \
-         miss events; give each source its own `database.schema` and restart; if this one replaces `{owner}`, deploy \
+         miss events; give each consumer its own schema and restart; if this one replaces `{owner}`, deploy \
          it under that name first",
         schema.as_str()
     )

@@ -114,10 +114,7 @@ impl AnyRelay {
     async fn run(self, shutdown: CancellationToken) -> Result<(), String> {
         match self {
             Self::One(relay) => relay.run(shutdown.cancelled()).await.map_err(|error| with_causes(&error)),
-            Self::Service(mut service) => {
-                if shutdown.run_until_cancelled(Box::pin(service.prepare_sources())).await.is_none() {
-                    return Ok(());
-                }
+            Self::Service(service) => {
                 Box::pin(service.run(shutdown.cancelled())).await.map_err(|error| with_causes(&error))
             }
             Self::Many(relay) => {

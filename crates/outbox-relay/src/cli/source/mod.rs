@@ -20,6 +20,16 @@ fn subscriber(settings: &settings::Consumer) -> Result<Reloading, CommandError> 
     })
 }
 
+fn mapped(source: &settings::Consumer) -> Result<Box<dyn Subscriber>, CommandError> {
+    let subscriber = subscriber(source)?;
+    Ok(match source.mapping.as_deref() {
+        Some(mapping) => {
+            Box::new(Mapped::new(subscriber, mapping.clone()).map_err(|error| CommandError::failed(&error))?)
+        }
+        None => Box::new(subscriber),
+    })
+}
+
 /// Identifies the routes' destinations. It is a hash, because the path of a URL may contain a secret.
 fn handler(routes: &[RouteSettings]) -> String {
     let mut destinations: Vec<String> = routes.iter().map(RouteSettings::destination).collect();
@@ -33,11 +43,7 @@ pub(super) fn build(
     routes: &[RouteSettings],
     database: &PgConfig,
 ) -> Result<Source, CommandError> {
-    let mut config = SourceConfig::new(settings.name.clone(), Box::new(subscriber(settings)?));
-    if let Some(mapping) = settings.mapping.as_deref() {
-        let mapped = Mapped::new(config.subscriber, mapping.clone()).map_err(|error| CommandError::failed(&error))?;
-        config.subscriber = Box::new(mapped);
-    }
+    let mut config = SourceConfig::new(settings.name.clone(), mapped(settings)?);
     // A handler records event IDs too, perhaps in the same table and under the source's name. It would then take every
     // event for a duplicate.
     config.inbox_name = format!("source:{}", database.schema.as_str());

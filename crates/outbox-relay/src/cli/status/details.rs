@@ -29,7 +29,7 @@ pub(super) fn text(report: &Report, takes_turns: bool) -> String {
     }
     let cause_of = |codes: &[Code]| Some(&status.problems.iter().find(|problem| codes.contains(&problem.code))?.cause);
     for source in &status.sources {
-        let state = if status.is_receiving(source) { "receiving" } else { "not receiving" };
+        let state = if status.source_problem(source).is_none() { "receiving" } else { "not receiving" };
         line("source", format!("{source}: {state}"));
     }
     if let Some(capture) = &status.capture {

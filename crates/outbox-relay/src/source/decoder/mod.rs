@@ -11,6 +11,7 @@ mod tests;
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use outbox_core::mapping::MessageMapping;
 use outbox_core::wire::{FORWARDED_HEADER, Format, NULL_PAYLOAD_HEADER, Received, text_or_hex};
@@ -21,14 +22,14 @@ use self::fields::Fields;
 use crate::HandlerError;
 
 const NEEDS_MAPPING: &str =
-    "; other producers' messages need a `[source.mapping]` with `event_type`, or `Mapped` in Rust";
+    "; other producers' messages need a source's `mapping` with `event_type`, or `Mapped` in Rust";
 
 /// Stands for an aggregate type or ID that the message does not have.
 const ANY_AGGREGATE: &str = "*";
 
 /// Turns another producer's message, without its protocol's own encoding, into an event. `None` skips the message, and
 /// an error dead-letters it.
-pub type Mapping = Box<dyn Fn(&Undecodable) -> Result<Option<NewEvent>, HandlerError> + Send + Sync>;
+pub type Mapping = Arc<dyn Fn(&Undecodable) -> Result<Option<NewEvent>, HandlerError> + Send + Sync>;
 
 /// Returns the aggregate types for which an event type has a handler.
 type AggregateTypes<'f, 'a> = &'f dyn Fn(&str) -> Vec<&'a str>;
