@@ -78,6 +78,12 @@ impl Replicas {
         filled(&self.schema.sql(include_str!("sql/replicas_grants.sql")), &[("{role}", role)])
     }
 
+    /// Returns the SQL that lets `roles`, a list of identifiers, see which events were received.
+    #[must_use]
+    pub fn read_grants_sql(&self, roles: &str) -> String {
+        filled(&self.schema.sql(include_str!("sql/replicas_read_grants.sql")), &[("{role}", roles)])
+    }
+
     /// Returns the tables of an intake that are missing, or on which the role lacks a privilege.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! `provision`: shows and creates what the routes and the source need at their brokers.
+//! `provision`: shows and creates what the routes and the sources need at their brokers.
 
 use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError};
 use serde::Serialize;
@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::output::{Output, print_report};
 use super::selection::Selection;
 use crate::admin::failure::CommandError;
+use crate::cli::settings::Outbox;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -17,13 +18,15 @@ struct Report {
     targets: Vec<Target>,
 }
 
-/// A destination of a route, or the source.
+/// A destination of a route, or a source.
 #[derive(Debug, Serialize)]
 struct Target {
     /// How the text names it.
     #[serde(skip)]
     label: String,
-    /// `None` for the source.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumer: Option<String>,
+    /// `None` for a source.
     route: Option<String>,
     destination: Option<String>,
     objects: Vec<Object>,
@@ -46,11 +49,17 @@ pub(super) async fn run(selection: &Selection<'_>, apply: bool, output: Output) 
     // The main outbox comes first, because its publishers know the subjects of a NATS stream that a consumer reads.
     for outbox in selection.with_routes() {
         let publishers = super::brokers::connect(outbox.destinations())?;
-        if let Some(source) = outbox.consumer() {
-            report.targets.push(Target::new("source".to_owned(), super::source::provision(source, mode).await?));
+        if let Some(consumer) = outbox.consumer() {
+            for source in &consumer.sources {
+                report.targets.push(Target::new(
+                    outbox,
+                    source.label(consumer),
+                    super::source::provision(source, mode).await?,
+                ));
+            }
         }
         for (destination, publisher) in outbox.destinations().zip(publishers) {
-            let mut target = Target::new(destination.label(), publisher.provision(mode).await);
+            let mut target = Target::new(outbox, destination.label(), publisher.provision(mode).await);
             (target.route, target.destination) = (Some(destination.route.name.clone()), destination.name.clone());
             report.targets.push(target);
             publisher.close().await;
@@ -65,10 +74,11 @@ pub(super) async fn run(selection: &Selection<'_>, apply: bool, output: Output) 
 }
 
 impl Target {
-    fn new(label: String, result: Result<Vec<BrokerObject>, ProvisionError>) -> Self {
+    fn new(outbox: &Outbox, label: String, result: Result<Vec<BrokerObject>, ProvisionError>) -> Self {
         let error = result.as_ref().err().map(ToString::to_string);
         let objects = result.unwrap_or_default().into_iter().map(Object::from).collect();
-        Self { label, route: None, destination: None, objects, error }
+        let consumer = outbox.consumer().map(|consumer| consumer.name.clone());
+        Self { label, consumer, route: None, destination: None, objects, error }
     }
 }
 

@@ -9,7 +9,7 @@ use outbox_core::{ReportedProblem, RouteReport, SourceReport};
 use tokio::time::Instant;
 
 use crate::engine::ProblemSource;
-use crate::problem::{Code, Problem};
+use crate::telemetry::problem::{Code, Problem};
 
 /// How long a component may keep the problem that it started with, such as not being connected, before it is listed.
 /// Otherwise every deploy would show one.

@@ -24,13 +24,18 @@ impl Transforms {
         self.0.first().map(|(route, _)| route.as_str())
     }
 
-    /// Fails if a transform's route is missing. Renaming a route would otherwise publish its events unchanged.
+    /// Fails unless each transform names one route. Renaming a route would otherwise publish its events unchanged.
     pub(crate) fn check(&self, settings: &Settings) -> Result<(), CommandError> {
-        let is_missing = |name: &&String| !settings.with_routes().any(|outbox| outbox.has_route(name));
-        let Some(name) = self.0.iter().map(|(name, _)| name).find(is_missing) else { return Ok(()) };
-        let problem =
-            InvalidInput::new("route", format!("this binary transforms route `{name}`, which is not configured"));
-        Err(CommandError::Config(vec![problem.remedy(format!("set `name = {name:?}` on a route"))]))
+        for (name, _) in &self.0 {
+            let (problem, remedy) = match settings.with_routes().filter(|outbox| outbox.has_route(name)).count() {
+                0 => ("is not configured", format!("set `name = {name:?}` on a route")),
+                1 => continue,
+                _ => ("several outboxes have", "give the other routes different names".to_owned()),
+            };
+            let problem = InvalidInput::new("route", format!("this binary transforms route `{name}`, which {problem}"));
+            return Err(CommandError::Config(vec![problem.remedy(remedy)]));
+        }
+        Ok(())
     }
 
     pub(crate) fn apply(&self, route: &str, publisher: Arc<dyn Publisher>) -> Arc<dyn Publisher> {

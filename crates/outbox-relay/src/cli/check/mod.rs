@@ -50,7 +50,8 @@ pub(super) async fn run(
     }
     if connect {
         report.findings.extend(Box::pin(database::check(selection)).await?);
-        for source in selection.configured().iter().filter_map(Outbox::consumer) {
+        for source in selection.configured().iter().filter_map(Outbox::consumer).flat_map(|consumer| &consumer.sources)
+        {
             report.findings.push(source::check(source).await?);
             let warnings = object_warnings(source::provision(source, Provision::Inspect).await?);
             report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", "warning", text)));

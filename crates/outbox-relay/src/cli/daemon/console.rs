@@ -1,12 +1,13 @@
 //! The `console` command: the console and the API, without a relay.
 
+use outbox_pg::PgConfig;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::server::Server;
 use super::{outboxes, signals};
 use crate::admin::failure::{CommandError, with_causes};
-use crate::cli::settings::{InvalidInput, Outbox, Settings};
-use crate::http::AdminRouter;
+use crate::cli::settings::{InvalidInput, Outbox, OutboxKind, Settings};
+use crate::http::{AdminRouter, Part, PartKind};
 
 /// Runs until a signal. The database may be unavailable at startup.
 pub(crate) async fn run(settings: &Settings, selected: &[Outbox]) -> Result<(), CommandError> {
@@ -27,8 +28,8 @@ pub(crate) async fn run(settings: &Settings, selected: &[Outbox]) -> Result<(), 
         None => {
             let database =
                 settings.admin.pg.clone().ok_or_else(|| invalid(InvalidInput::new("database.url", "is missing")))?;
-            let router =
-                AdminRouter::without_relay(database.with_schema(selected[0].schema().clone()), server.auth(settings));
+            let parts = selected.iter().map(|outbox| part(outbox, &database)).collect();
+            let router = AdminRouter::without_relays(parts, server.auth(settings));
             (
                 router
                     .map_err(|error| invalid(InvalidInput::new(format!("database.{}", error.field), error.problem)))?,
@@ -45,4 +46,13 @@ pub(crate) async fn run(settings: &Settings, selected: &[Outbox]) -> Result<(), 
         Some(Err(error)) => Err(CommandError::Failed(format!("admin server failed: {}", with_causes(&error)))),
         _ => Ok(()),
     }
+}
+
+fn part(outbox: &Outbox, login: &PgConfig) -> Part {
+    let kind = match &outbox.kind {
+        OutboxKind::Queue(queue) => PartKind::Queue(queue.clone()),
+        OutboxKind::Consumer(_) => PartKind::Consumer,
+        _ => PartKind::Main,
+    };
+    Part { name: outbox.name.clone(), kind, database: login.clone().with_schema(outbox.schema().clone()) }
 }

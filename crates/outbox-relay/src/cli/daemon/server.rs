@@ -52,6 +52,8 @@ impl Server {
         outboxes: &[Outbox],
     ) -> impl Future<Output = std::io::Result<()>> + use<> {
         let mut router = router.with_public_probes().with_local_config(for_admin::local_config(&outboxes[0]));
+        let local = |outbox: &Outbox| (outbox.name.clone(), for_admin::local_config(outbox));
+        router = router.with_local_configs(outboxes.iter().map(local).collect());
         if let Some(database) = &settings.admin.pg {
             router = router.with_database(database.clone().with_schema(outboxes[0].schema().clone()));
         }

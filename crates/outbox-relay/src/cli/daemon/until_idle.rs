@@ -18,9 +18,8 @@ use crate::admin::routes::RouteList;
 use crate::admin::{AdminError, AdminService};
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::{Settings, for_admin, format_duration};
-use crate::problem::UNREACHED;
 use crate::problems::{Code, Problem};
-use crate::{PgRelay, PgRelayHealth, Rest};
+use crate::{PgRelay, PgRelayHealth, Rest, RouteHealth};
 
 /// The delay before asking capture for its position again after an outage.
 const CAPTURE_RETRY: Duration = Duration::from_secs(1);
@@ -43,7 +42,7 @@ pub(crate) async fn run(settings: &Settings, transforms: &Transforms, timeout: D
     }
     if settings.served.iter().any(|outbox| outbox.consumer().is_some()) {
         return Err(CommandError::Usage(
-            "--until-idle: cannot be used with `[source]`, because a broker does not show when it is empty".to_owned(),
+            "--until-idle: cannot be used with `[source]` or `[[consumer]]`, because a broker does not show when it is empty".to_owned(),
         ));
     }
     let main = &settings.served[0];
@@ -172,8 +171,8 @@ fn obstacles(health: &PgRelayHealth) -> Vec<String> {
     let mut reasons: Vec<String> = problems.iter().filter(is_obstacle).map(Problem::to_string).collect();
     if reasons.is_empty() {
         reasons.extend(health.capture_problem().map(|problem| format!("capture: {problem}")));
-        let store_errors = health.relay().routes().iter().filter_map(|route| route.status().store_error);
-        reasons.extend(store_errors.filter(|error| error != UNREACHED));
+        let routes = health.relay().routes().iter().map(RouteHealth::status);
+        reasons.extend(routes.filter(|status| !status.is_connecting).filter_map(|status| status.store_error));
         reasons.dedup();
     }
     reasons

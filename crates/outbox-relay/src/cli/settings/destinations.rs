@@ -37,16 +37,16 @@ pub(super) fn choose_topics(values: &mut Values, layers: &Layers) {
 /// Returns the route's destinations, or `None` if one of them has no usable broker table.
 pub(super) fn read(
     lookup: &Lookup<'_>,
-    index: usize,
+    own: Scope,
     route: &RouteConfig,
     problems: &mut Vec<InvalidInput>,
 ) -> Option<Vec<DestinationSettings>> {
-    let own = Scope::of_route(index);
+    let consumer = own.consumer.and_then(|_| lookup.text(&Path::within(own.consumer, "consumer.name")));
     if lookup.is_set(&own.path(QUEUE_KEY)) {
         let problem = lookup.problem(&own.path(QUEUE_KEY), "applies only to a destination");
         problems.push(problem.remedy("set it in a `[[route.destination]]`, above its broker table"));
     }
-    let mut scopes: Vec<Scope> = lookup.layers.destinations_of(index).collect();
+    let mut scopes: Vec<Scope> = lookup.layers.destinations_of(own).collect();
     if scopes.is_empty() {
         scopes.push(own);
     } else if let Some(problem) = check_list(lookup.layers, own, &scopes) {
@@ -62,7 +62,8 @@ pub(super) fn read(
         uses_source |= matches!(format, Format::CloudEvents(_));
         let Some(broker) = broker(lookup, scope, problems) else { continue };
         let is_queued = name.is_some() && lookup.value(&scope.path(QUEUE_KEY)) == Some(Value::Switch(true));
-        let destination = DestinationSettings { name, route: route.clone(), format, broker, is_queued };
+        let destination =
+            DestinationSettings { name, consumer: consumer.clone(), route: route.clone(), format, broker, is_queued };
         validate(lookup, scope, &destination, problems);
         destinations.push(destination);
     }
@@ -86,11 +87,12 @@ pub(super) fn queues(
     for route in routes {
         for (index, destination) in route.destinations.iter().enumerate() {
             let Some(name) = destination.name.as_deref().filter(|_| destination.is_queued) else { continue };
-            let scope = Scope { route: route.index, destination: Some(index) };
+            let scope = Scope { destination: Some(index), ..route.scope };
             if has_outboxes {
                 let problem =
                     "cannot be combined with `[outboxes]`, because every outbox would need a queue of its own";
-                let remedy = "publish to a broker, and deliver from there with a second relay that has a `[source]`";
+                let remedy =
+                    "publish to a broker, and deliver from there with a second relay that has a `[[consumer]]`";
                 problems.push(lookup.problem(&scope.path(QUEUE_KEY), problem).remedy(remedy));
                 continue;
             }
@@ -104,8 +106,11 @@ pub(super) fn queues(
 }
 
 /// Reports destinations that share a stream of lines with an earlier one.
-pub(super) fn check_line_streams(routes: &[RouteSettings], problems: &mut Vec<InvalidInput>) {
-    let tables = routes.iter().flat_map(|route| &route.destinations).map(|destination| &destination.broker);
+pub(super) fn check_line_streams<'a>(
+    routes: impl Iterator<Item = &'a RouteSettings>,
+    problems: &mut Vec<InvalidInput>,
+) {
+    let tables = routes.flat_map(|route| &route.destinations).map(|destination| &destination.broker);
     let streams: Vec<&Table> = tables.filter(|table| table.entry().is_line_stream).collect();
     for (index, table) in streams.iter().enumerate() {
         if let Some(first) = streams[..index].iter().find(|other| other.name() == table.name()) {
@@ -130,7 +135,7 @@ fn check_list(layers: &Layers, route: Scope, destinations: &[Scope]) -> Option<I
     let (missing, next) = destinations.iter().enumerate().find(|(index, scope)| scope.destination != Some(*index))?;
     let problem = InvalidInput::new(next.to_string(), format!("is set, but there is no destination[{missing}]"));
     let remedy = "destinations are numbered from 0, without gaps, starting with those in the file";
-    Some(problem.at(layers.destinations.get(next)?).remedy(remedy))
+    Some(problem.at(layers.items.get(&next.table())?).remedy(remedy))
 }
 
 fn name(lookup: &Lookup<'_>, scope: Scope, earlier: &[String], problems: &mut Vec<InvalidInput>) -> String {
@@ -151,7 +156,7 @@ fn name(lookup: &Lookup<'_>, scope: Scope, earlier: &[String], problems: &mut Ve
 /// The path of a key in the destination if it is set there, or else in the route.
 fn inherited(layers: &Layers, scope: Scope, name: &str) -> Path {
     let own = scope.path(name);
-    if layers.values.contains_key(&own) { own } else { Path::of_route(scope.route, name) }
+    if layers.values.contains_key(&own) { own } else { scope.whole_route().path(name) }
 }
 
 fn format(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<InvalidInput>) -> Format {

@@ -4,6 +4,7 @@ use super::keys::{Default, Field, Key, Kind, Place, key};
 
 const DATABASE: Place = Place::Table("database");
 const OUTBOXES: Place = Place::Table("outboxes");
+const CONSUMER: Place = Place::Table("consumer");
 const SOURCE: Place = Place::Table("source");
 const RELAY: Place = Place::Table("relay");
 const BOTH: Place = Place::RelayOrRoute;
@@ -106,12 +107,34 @@ pub(crate) const KEYS: &[Key] = &[
         "How long an outbox keeps its leases after its last event.",
     ),
     key(
-        SOURCE,
+        CONSUMER,
         "name",
         Kind::Text,
-        Default::Absent("required with `url`"),
-        "Name of the consumer in logs and metrics: 1 to 50 lowercase letters, digits, `_` or `-`.",
+        Default::Required("billing"),
+        "Name in logs and metrics: 1 to 50 lowercase letters, digits, `_` or `-`.",
     ),
+    key(
+        CONSUMER,
+        "schema",
+        Kind::Text,
+        Default::Absent("`consumer_<name>`"),
+        "Schema in which received events wait. It must start with `consumer_`. Keep it when you rename the consumer.",
+    ),
+    key(
+        CONSUMER,
+        "max_backlog",
+        Kind::Number,
+        Default::Absent("50000"),
+        "Receiving pauses while the outbox holds this many events, so that a backlog stays in the broker. At least 1.",
+    ),
+    key(
+        CONSUMER,
+        "inbox_retention",
+        Kind::OptionalDuration,
+        Default::Absent("30d"),
+        "How long received event IDs are kept to drop duplicates: at least 14d, or `off` to keep them all.",
+    ),
+    key(SOURCE, "name", Kind::Text, Default::Absent("required with `url`"), "As in `[[consumer]]`."),
     key(
         SOURCE,
         "url",
@@ -119,20 +142,8 @@ pub(crate) const KEYS: &[Key] = &[
         Default::Absent("no source"),
         "[Subscriber URL](broker-urls.md), such as `nats://localhost?stream=EVENTS&consumer=billing`.",
     ),
-    key(
-        SOURCE,
-        "max_backlog",
-        Kind::Number,
-        Default::Absent("50000"),
-        "Receiving pauses while the outbox holds this many events, so that a backlog stays in the broker. At least 1.",
-    ),
-    key(
-        SOURCE,
-        "inbox_retention",
-        Kind::OptionalDuration,
-        Default::Absent("30d"),
-        "How long received event IDs are kept to drop duplicates: at least 14d, or `off` to keep them all.",
-    ),
+    key(SOURCE, "max_backlog", Kind::Number, Default::Absent("50000"), "As in `[[consumer]]`."),
+    key(SOURCE, "inbox_retention", Kind::OptionalDuration, Default::Absent("30d"), "As in `[[consumer]]`."),
     key(
         SOURCE,
         "mapping",

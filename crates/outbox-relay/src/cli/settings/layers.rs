@@ -1,6 +1,6 @@
 //! Merges the file, the environment and `--set`, in increasing precedence, into paths such as `relay.window`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use super::keys::{Key, Kind, Place, reserved_key};
-use super::path::{DESTINATION_KEYS, Path, QUEUE_KEY, Scope, parse_index};
+use super::path::{CONSUMER_KEYS, DESTINATION_KEYS, Path, QUEUE_KEY, Scope};
 use super::registry::Registry;
 use super::secret_file;
 use crate::RouteConfig;
@@ -54,19 +54,34 @@ pub(crate) struct Layers {
     pub(crate) values: BTreeMap<Path, Found>,
     /// The origin of each broker table, keyed by its route or destination and the broker's name.
     pub(crate) brokers: BTreeMap<(Scope, String), Origin>,
-    /// Where each `[[route.destination]]` was first mentioned.
-    pub(crate) destinations: BTreeMap<Scope, Origin>,
-    /// The indexes of all mentioned routes.
-    pub(crate) routes: BTreeSet<usize>,
+    /// Where each consumer, source, route and destination was first mentioned.
+    pub(crate) items: BTreeMap<Path, Origin>,
     /// The file could not be parsed, so missing keys are not reported.
     pub(crate) is_unreadable: bool,
     pub(crate) problems: Vec<InvalidInput>,
 }
 
 impl Layers {
+    /// The indexes of the `[[consumer]]` tables.
+    pub(crate) fn consumers(&self) -> impl Iterator<Item = usize> {
+        self.items.keys().filter(|table| table.key == "consumer").filter_map(|table| table.consumer)
+    }
+
+    /// The `[[consumer.source]]` tables of a consumer, in order.
+    pub(crate) fn sources_of(&self, consumer: usize) -> impl Iterator<Item = &Path> {
+        self.items.keys().filter(move |table| table.consumer == Some(consumer) && table.source.is_some())
+    }
+
+    /// The routes of a consumer, or else those of `[[route]]`, in order.
+    pub(crate) fn routes_of(&self, consumer: Option<usize>) -> impl Iterator<Item = Scope> {
+        let scopes = self.items.keys().filter_map(Path::scope);
+        scopes.filter(move |scope| scope.consumer == consumer && scope.destination.is_none())
+    }
+
     /// The `[[route.destination]]` tables of a route, in order.
-    pub(crate) fn destinations_of(&self, route: usize) -> impl Iterator<Item = Scope> {
-        self.destinations.keys().copied().filter(move |scope| scope.route == route)
+    pub(crate) fn destinations_of(&self, route: Scope) -> impl Iterator<Item = Scope> {
+        let scopes = self.items.keys().filter_map(Path::scope);
+        scopes.filter(move |scope| scope.destination.is_some() && scope.whole_route() == route)
     }
 
     /// The name and origin of each broker table of a route or destination.
@@ -78,8 +93,8 @@ impl Layers {
     /// The settings of a route before any key is applied. They depend on its brokers.
     ///
     /// All destinations and their queues share these settings, so Kafka's apply only if there is no other broker.
-    pub(crate) fn route_defaults(&self, route: Option<usize>, name: String) -> RouteConfig {
-        let mut brokers = self.brokers.keys().filter(|(scope, _)| Some(scope.route) == route).peekable();
+    pub(crate) fn route_defaults(&self, route: Option<Scope>, name: String) -> RouteConfig {
+        let mut brokers = self.brokers.keys().filter(|(scope, _)| Some(scope.whole_route()) == route).peekable();
         let has_only_kafka = brokers.peek().is_some() && brokers.all(|(_, broker)| broker == "kafka");
         let mut config = RouteConfig::new(name);
         let longer = self.webhook_excess(route, "request_timeout") + self.webhook_excess(route, "connect_timeout");
@@ -89,10 +104,11 @@ impl Layers {
     }
 
     /// The most by which a webhook of the route raises this timeout above its default.
-    fn webhook_excess(&self, route: Option<usize>, timeout: &str) -> Duration {
+    fn webhook_excess(&self, route: Option<Scope>, timeout: &str) -> Duration {
         let name = format!("route.webhook.{timeout}");
         let default = self.registry.find(&name).and_then(|(key, _)| parse_duration(&key.default_text()?).ok());
-        let set = self.values.iter().filter(|(path, _)| path.route == route && path.key == name);
+        let set =
+            self.values.iter().filter(|(path, _)| path.scope().map(Scope::whole_route) == route && path.key == name);
         let excesses = set.filter_map(|(_, found)| match &found.raw {
             Raw::Quoted(text) | Raw::Bare(text) => parse_duration(text).ok()?.checked_sub(default?),
             _ => None,
@@ -127,21 +143,20 @@ impl Layers {
                 _ if !tables(&self.registry).any(|known| known == name) => {
                     self.unknown_table(name, content.get_ref(), &at)
                 }
-                DeValue::Table(_) if name == "route" => {
-                    self.problems.push(InvalidInput::new("route", "is a list").at(&at).remedy("write `[[route]]`"));
+                DeValue::Table(_) if matches!(name, "route" | "consumer") => {
+                    self.problems
+                        .push(InvalidInput::new(name, "is a list").at(&at).remedy(format!("write `[[{name}]]`")));
                 }
                 DeValue::Table(entries) => self.add_table(&Path::new(None, name), entries, &origin),
-                DeValue::Array(routes) if name == "route" => {
-                    for (index, route) in routes.iter().enumerate().take(MAX_PARSED_ROUTES) {
-                        let path = Path::new(Some(index), "route");
-                        match route.get_ref() {
-                            DeValue::Table(entries) => {
-                                self.routes.insert(index);
-                                self.add_table(&path, entries, &origin);
-                            }
-                            _ => self.problems.push(InvalidInput::new(path.to_string(), "is not a table").at(&at)),
-                        }
-                    }
+                DeValue::Array(items) if name == "route" => {
+                    self.add_list(&|index| Scope::of_route(None, index).table(), items, &origin);
+                }
+                DeValue::Array(items) if name == "consumer" => {
+                    self.add_list(&|index| Path::within(Some(index), name), items, &origin);
+                }
+                DeValue::Array(_) if name == "source" => {
+                    let problem = InvalidInput::new(name, "is one table, not a list").at(&at);
+                    self.problems.push(problem.remedy("for several, write `[[consumer]]` and `[[consumer.source]]`"));
                 }
                 _ => self.problems.push(InvalidInput::new(name, "is a table, not a value").at(&at)),
             }
@@ -188,13 +203,13 @@ impl Layers {
             let mut path = Path::parse(path);
             if path.route.is_none() && path.key.starts_with("route.") {
                 // `route.KEY` without an index is accepted only if there is at most one route.
-                if self.routes.len() > 1 {
+                if self.routes_of(None).count() > 1 {
                     let problem = InvalidInput::new(path.to_string(), "needs a route index").at(&Origin::Flag);
                     let below = path.key.trim_start_matches("route");
                     self.problems.push(problem.remedy(format!("write `route[0]{below}`, counted from 0")));
                     continue;
                 }
-                path = Path::parse_in(0, &path.key["route.".len()..]);
+                path = Path::parse_in(Scope::of_route(None, 0), &path.key["route.".len()..]);
             }
             if matches!(self.registry.find(&path.key), Some((key, false)) if key.is_secret()) {
                 let problem =
@@ -207,19 +222,29 @@ impl Layers {
         self.add_layer(layer);
     }
 
-    /// Reports gaps in the route indexes.
-    pub(crate) fn check_route_indexes(&mut self) {
-        let missing = (0..).find(|index| !self.routes.contains(index)).unwrap_or_default();
-        if let Some(next) = self.routes.range(missing..).next().copied() {
-            let set = |path: &Path| path.route == Some(next);
-            let origin = self.values.iter().find(|(path, _)| set(path)).map(|(_, found)| &found.origin);
-            let origin =
-                origin.or_else(|| self.brokers.iter().find(|((scope, _), _)| scope.route == next).map(|(_, at)| at));
-            let problem =
-                InvalidInput::new(format!("route[{next}]"), format!("is set, but there is no route[{missing}]"));
-            let problem = origin.map_or(problem.clone(), |origin| problem.at(origin));
-            self.problems
-                .push(problem.remedy("routes are numbered from 0, without gaps, starting with those in the file"));
+    /// Reports gaps in the indexes of consumers, sources and routes.
+    pub(crate) fn check_indexes(&mut self) {
+        let mut gaps = Vec::from_iter(self.gap(self.routes_of(None).map(Scope::table), |table| table.route));
+        gaps.extend(
+            self.gap(self.consumers().map(|index| Path::within(Some(index), "consumer")), |table| table.consumer),
+        );
+        for consumer in self.consumers() {
+            gaps.extend(self.gap(self.sources_of(consumer).cloned(), |table| table.source));
+            gaps.extend(self.gap(self.routes_of(Some(consumer)).map(Scope::table), |table| table.route));
+        }
+        self.problems.extend(gaps);
+    }
+
+    fn gap(&self, list: impl Iterator<Item = Path>, index: fn(&Path) -> Option<usize>) -> Option<InvalidInput> {
+        let (missing, next) = list.enumerate().find(|(place, table)| index(table) != Some(*place))?;
+        let problem = InvalidInput::new(next.to_string(), format!("is set, but there is no {}[{missing}]", next.key));
+        let remedy = format!("{}s are numbered from 0, without gaps, starting with those in the file", next.key);
+        Some(problem.at(self.items.get(&next)?).remedy(remedy))
+    }
+
+    fn mention(&mut self, table: Option<Path>, origin: &Origin) {
+        if let Some(table) = table {
+            self.items.entry(table).or_insert_with(|| origin.clone());
         }
     }
 
@@ -228,14 +253,16 @@ impl Layers {
     fn add_layer(&mut self, layer: Vec<(Path, Found)>) {
         let paths: Vec<Path> = layer.iter().map(|(path, _)| path.clone()).collect();
         for (path, found) in layer {
-            self.routes.extend(path.route);
-            if let Some(problem) = misplaced(&self.registry, &path, &found.origin) {
+            self.mention(path.consumer.map(|_| Path::within(path.consumer, "consumer")), &found.origin);
+            self.mention(path.source.map(|_| path.sibling("source")), &found.origin);
+            self.mention(path.scope().map(|scope| scope.whole_route().table()), &found.origin);
+            if let Some(problem) =
+                misplaced(&self.registry, &path, &found.origin).or_else(|| misplaced_in_consumer(&path, &found.origin))
+            {
                 self.problems.push(problem);
                 continue;
             }
-            if let Some(scope) = path.scope().filter(|scope| scope.destination.is_some()) {
-                self.destinations.entry(scope).or_insert_with(|| found.origin.clone());
-            }
+            self.mention(path.scope().map(Scope::table), &found.origin);
             if let (Some(scope), Some(broker)) = (path.scope(), broker_of(&self.registry, &path.key, &found.raw)) {
                 // For error messages, record where the broker's table was declared, or else where its first key was
                 // set.
@@ -267,7 +294,7 @@ impl Layers {
     fn add_table(&mut self, table: &Path, entries: &DeTable<'_>, origin: &dyn Fn(usize) -> Origin) {
         let mut layer = Vec::new();
         for (name, value) in entries {
-            let path = table.sibling(format!("{}.{}", table.key, name.get_ref()));
+            let path = table.child(name.get_ref());
             let raw = match value.get_ref() {
                 value if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::Tables)) => {
                     Raw::Bare(json(value).to_string())
@@ -291,7 +318,15 @@ impl Layers {
                     Raw::Table
                 }
                 DeValue::Array(items) if path.key == "route.destination" && path.destination.is_none() => {
-                    self.add_destinations(table, items, origin);
+                    self.add_list(&|index| Path { destination: Some(index), ..table.clone() }, items, origin);
+                    continue;
+                }
+                DeValue::Array(items) if path.key == "consumer.route" => {
+                    self.add_list(&|index| Scope::of_route(table.consumer, index).table(), items, origin);
+                    continue;
+                }
+                DeValue::Array(items) if path.key == "consumer.source" => {
+                    self.add_list(&|index| Path { source: Some(index), ..table.sibling("source") }, items, origin);
                     continue;
                 }
                 DeValue::String(text) => Raw::Quoted(text.clone().into_owned()),
@@ -305,12 +340,14 @@ impl Layers {
         self.add_layer(layer);
     }
 
-    fn add_destinations(&mut self, route: &Path, items: &DeArray<'_>, origin: &dyn Fn(usize) -> Origin) {
+    /// Adds an array of tables. `table_at` returns the path of each.
+    fn add_list(&mut self, table_at: &dyn Fn(usize) -> Path, items: &DeArray<'_>, origin: &dyn Fn(usize) -> Origin) {
         for (index, item) in items.iter().enumerate().take(MAX_PARSED_ROUTES) {
-            let (table, at) = (Path { destination: Some(index), ..route.clone() }, origin(item.span().start));
-            match (item.get_ref(), table.scope()) {
-                (DeValue::Table(entries), Some(scope)) => {
-                    self.destinations.insert(scope, at);
+            let table = table_at(index);
+            let at = origin(item.span().start);
+            match item.get_ref() {
+                DeValue::Table(entries) => {
+                    self.items.insert(table.clone(), at);
                     self.add_table(&table, entries, origin);
                 }
                 _ => self.problems.push(InvalidInput::new(table.to_string(), "is not a table").at(&at)),
@@ -370,20 +407,43 @@ fn misplaced(registry: &Registry, path: &Path, origin: &Origin) -> Option<Invali
     let problem = |text: &str| InvalidInput::new(path.to_string(), text).at(origin);
     if path.destination.is_some() {
         let is_refused = is_route_key(registry, name) && !DESTINATION_KEYS.contains(&name);
-        let remedy = "set it in `[[route]]`, above the first `[[route.destination]]`";
+        let route = path.scope()?.whole_route().header();
+        let remedy = format!("set it in `[[{route}]]`, above the first `[[{route}.destination]]`");
         return is_refused.then(|| problem("can't be set per destination").remedy(remedy));
     }
     if name != "destination" {
         return None;
     }
-    let example = Scope { route: path.route?, destination: Some(0) }.path("KEY");
+    let example = Scope { destination: Some(0), ..path.scope()? }.path("KEY");
     let without_index =
         |form: String| problem("needs a destination index and a key").remedy(format!("write `{form}`, counted from 0"));
     Some(match origin {
         Origin::Env(_) => without_index(example.variable()),
         Origin::Flag => without_index(example.to_string()),
-        Origin::File(..) | Origin::Default => problem("is a list of tables").remedy("write `[[route.destination]]`"),
+        Origin::File(..) | Origin::Default => {
+            problem("is a list of tables").remedy(format!("write `[[{}.destination]]`", path.scope()?.header()))
+        }
     })
+}
+
+/// Reports a consumer, or one of its lists, without an index, and a key of the consumer that is set in a source.
+fn misplaced_in_consumer(path: &Path, origin: &Origin) -> Option<InvalidInput> {
+    let mut names = path.key.split('.');
+    let (problem, remedy) = match (names.next()?, names.next()?, origin) {
+        ("source", name, _) if path.consumer.is_some() && CONSUMER_KEYS.contains(&name) => {
+            ("can't be set per source", "set it in `[[consumer]]`, above the first `[[consumer.source]]`".to_owned())
+        }
+        ("consumer", list @ ("source" | "route"), Origin::File(..)) => {
+            ("is a list of tables", format!("write `[[consumer.{list}]]`"))
+        }
+        ("consumer", name, _) if path.consumer.is_none() || matches!(name, "source" | "route") => {
+            let example = Path::parse("consumer.0.source.0.url_file");
+            let example = if *origin == Origin::Flag { example.to_string() } else { example.variable() };
+            ("needs an index for each list", format!("write it like `{example}`, counted from 0"))
+        }
+        _ => return None,
+    };
+    Some(InvalidInput::new(path.to_string(), problem).at(origin).remedy(remedy))
 }
 
 /// Whether `route.<name>` is anything but a broker table.
@@ -405,24 +465,22 @@ fn broker_of<'a>(registry: &Registry, key: &'a str, raw: &Raw) -> Option<&'a str
 fn env_path(registry: &Registry, rest: &str) -> Result<Path, InvalidInput> {
     let parts: Vec<&str> = rest.split("__").collect();
     let plain = !rest.contains(|c: char| c.is_lowercase()) && parts.iter().all(|part| !part.is_empty());
-    let number = |text: &str| parse_index(text).filter(|number| *number < MAX_PARSED_ROUTES);
-    match parts.as_slice() {
-        ["ROUTE", index, below @ ..] if plain && !below.is_empty() && number(index).is_some() => {
-            Ok(Path::parse_in(number(index).unwrap_or_default(), &below.join(".").to_lowercase()))
-        }
-        [table, _, ..] if plain && *table != "ROUTE" => Ok(Path::new(None, parts.join(".").to_lowercase())),
-        _ => Err(unknown_variable(registry, &format!("{ENV_PREFIX}{rest}"))),
+    let path = Path::parse(&parts.join(".").to_lowercase());
+    let is_in_range =
+        [path.consumer, path.source, path.route].into_iter().flatten().all(|index| index < MAX_PARSED_ROUTES);
+    if plain && parts.len() > 1 && is_in_range && (parts[0] != "ROUTE" || path.route.is_some()) {
+        return Ok(path);
     }
+    Err(unknown_variable(registry, &format!("{ENV_PREFIX}{rest}")))
 }
 
 /// Reports a variable that has the relay's prefix but matches no key.
 pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> InvalidInput {
     // Suggest a variable with the same indexes.
-    let route = name.strip_prefix(ENV_PREFIX).and_then(|rest| rest.strip_prefix("ROUTE__"));
-    let number = |part: usize| route?.split("__").nth(part)?.parse::<usize>().ok();
-    let variable = |key: &String| Path { route: number(0), destination: number(2), key: key.clone() }.variable();
+    let path = Path::parse(&name.strip_prefix(ENV_PREFIX).unwrap_or(name).to_lowercase().replace("__", "."));
+    let variable = |key: &String| path.sibling(key).variable();
     let mut keys = known_keys(registry);
-    keys.retain(|key| route.is_none() || key.starts_with("route."));
+    keys.retain(|key| !path.key.starts_with("route.") || key.starts_with("route."));
     let known: Vec<String> = keys.iter().map(variable).collect();
     InvalidInput::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
 }
@@ -454,7 +512,8 @@ mod tests {
         let registry = || Registry::new(crate::cli::brokers::ALL, &[]);
         for path in known_keys(&registry()) {
             let (table, _) = path.split_once('.').unwrap();
-            let text = if table == "route" { "[[route]]".to_owned() } else { format!("[{table}]") };
+            let text =
+                if matches!(table, "route" | "consumer") { format!("[[{table}]]") } else { format!("[{table}]") };
             let mut layers = Layers { registry: registry(), ..Layers::default() };
             layers.add_file("outbox.toml", &text);
             assert!(layers.problems.is_empty(), "{path}: {:?}", layers.problems);

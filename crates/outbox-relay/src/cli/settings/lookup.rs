@@ -18,7 +18,7 @@ pub(super) struct Lookup<'a> {
 impl Lookup<'_> {
     pub(super) fn missing(&self, path: &Path, example: &str) -> InvalidInput {
         let problem = InvalidInput::new(path.to_string(), "is missing");
-        let variable = if path.key == "route" { "OUTBOX__ROUTE__0__STDOUT={}".to_owned() } else { path.variable() };
+        let variable = if path.key == "route" { path.child("stdout").variable() + "={}" } else { path.variable() };
         match self.has_file {
             true => problem.remedy(format!("for example {example}")),
             false => problem.remedy(format!(

@@ -1,6 +1,7 @@
 //! Loads typed settings from a TOML file, the environment and `--set`, in increasing precedence.
 
 mod capture;
+mod consumer;
 mod destinations;
 pub(crate) mod for_admin;
 mod key_table;
@@ -20,7 +21,6 @@ mod resolve;
 mod secret;
 mod secret_file;
 mod show;
-mod source;
 pub(crate) mod table;
 pub(crate) mod text_file;
 pub(crate) mod traces;
@@ -37,12 +37,12 @@ use outbox_core::wire::Format;
 use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
+pub(crate) use self::consumer::{Consumer, Source};
 pub(crate) use self::keys::Value;
 pub(crate) use self::outbox::{Outbox, OutboxKind};
 pub(crate) use self::outboxes::Outboxes;
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
-pub(crate) use self::source::Consumer;
 pub(crate) use self::table::Table;
 pub(crate) use crate::admin::failure::problem::{InvalidInput, joined};
 use crate::admin::token::Token;
@@ -50,6 +50,7 @@ use crate::admin::token::Token;
 use self::layers::Layers;
 use self::lookup::Lookup;
 use self::model::Reader;
+use self::path::Scope;
 use self::registry::Registry;
 use self::resolve::resolve;
 use self::table::Broker;
@@ -177,8 +178,8 @@ pub(crate) struct Log {
 /// The settings of one `[[route]]`.
 #[derive(Debug, Clone)]
 pub(crate) struct RouteSettings {
-    /// The route's zero-based index.
-    pub(crate) index: usize,
+    /// The route's table in the configuration.
+    scope: Scope,
     /// The route's name, filter and delivery settings.
     pub(crate) config: RouteConfig,
     /// The route's own broker table, or its `[[route.destination]]` tables. Never empty.
@@ -200,6 +201,8 @@ impl RouteSettings {
 pub(crate) struct DestinationSettings {
     /// The name of the `[[route.destination]]`; `None` for a route's own broker table.
     pub(crate) name: Option<String>,
+    /// The name of its route's `[[consumer]]`.
+    pub(crate) consumer: Option<String>,
     /// The settings of its route.
     pub(crate) route: RouteConfig,
     /// The message format.
@@ -212,7 +215,8 @@ impl DestinationSettings {
     /// Names the route and the destination for messages.
     pub(crate) fn label(&self) -> String {
         let destination = self.name.as_ref().map(|name| format!(", destination `{name}`")).unwrap_or_default();
-        format!("route `{}`{destination}", self.route.name)
+        let consumer = self.consumer.as_ref().map(|name| format!("consumer `{name}`, ")).unwrap_or_default();
+        format!("{consumer}route `{}`{destination}", self.route.name)
     }
 }
 
@@ -245,10 +249,10 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     };
     layers.add_env(inputs.env.iter().cloned());
     layers.add_flags(&inputs.flags);
-    layers.check_route_indexes();
+    layers.check_indexes();
     let (mut values, problems) = resolve(&layers);
     destinations::choose_topics(&mut values, &layers);
-    source::choose_responses(&mut values, &layers);
+    consumer::choose_responses(&mut values, &layers);
     #[cfg(feature = "traces")]
     let mut otel = traces::otel::OtelVariables::new(&inputs.env);
     #[cfg(feature = "traces")]

@@ -11,9 +11,9 @@ use super::capture::parse_tables;
 use super::key_table::KEYS;
 use super::keys::{self, Field, Key, Place, Value};
 use super::lookup::Lookup;
-use super::path::Path;
+use super::path::{Path, Scope};
 use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
-use super::{Outbox, OutboxKind, destinations, outboxes, source, traces};
+use super::{Outbox, OutboxKind, consumer, destinations, outboxes, traces};
 use crate::admin::failure::problem::InvalidInput;
 use crate::admin::token::Token;
 use crate::cli::credentials;
@@ -35,13 +35,14 @@ impl Reader<'_> {
     /// Builds the settings and adds every error to `problems`. Invalid values fall back to their defaults, so that
     /// validation can continue.
     pub(super) fn build(&self, needs: Needs, problems: &mut Vec<InvalidInput>) -> Option<Settings> {
-        let routes = self.routes(needs.route, problems);
-        let all = self.all_routes(&routes, problems);
+        let has_main = self.layers.consumers().next().is_none() || self.layers.routes_of(None).next().is_some();
+        let routes = self.routes(None, needs.route && has_main, problems);
+        let all = self.all_routes(None, &routes, problems);
         let pg = self.database(needs.database && !outboxes::has_own_urls(self), all.as_ref(), problems);
         let outboxes = pg.as_ref().and_then(|pg| outboxes::read(self, pg, problems));
         let queues =
             pg.as_ref().map(|pg| destinations::queues(self, &routes, &pg.schema, outboxes.is_some(), problems));
-        let source = source::read(self, &routes, all.as_ref(), problems);
+        let source = consumer::read_source(self, &routes, all.as_ref(), problems);
         let has_url = self.text(&Path::new(None, "database.url")).is_some();
         let database = pg.map(|pg| Database { schema: pg.schema.clone(), pg: has_url.then_some(pg) });
         let admin = self.admin(database.as_ref(), problems);
@@ -50,7 +51,7 @@ impl Reader<'_> {
         let capture = self.capture(wal_url.clone(), problems);
         let database = database?;
         let kind = if outboxes.is_some() { OutboxKind::Tenant } else { OutboxKind::Main };
-        let outbox = Outbox {
+        let main = Outbox {
             name: database.schema.as_str().to_owned(),
             kind: source.map_or(kind, OutboxKind::Consumer),
             database: database.clone(),
@@ -58,9 +59,15 @@ impl Reader<'_> {
             queues: queues?,
             history: self.history(problems),
         };
+        let indexes = self.layers.consumers().take(consumer::MAX_CONSUMERS);
+        let consumers: Vec<Outbox> = indexes.filter_map(|index| self.consumer(index, &main, needs, problems)).collect();
+        let served: Vec<Outbox> = has_main.then_some(main).into_iter().chain(consumers).collect();
+        destinations::check_line_streams(served.iter().flat_map(|outbox| &outbox.routes), problems);
+        let served: Vec<Outbox> = served.into_iter().flat_map(Outbox::followed_by_queues).collect();
+        consumer::check_combination(self, &served, has_main, problems);
         Some(Settings {
             database,
-            served: outbox.followed_by_queues(),
+            served,
             outboxes,
             name: self.text(&relay("name"))?,
             wakeup: match self.text(&relay("wakeup"))?.as_str() {
@@ -87,6 +94,24 @@ impl Reader<'_> {
             traces,
             trace_warnings: Vec::new(),
             shown: show::all(self.values, self.layers),
+        })
+    }
+
+    /// Reads one `[[consumer]]`, which shares the database and the history setting of `main`.
+    fn consumer(&self, index: usize, main: &Outbox, needs: Needs, problems: &mut Vec<InvalidInput>) -> Option<Outbox> {
+        let routes = self.routes(Some(index), needs.route, problems);
+        let all = self.all_routes(Some(index), &routes, problems);
+        if let Some(Err(error)) = main.database.pg.as_ref().zip(all.as_ref()).map(|(pg, all)| pg.check_routes(all)) {
+            problems.push(self.problem(&Path::new(None, "database").child(&error.field), error.problem));
+        }
+        let (consumer, schema) = consumer::read(self, index, all.as_ref(), problems)?;
+        Some(Outbox {
+            name: schema.as_str().to_owned(),
+            kind: OutboxKind::Consumer(consumer),
+            database: main.database.with_schema(&schema),
+            queues: destinations::queues(self, &routes, &schema, false, problems),
+            routes,
+            history: main.history,
         })
     }
 
@@ -238,11 +263,14 @@ impl Reader<'_> {
         }
     }
 
-    fn routes(&self, needed: bool, problems: &mut Vec<InvalidInput>) -> Vec<RouteSettings> {
-        if self.layers.routes.is_empty() {
+    fn routes(&self, consumer: Option<usize>, needed: bool, problems: &mut Vec<InvalidInput>) -> Vec<RouteSettings> {
+        if self.layers.routes_of(consumer).next().is_none() {
             // Validate `[relay]` even without routes.
             self.config(None, problems);
-            if needed {
+            if needed && consumer.is_some() {
+                let example = "a `[[consumer.route]]` with a table `[consumer.route.webhook]`";
+                problems.push(self.missing(&Path::within(consumer, "route"), example));
+            } else if needed {
                 let problem = self.missing(&Path::new(None, "route"), "a `[[route]]` with a table `[route.stdout]`");
                 // Suggest `console` first: a user who only wants the console must not add a route, which would publish
                 // and delete events.
@@ -255,28 +283,32 @@ impl Reader<'_> {
             }
         }
         let (mut routes, mut names) = (Vec::<RouteSettings>::new(), BTreeMap::new());
-        for index in self.layers.routes.iter().copied().take(outbox_core::MAX_ROUTES + 1) {
-            let config = self.config(Some(index), problems);
-            let earlier = *names.entry(config.name.clone()).or_insert(index);
-            if earlier != index {
+        for scope in self.layers.routes_of(consumer).take(outbox_core::MAX_ROUTES + 1) {
+            let config = self.config(Some(scope), problems);
+            let earlier = *names.entry(config.name.clone()).or_insert(scope);
+            if earlier != scope {
                 let problem = format!("`{}` is the name of an earlier route", config.name);
-                let problem = self.problem(&Path::of_route(index, "name"), problem);
-                problems.push(problem.remedy(format!("use a different name from route[{earlier}]")));
+                let problem = self.problem(&scope.path("name"), problem);
+                problems.push(problem.remedy(format!("use a different name from {earlier}")));
             }
-            if let Some(destinations) = destinations::read(self, index, &config, problems) {
-                routes.push(RouteSettings { index, config, destinations });
+            if let Some(destinations) = destinations::read(self, scope, &config, problems) {
+                routes.push(RouteSettings { scope, config, destinations });
             }
         }
-        destinations::check_line_streams(&routes, problems);
         routes
     }
 
     /// Validates the route filters as a set. Returns `None` if any route is invalid.
-    fn all_routes(&self, routes: &[RouteSettings], problems: &mut Vec<InvalidInput>) -> Option<Routes> {
+    fn all_routes(
+        &self,
+        consumer: Option<usize>,
+        routes: &[RouteSettings],
+        problems: &mut Vec<InvalidInput>,
+    ) -> Option<Routes> {
         // Skip the check if a filter or route is invalid, because it would report misleading follow-up errors.
         let unread = |path: &Path| path.key.starts_with("route.match.") && !self.values.contains_key(path);
-        if self.layers.routes.is_empty()
-            || routes.len() < self.layers.routes.len().min(outbox_core::MAX_ROUTES + 1)
+        if routes.is_empty()
+            || routes.len() < self.layers.routes_of(consumer).count().min(outbox_core::MAX_ROUTES + 1)
             || self.layers.values.keys().any(unread)
         {
             return None;
@@ -287,16 +319,16 @@ impl Reader<'_> {
             Err(errors) => errors,
         };
         for error in errors {
-            let index = error.route().and_then(|at| routes.get(at)).map(|route| route.index);
-            let path = |key: &str| index.map_or_else(|| Path::new(None, "route"), |index| Path::of_route(index, key));
+            let scope = error.route().and_then(|at| routes.get(at)).map(|route| route.scope);
+            let path = |key: &str| scope.map_or_else(|| Path::within(consumer, "route"), |scope| scope.path(key));
             let (path, remedy) = match &error {
                 InvalidRoutes::Name { .. } => continue, // already reported
                 InvalidRoutes::Unreachable { .. } => (
-                    self.first_match_key(index).unwrap_or_else(|| path("match")),
+                    self.first_match_key(scope).unwrap_or_else(|| path("match")),
                     "narrow the earlier routes, or put it first".to_owned(),
                 ),
                 InvalidRoutes::Patterns { .. } => {
-                    (self.first_match_key(index).unwrap_or_else(|| path("match")), "use `*`".to_owned())
+                    (self.first_match_key(scope).unwrap_or_else(|| path("match")), "use `*`".to_owned())
                 }
                 _ => (path("match"), "combine several event types in one route".to_owned()),
             };
@@ -306,26 +338,26 @@ impl Reader<'_> {
     }
 
     /// The first `match` key that is set for the route.
-    fn first_match_key(&self, index: Option<usize>) -> Option<Path> {
-        let own = |path: &&Path| path.route == index && path.key.starts_with("route.match.");
+    fn first_match_key(&self, scope: Option<Scope>) -> Option<Path> {
+        let own = |path: &&Path| path.scope() == scope && path.key.starts_with("route.match.");
         self.values.keys().find(own).cloned()
     }
 
     /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
-    fn config(&self, index: Option<usize>, problems: &mut Vec<InvalidInput>) -> RouteConfig {
-        let name = self.text(&Path::new(index, "route.name")).unwrap_or_default();
-        let mut config = self.layers.route_defaults(index, name);
-        config.filter = self.filter(index);
-        if self.route_text(index, "ordering").as_deref() == Some("none") {
+    fn config(&self, scope: Option<Scope>, problems: &mut Vec<InvalidInput>) -> RouteConfig {
+        let name = self.text(&Path::new(scope, "route.name")).unwrap_or_default();
+        let mut config = self.layers.route_defaults(scope, name);
+        config.filter = self.filter(scope);
+        if self.route_text(scope, "ordering").as_deref() == Some("none") {
             config.ordering = Ordering::None;
         }
-        if self.route_text(index, "on_dead").as_deref() == Some("block") {
+        if self.route_text(scope, "on_dead").as_deref() == Some("block") {
             config.on_dead = OnDead::Block;
         }
         let mut invalid = Vec::new();
         for key in KEYS {
             let (keys::Default::Of(field) | keys::Default::Depends(field, _)) = key.default else { continue };
-            let paths = route_paths(key, index);
+            let paths = route_paths(key, scope);
             let Some((path, (value, _))) = paths.iter().rev().find_map(|path| self.values.get_key_value(path)) else {
                 continue;
             };
@@ -335,10 +367,10 @@ impl Reader<'_> {
         }
         for error in config.validate().err().into_iter().flatten() {
             let is_own = |key: &&Key| key.name == error.field && key.place != Place::Table("database");
-            let paths = KEYS.iter().find(is_own).map(|key| route_paths(key, index)).unwrap_or_default();
+            let paths = KEYS.iter().find(is_own).map(|key| route_paths(key, scope)).unwrap_or_default();
             let set = paths.iter().rev().find(|path| self.values.contains_key(*path)).or(paths.first());
             let path = set.cloned().unwrap_or_else(|| relay(&error.field));
-            let path = if error.field == "name" { Path::new(index, "route.name") } else { path };
+            let path = if error.field == "name" { Path::new(scope, "route.name") } else { path };
             invalid.push(self.problem(&path, error.problem));
         }
         for problem in invalid {
@@ -350,9 +382,9 @@ impl Reader<'_> {
         config
     }
 
-    fn filter(&self, index: Option<usize>) -> Filter {
+    fn filter(&self, scope: Option<Scope>) -> Filter {
         let patterns = |name: &str| -> Vec<Pattern> {
-            match self.values.get(&Path::new(index, format!("route.match.{name}"))) {
+            match self.values.get(&Path::new(scope, format!("route.match.{name}"))) {
                 Some((Value::Patterns(patterns), _)) => patterns.clone(),
                 _ => Vec::new(),
             }
@@ -364,9 +396,9 @@ impl Reader<'_> {
     }
 
     /// The text value of a key in the `[[route]]`, falling back to `[relay]`.
-    fn route_text(&self, index: Option<usize>, name: &str) -> Option<String> {
+    fn route_text(&self, scope: Option<Scope>, name: &str) -> Option<String> {
         let set = |path: Path| self.values.contains_key(&path).then(|| self.text(&path)).flatten();
-        set(Path::new(index, format!("route.{name}"))).or_else(|| set(relay(name)))
+        set(Path::new(scope, format!("route.{name}"))).or_else(|| set(relay(name)))
     }
 }
 
@@ -375,7 +407,7 @@ fn relay(name: &str) -> Path {
 }
 
 /// The key's paths for this route, in increasing precedence.
-fn route_paths(key: &Key, route: Option<usize>) -> Vec<Path> {
+fn route_paths(key: &Key, route: Option<Scope>) -> Vec<Path> {
     let path = |key: String| Path::new(route.filter(|_| key.starts_with("route.")), key);
     key.paths().into_iter().map(path).collect()
 }

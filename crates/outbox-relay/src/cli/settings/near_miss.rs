@@ -38,9 +38,9 @@ fn intended(name: &str, keys: &[String]) -> Option<String> {
         let (_, rest) = given.split_once(list)?;
         rest.split(|c: char| !c.is_ascii_digit()).next()?.parse::<usize>().ok()
     };
-    let (route, destination) = (index_after("OUTBOXROUTE"), index_after("DESTINATION"));
+    let [consumer, source, route, destination] = ["OUTBOXCONSUMER", "SOURCE", "ROUTE", "DESTINATION"].map(index_after);
     let candidate = |key: &String| {
-        let variable = Path { route, destination, key: key.clone() }.variable();
+        let variable = Path { consumer, source, route, destination, key: key.clone() }.variable();
         let known = letters(&variable);
         (known.len().abs_diff(given.len()) <= 1).then(|| (strsim::damerau_levenshtein(&given, &known), variable))
     };

@@ -80,10 +80,10 @@ impl Outbox {
 
     /// Returns one of its queues. The queue's only route has the destination's name, and it keeps no history.
     pub(crate) fn queue(&self, queue: &Queue) -> Self {
-        let route = self.destination(queue.name()).map(|destination| RouteSettings {
-            index: 0,
-            config: queue_route(&destination.route, queue.name()),
-            destinations: vec![destination.clone()],
+        let route = self.routes.iter().find_map(|route| {
+            let destination = route.destinations.iter().find(|named| named.name.as_deref() == Some(queue.name()))?;
+            let config = queue_route(&route.config, queue.name());
+            Some(RouteSettings { scope: route.scope, config, destinations: vec![destination.clone()] })
         });
         Self {
             name: queue.name().to_owned(),

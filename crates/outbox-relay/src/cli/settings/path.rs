@@ -5,91 +5,143 @@ use std::fmt;
 /// The keys of a `[[route.destination]]`, besides a broker table.
 pub(crate) const DESTINATION_KEYS: [&str; 4] = ["name", "format", "cloudevents_source", QUEUE_KEY];
 
+/// The keys of `[source]` that a `[[consumer]]` has for all its sources.
+pub(crate) const CONSUMER_KEYS: [&str; 3] = ["name", "max_backlog", "inbox_retention"];
+
 /// The one key that a destination has and a `[[route]]` does not. A custom publisher's table may have this name too.
 pub(crate) const QUEUE_KEY: &str = "queue";
 
 /// A table that can hold a broker table: a `[[route]]` or one of its `[[route.destination]]` tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Scope {
+    pub(crate) consumer: Option<usize>,
     pub(crate) route: usize,
     pub(crate) destination: Option<usize>,
 }
 
 impl Scope {
-    pub(crate) const fn of_route(route: usize) -> Self {
-        Self { route, destination: None }
+    pub(crate) const fn of_route(consumer: Option<usize>, route: usize) -> Self {
+        Self { consumer, route, destination: None }
+    }
+
+    /// The route, or the destination's route.
+    pub(crate) const fn whole_route(self) -> Self {
+        Self { destination: None, ..self }
     }
 
     /// The path of a key within the table.
     pub(crate) fn path(self, below: &str) -> Path {
-        Path { route: Some(self.route), destination: self.destination, key: format!("route.{below}") }
+        self.table().sibling(format!("route.{below}"))
+    }
+
+    /// The path of the table itself.
+    pub(crate) fn table(self) -> Path {
+        Path { route: Some(self.route), destination: self.destination, ..Path::within(self.consumer, "route") }
     }
 
     /// The table's name in a TOML header.
     pub(crate) const fn header(self) -> &'static str {
-        if self.destination.is_some() { "route.destination" } else { "route" }
+        match (self.consumer, self.destination) {
+            (None, None) => "route",
+            (None, Some(_)) => "route.destination",
+            (Some(_), None) => "consumer.route",
+            (Some(_), Some(_)) => "consumer.route.destination",
+        }
     }
 }
 
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "route[{}]", self.route)?;
-        self.destination.map_or(Ok(()), |destination| write!(f, ".destination[{destination}]"))
+        self.table().fmt(f)
     }
 }
 
-/// The path of a configuration value.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// The path of a configuration value. Each index is zero-based, and `None` for a key outside such a table.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Path {
-    /// The zero-based index of the `[[route]]`; `None` for keys outside routes.
+    pub(crate) consumer: Option<usize>,
+    pub(crate) source: Option<usize>,
     pub(crate) route: Option<usize>,
-    /// The zero-based index of the `[[route.destination]]`; `None` for keys outside destinations.
     pub(crate) destination: Option<usize>,
-    /// The path without the route index and the destination, such as `route.window`. A destination's keys therefore
-    /// have the same definitions as a route's.
+    /// The path of the key's definition, such as `route.window`. Destinations and consumers' routes have the
+    /// definitions of `[[route]]`, and consumers' sources have those of `[source]`.
     pub(crate) key: String,
 }
 
 impl Path {
-    pub(crate) fn new(route: Option<usize>, key: impl Into<String>) -> Self {
-        Self { route, destination: None, key: key.into() }
+    /// The path of a key within a route, or else outside all lists.
+    pub(crate) fn new(route: Option<Scope>, key: impl Into<String>) -> Self {
+        route.map(Scope::table).unwrap_or_default().sibling(key)
     }
 
-    /// The path of a key within a route.
-    pub(crate) fn of_route(route: usize, below: &str) -> Self {
-        Scope::of_route(route).path(below)
+    /// The path of a key within a consumer, or else outside all lists.
+    pub(crate) fn within(consumer: Option<usize>, key: impl Into<String>) -> Self {
+        Self { consumer, key: key.into(), ..Self::default() }
     }
 
     /// The path of another key with the same indexes.
     pub(crate) fn sibling(&self, key: impl Into<String>) -> Self {
-        Self { route: self.route, destination: self.destination, key: key.into() }
+        Self { key: key.into(), ..*self }
+    }
+
+    /// The path of a key in this table.
+    pub(crate) fn child(&self, name: &str) -> Self {
+        self.sibling(format!("{}.{name}", self.key))
     }
 
     /// The route or destination that the key belongs to.
     pub(crate) fn scope(&self) -> Option<Scope> {
-        Some(Scope { route: self.route?, destination: self.destination })
+        Some(Scope { consumer: self.consumer, route: self.route?, destination: self.destination })
     }
 
-    /// Parses `relay.window`, `route[1].window` or `route.1.window`. `route.window` yields no route index.
+    /// Parses `relay.window`, `route[1].window` or `consumer.0.route.1.window`. `route.window` yields no route index.
     pub(crate) fn parse(text: &str) -> Self {
-        indexed(text, "route").map_or_else(|| Self::new(None, text), |(route, below)| Self::parse_in(route, below))
-    }
-
-    /// Parses a path within a route: `window`, `destination[1].name` or `destination.1.name`.
-    pub(crate) fn parse_in(route: usize, text: &str) -> Self {
-        match indexed(text, "destination") {
-            Some((index, below)) => Scope { route, destination: Some(index) }.path(below),
-            None => Self::of_route(route, text),
+        let (consumer, text) = indexed(text, "consumer").map_or((None, text), |(index, below)| (Some(index), below));
+        if let Some((route, below)) = indexed(text, "route") {
+            return Self::parse_in(Scope::of_route(consumer, route), below);
+        }
+        match (consumer, indexed(text, "source")) {
+            (None, _) => Self::new(None, text),
+            (_, Some((source, below))) => {
+                Self { source: Some(source), ..Self::within(consumer, "source").child(below) }
+            }
+            (_, None) => Self::within(consumer, "consumer").child(text),
         }
     }
 
-    /// The name of the environment variable for this path.
+    /// Parses a path within a route: `window`, `destination[1].name` or `destination.1.name`.
+    pub(crate) fn parse_in(route: Scope, text: &str) -> Self {
+        match indexed(text, "destination") {
+            Some((index, below)) => Scope { destination: Some(index), ..route }.path(below),
+            None => route.path(text),
+        }
+    }
+
+    /// The name of the environment variable for this path. A missing index is 0.
     pub(crate) fn variable(&self) -> String {
-        let upper = self.key.to_uppercase().replace('.', "__");
-        let destination = self.destination.map(|index| format!("DESTINATION__{index}__")).unwrap_or_default();
-        match upper.strip_prefix("ROUTE__") {
-            Some(below) => format!("OUTBOX__ROUTE__{}__{destination}{below}", self.route.unwrap_or(0)),
-            None => format!("OUTBOX__{upper}"),
+        let complete = Self {
+            consumer: self.consumer.or(self.key.starts_with("consumer.").then_some(0)),
+            source: self.consumer.map(|_| self.source.unwrap_or(0)),
+            route: self.route.or(Some(0)),
+            ..self.clone()
+        };
+        format!("OUTBOX__{}", complete.written(|index| format!(".{index}")).to_uppercase().replace('.', "__"))
+    }
+
+    /// Writes the path with the indexes that apply to its key.
+    fn written(&self, index: fn(usize) -> String) -> String {
+        let (table, below) = self.key.split_at(self.key.find('.').unwrap_or(self.key.len()));
+        let list = |name: &str, place: Option<usize>| format!("{name}{}", place.map(index).unwrap_or_default());
+        let own = match (table, self.destination) {
+            ("route", None) => list(table, self.route),
+            ("route", Some(_)) => format!("{}.{}", list(table, self.route), list("destination", self.destination)),
+            ("source", _) => list(table, self.source),
+            ("consumer", _) => return list(table, self.consumer) + below,
+            _ => return self.key.clone(),
+        };
+        match self.consumer {
+            Some(_) => format!("{}.{own}{below}", list("consumer", self.consumer)),
+            None => own + below,
         }
     }
 }
@@ -105,16 +157,13 @@ fn indexed<'a>(text: &'a str, list: &str) -> Option<(usize, &'a str)> {
 }
 
 /// Parses an index in canonical form only, so that `00` and `+0` are not aliases of `0`.
-pub(crate) fn parse_index(text: &str) -> Option<usize> {
+fn parse_index(text: &str) -> Option<usize> {
     text.parse().ok().filter(|number: &usize| number.to_string() == text)
 }
 
 impl fmt::Display for Path {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.scope(), self.key.strip_prefix("route")) {
-            (Some(scope), Some(below)) => write!(f, "{scope}{below}"),
-            _ => f.write_str(&self.key),
-        }
+        f.write_str(&self.written(|index| format!("[{index}]")))
     }
 }
 
@@ -134,6 +183,10 @@ mod tests {
         check("route[12].rabbitmq.url", "route[12].rabbitmq.url", "OUTBOX__ROUTE__12__RABBITMQ__URL");
         check("route.rabbitmq.url", "route.rabbitmq.url", "OUTBOX__ROUTE__0__RABBITMQ__URL");
         check("route.1.destination.2.name", "route[1].destination[2].name", "OUTBOX__ROUTE__1__DESTINATION__2__NAME");
+        check("consumer.1.name", "consumer[1].name", "OUTBOX__CONSUMER__1__NAME");
+        check("consumer.1.source.2.url", "consumer[1].source[2].url", "OUTBOX__CONSUMER__1__SOURCE__2__URL");
+        check("consumer[1].route[2].name", "consumer[1].route[2].name", "OUTBOX__CONSUMER__1__ROUTE__2__NAME");
+        check("source.url", "source.url", "OUTBOX__SOURCE__URL");
         check("route[01].window", "route[01].window", "OUTBOX__ROUTE[01]__WINDOW");
         check("route[x].window", "route[x].window", "OUTBOX__ROUTE[X]__WINDOW");
     }

@@ -16,8 +16,12 @@ const TABLES: &[(&str, &str)] = &[
         "Serves [many outboxes](../guides/outboxes.md) from one process. Set at least one of the first three keys.",
     ),
     (
+        "consumer",
+        "Receives events from brokers and delivers them to [HTTP handlers](../guides/http-handlers.md) or another broker. A file has up to 256 consumers.\n\n- Each has 1 to 16 `[[consumer.source]]` tables, with the keys `url` and `mapping` of [`[source]`](#source).\n- Its `[[consumer.route]]` tables have every key and table of [`[[route]]`](#route).",
+    ),
+    (
         "source",
-        "Receives events from a broker into the outbox, from which the routes deliver them to [HTTP handlers](../guides/http-handlers.md) or another broker. `database.schema` must start with `consumer_`.",
+        "Makes the whole file one consumer with one source, whose routes are those of `[[route]]`. `database.schema` must start with `consumer_`.",
     ),
     ("source.mapping", include_str!("reference_source_mapping.md").trim_ascii_end()),
     ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
@@ -59,7 +63,7 @@ fn tables() -> Vec<(String, &'static str)> {
 fn page() -> String {
     let mut page = HEAD.to_owned();
     for (table, about) in tables() {
-        let title = if matches!(&*table, "route" | "route.destination" | "capture.table") {
+        let title = if matches!(&*table, "consumer" | "route" | "route.destination" | "capture.table") {
             format!("[[{table}]]")
         } else {
             format!("[{table}]")

@@ -75,7 +75,7 @@ mod tests {
         let check = |name: &str, compiled_in: &[&'static str], text: Option<&str>| {
             assert_eq!(
                 Registry::new(crate::cli::brokers::ALL, compiled_in)
-                    .check_broker(&Path::of_route(0, name), name)
+                    .check_broker(&Path::parse(&format!("route.0.{name}")), name)
                     .map(|problem| problem.to_string())
                     .as_deref(),
                 text

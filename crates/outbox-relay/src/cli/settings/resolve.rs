@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::keys::{Key, Kind, Place, Value, reserved_key};
 use super::layers::{Layers, Raw, known_keys, unknown_variable};
-use super::path::{DESTINATION_KEYS, Path, QUEUE_KEY, Scope};
+use super::path::{CONSUMER_KEYS, DESTINATION_KEYS, Path, QUEUE_KEY, Scope};
 use super::registry::Registry;
 use super::secret_file;
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin, list, nearest};
@@ -157,7 +157,7 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> InvalidInput {
     let is_misleading = name == QUEUE_KEY && path.destination.is_none();
     if let (Some(scope), Some(broker)) = (path.scope(), table.strip_prefix("route.").filter(|below| *below != "match"))
     {
-        let owner = if DESTINATION_KEYS.contains(&name) { scope } else { Scope::of_route(scope.route) };
+        let owner = if DESTINATION_KEYS.contains(&name) { scope } else { scope.whole_route() };
         let (own, owner) = (owner.path(name), owner.header());
         if registry.find(&own.key).is_some() && !is_misleading {
             return problem.remedy(format!("it belongs in `[[{owner}]]`, above `[{header}.{broker}]`: set `{own}`"));
@@ -166,9 +166,15 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> InvalidInput {
     let mut keys = known_keys(registry);
     keys.push("route.destination".to_owned());
     let siblings = keys.iter().filter_map(|key| key.rsplit_once('.')).filter(|(known, _)| *known == table);
-    let siblings: Vec<&str> = siblings.map(|(_, name)| name).collect();
+    let mut siblings: Vec<&str> = siblings.map(|(_, name)| name).collect();
+    siblings.retain(|name| path.source.is_none() || !CONSUMER_KEYS.contains(name));
     if let Some(near) = nearest(name, siblings.iter().copied()) {
         return problem.remedy(format!("did you mean `{}`?", path.sibling(format!("{table}.{near}"))));
+    }
+    if table == "consumer" {
+        let own = list(&siblings);
+        return problem
+            .remedy(format!("the keys are {own}; others go in `[[consumer.source]]` or `[[consumer.route]]`"));
     }
     if table == "source" {
         return problem

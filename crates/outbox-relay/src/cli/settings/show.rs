@@ -25,25 +25,42 @@ pub(crate) struct Shown {
 /// listed only for the routes and destinations that use the broker.
 pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
     let mut shown = Vec::new();
-    let of_routes = |key: &&Key| matches!(key.place, Place::Table(table) if table.starts_with("route"));
     for key in KEYS.iter().filter(|key| !of_routes(key)) {
         shown.extend(line(key, Path::new(None, key.paths().swap_remove(0)), values, true));
     }
-    for route in layers.routes.iter().copied() {
-        let own = Scope::of_route(route);
+    shown.extend(route_lines(None, values, layers));
+    let keys_of = |table| KEYS.iter().filter(move |key| key.place == Place::Table(table));
+    for consumer in layers.consumers() {
+        let table = Path::within(Some(consumer), "consumer");
+        shown.extend(keys_of("consumer").filter_map(|key| line(key, table.child(key.name), values, true)));
+        for source in layers.sources_of(consumer) {
+            shown.extend(keys_of("source").filter_map(|key| line(key, source.child(key.name), values, false)));
+        }
+        shown.extend(route_lines(Some(consumer), values, layers));
+    }
+    shown
+}
+
+fn of_routes(key: &Key) -> bool {
+    matches!(key.place, Place::Table(table) if table.starts_with("route"))
+}
+
+fn route_lines(consumer: Option<usize>, values: &Values, layers: &Layers) -> Vec<Shown> {
+    let mut shown = Vec::new();
+    for route in layers.routes_of(consumer) {
         for key in KEYS {
             match key.place {
                 Place::RelayOrRoute => {
-                    let set = line(key, own.path(key.name), values, false);
+                    let set = line(key, route.path(key.name), values, false);
                     shown.extend(set.or_else(|| broker_default(key, route, values, layers)));
                 }
-                Place::Table(table) if of_routes(&key) => {
+                Place::Table(table) if of_routes(key) => {
                     shown.extend(line(key, Path::new(Some(route), format!("{table}.{}", key.name)), values, true));
                 }
                 Place::Table(_) => {}
             }
         }
-        shown.extend(broker_lines(own, values, layers));
+        shown.extend(broker_lines(route, values, layers));
         for scope in layers.destinations_of(route) {
             let keys = KEYS.iter().filter(|key| of_routes(key) && DESTINATION_KEYS.contains(&key.name));
             shown.extend(keys.filter_map(|key| line(key, scope.path(key.name), values, false)));
@@ -54,10 +71,10 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
 }
 
 /// Returns a line if the route's broker changes the default of a key that `[relay]` does not set.
-fn broker_default(key: &Key, route: usize, values: &Values, layers: &Layers) -> Option<Shown> {
+fn broker_default(key: &Key, route: Scope, values: &Values, layers: &Layers) -> Option<Shown> {
     let value = key.default_text_in(layers.route_defaults(Some(route), String::new()))?;
     let is_set = values.contains_key(&Path::new(None, format!("relay.{}", key.name)));
-    let path = Scope::of_route(route).path(key.name);
+    let path = route.path(key.name);
     (!is_set && key.default_text().as_ref() != Some(&value)).then(|| Shown {
         key: path.to_string(),
         value,

@@ -1,4 +1,4 @@
-//! The parts of `run`, `migrate`, `check` and `status` that concern `[source]`.
+//! The parts of `run`, `migrate`, `check` and `status` that concern consumers.
 
 mod reloading;
 
@@ -12,15 +12,18 @@ use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::{self, InvalidInput, RouteSettings};
 use crate::source::{Source, SourceConfig, derived_id};
 
-fn subscriber(settings: &settings::Consumer) -> Result<Reloading, CommandError> {
+fn subscriber(settings: &settings::Source) -> Result<Reloading, CommandError> {
     Reloading::new(settings.url.clone()).map_err(|errors| {
         CommandError::Config(
-            errors.into_iter().map(|error| InvalidInput::new("source.url", error.to_string())).collect(),
+            errors
+                .into_iter()
+                .map(|error| InvalidInput::new(format!("{}.url", settings.path()), error.to_string()))
+                .collect(),
         )
     })
 }
 
-fn mapped(source: &settings::Consumer) -> Result<Box<dyn Subscriber>, CommandError> {
+fn mapped(source: &settings::Source) -> Result<Box<dyn Subscriber>, CommandError> {
     let subscriber = subscriber(source)?;
     Ok(match source.mapping.as_deref() {
         Some(mapping) => {
@@ -43,7 +46,10 @@ pub(super) fn build(
     routes: &[RouteSettings],
     database: &PgConfig,
 ) -> Result<Source, CommandError> {
-    let mut config = SourceConfig::new(settings.name.clone(), mapped(settings)?);
+    let mut config = SourceConfig::new(settings.name.clone(), mapped(&settings.sources[0])?);
+    for source in &settings.sources[1..] {
+        config.subscribers.push(mapped(source)?);
+    }
     // A handler records event IDs too, perhaps in the same table and under the source's name. It would then take every
     // event for a duplicate.
     config.inbox_name = format!("source:{}", database.schema.as_str());
@@ -67,14 +73,16 @@ pub(super) fn tables_sql() -> String {
     Replicas::new(&Inbox::default()).sql_with_inbox()
 }
 
-/// Returns the SQL that lets the relays of the outbox in `schema` use the inbox.
+/// Returns the SQL that lets the relays of the outbox in `schema` use the inbox, and its console look up events.
 pub(super) fn roles_sql(schema: &SchemaName) -> String {
-    tables_sql() + &Replicas::new(&Inbox::default()).grants_sql(&Role::Relay.of(schema))
+    let replicas = Replicas::new(&Inbox::default());
+    let readers = format!("{}, {}", Role::Reader.of(schema), Role::Operator.of(schema));
+    tables_sql() + &replicas.grants_sql(&Role::Relay.of(schema)) + &replicas.read_grants_sql(&readers)
 }
 
 /// Provisions the subscription. The outer error is an invalid URL.
 pub(super) async fn provision(
-    settings: &settings::Consumer,
+    settings: &settings::Source,
     mode: Provision,
 ) -> Result<Result<Vec<BrokerObject>, ProvisionError>, CommandError> {
     let mut subscriber = subscriber(settings)?;
@@ -99,9 +107,9 @@ pub(super) async fn check_database(
 }
 
 /// Checks the subscription.
-pub(super) async fn check(settings: &settings::Consumer) -> Result<Finding, CommandError> {
+pub(super) async fn check(settings: &settings::Source) -> Result<Finding, CommandError> {
     let mut subscriber = subscriber(settings)?;
-    let subscription = subscriber.subscription().unwrap_or_default();
+    let subscription = &settings.subscription;
     let finding = match subscriber.check_subscription().await {
         Ok(()) => Finding::new("source", "ok", format!("{subscription} is reachable")),
         Err(error) => Finding::new("source", "error", format!("{subscription}: {error}")),
@@ -116,7 +124,7 @@ async fn check_inbox(database: &PgConfig) -> Result<(), String> {
     match &unusable.map_err(|error| with_causes(&error))?[..] {
         [] => Ok(()),
         tables => Err(format!(
-            "`[source]` needs these tables of schema inbox, which are missing or not writable for this role: {}; run \
+            "a consumer needs these tables of schema inbox, which are missing or not writable for this role: {}; run \
              `outbox-relay migrate up`, and apply the SQL from `outbox-relay migrate roles`",
             tables.join(", ")
         )),

@@ -176,6 +176,8 @@ fn conflicting_keys_are_reported() {
     assert!(found[1].starts_with("database.max_connections (OUTBOX__DATABASE__MAX_CONNECTIONS): must be 3 to 100"));
 }
 
+#[cfg(all(feature = "nats", feature = "webhook"))]
+mod consumers;
 mod destinations;
 mod routes;
 

@@ -213,7 +213,7 @@ fn timeouts_of_a_route_follow_its_webhook_unless_they_are_set() {
     let seconds = |timeout: &str, flags: &[&str]| {
         let text = format!("{text}request_timeout = '{timeout}'\n");
         let settings = load_text_for(&text, &[], flags, &["webhook"]).unwrap();
-        let config = &settings.routes[0].config;
+        let config = &settings.served[0].routes[0].config;
         (config.publish_timeout.as_secs(), config.shutdown_grace.as_secs())
     };
     assert_eq!(seconds("1s", &[]), (30, 20));

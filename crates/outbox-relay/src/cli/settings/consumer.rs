@@ -1,0 +1,278 @@
+//! Reads `[[consumer]]`, and refuses the settings with which it cannot work. `[source]` is a file with one consumer.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use outbox_core::mapping::MessageMapping;
+use outbox_core::{ConfigError, Routes, SecretSource};
+use outbox_pg::SchemaName;
+use outbox_pg::inbox::DEFAULT_RETENTION;
+
+use super::keys::Value;
+use super::layers::Layers;
+use super::lookup::Lookup;
+use super::mapping::parse_mapping;
+use super::path::{Path, Scope};
+use super::resolve::Values;
+use super::table::DISCARD;
+use super::{Outbox, RouteSettings};
+use crate::admin::failure::problem::{InvalidInput, Origin};
+use crate::{source, url};
+
+/// Each consumer keeps a connection open, so this is more than most servers allow.
+pub(super) const MAX_CONSUMERS: usize = 256;
+
+/// In a service's outbox, two relays would take each other's events. No relay can tell whether a service writes to a
+/// schema, so the name keeps them apart.
+const SCHEMA_PREFIX: &str = "consumer_";
+
+const EXAMPLE_URL: &str = "nats://localhost?stream=EVENTS&consumer=billing";
+
+#[derive(Debug, Clone)]
+pub(crate) struct Consumer {
+    table: Path,
+    pub(crate) name: String,
+    /// At least one.
+    pub(crate) sources: Vec<Source>,
+    pub(crate) max_backlog: u64,
+    pub(crate) inbox_retention: Option<Duration>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Source {
+    table: Path,
+    /// Describes the subscription, without credentials.
+    pub(crate) subscription: String,
+    pub(crate) url: SecretSource,
+    pub(crate) mapping: Option<Box<MessageMapping>>,
+}
+
+impl Source {
+    /// The table's path for messages, such as `consumer[0].source[1]`.
+    pub(crate) fn path(&self) -> String {
+        self.table.to_string()
+    }
+
+    /// Names the source of `consumer` in a report.
+    pub(crate) fn label(&self, consumer: &Consumer) -> String {
+        match self.table.source {
+            Some(index) => format!("consumer `{}`, source {index}", consumer.name),
+            None => "source".to_owned(),
+        }
+    }
+}
+
+/// Returns a key of a top-level section, if any is set.
+fn key_of<'a>(layers: &'a Layers, section: &str) -> Option<&'a Path> {
+    layers.values.keys().find(|path| path.consumer.is_none() && path.key.split('.').next() == Some(section))
+}
+
+/// A consumer's webhook is the service's own handler unless it says otherwise.
+pub(super) fn choose_responses(values: &mut Values, layers: &Layers) {
+    let has_source = key_of(layers, "source").is_some();
+    let webhooks =
+        layers.brokers.keys().filter(|(scope, name)| name == "webhook" && (has_source || scope.consumer.is_some()));
+    for (scope, _) in webhooks {
+        let path = scope.path("webhook.responses");
+        // A custom publisher may have replaced the webhook.
+        if layers.registry.find(&path.key).is_some() {
+            values.entry(path).or_insert_with(|| (Value::Text("handler".to_owned()), Origin::Default));
+        }
+    }
+}
+
+/// Reads `[source]`, if it is present. `all` is `None` if there are no valid routes.
+pub(super) fn read_source(
+    lookup: &Lookup<'_>,
+    routes: &[RouteSettings],
+    all: Option<&Routes>,
+    problems: &mut Vec<InvalidInput>,
+) -> Option<Consumer> {
+    if key_of(lookup.layers, "source").is_none() {
+        let tables = routes.iter().flat_map(|route| &route.destinations).map(|destination| &destination.broker);
+        for table in tables.filter(|table| table.discards()) {
+            let problem = InvalidInput::new(
+                table.path(),
+                "requires `[source]` or `[[consumer]]`, because it would delete produced events",
+            );
+            problems.push(problem.remedy("remove single events with `events discard`"));
+        }
+        return None;
+    }
+    for (section, reason) in [
+        ("outboxes", "a source fills one outbox; run a separate relay for each source"),
+        ("capture", "captured and received events would share the routes; write `[[consumer]]` instead"),
+    ] {
+        let problem = format!("cannot be combined with `[source]`: {reason}");
+        problems.extend(key_of(lookup.layers, section).map(|other| lookup.problem(other, problem)));
+    }
+    let schema = Path::new(None, "database.schema");
+    problems.extend(check_prefix(lookup, &schema, &lookup.text(&schema).unwrap_or_default()));
+    let table = Path::new(None, "source");
+    consumer(lookup, &table, &[&table], all, problems)
+}
+
+/// Reads one `[[consumer]]` and its schema. `routes` is `None` if it has no valid ones.
+pub(super) fn read(
+    lookup: &Lookup<'_>,
+    index: usize,
+    routes: Option<&Routes>,
+    problems: &mut Vec<InvalidInput>,
+) -> Option<(Consumer, SchemaName)> {
+    let table = Path::within(Some(index), "consumer");
+    let mut sources: Vec<&Path> = lookup.layers.sources_of(index).collect();
+    if sources.len() > source::MAX_SUBSCRIPTIONS {
+        let problem = format!("too many sources: {}, at most {}", sources.len(), source::MAX_SUBSCRIPTIONS);
+        problems.push(InvalidInput::new(table.to_string(), problem));
+        return None;
+    }
+    // Without a source, this reports the first one's URL as missing.
+    let first = Path { source: Some(0), ..table.sibling("source") };
+    if sources.is_empty() {
+        sources.push(&first);
+    }
+    let consumer = consumer(lookup, &table, &sources, routes, problems)?;
+    let path = table.child("schema");
+    let schema = lookup.text(&path).unwrap_or_else(|| format!("{SCHEMA_PREFIX}{}", consumer.name));
+    problems.extend(check_prefix(lookup, &path, &schema));
+    let schema = SchemaName::new(schema).map_err(|error| problems.push(lookup.problem(&path, error.to_string())));
+    Some((consumer, schema.ok()?))
+}
+
+fn check_prefix(lookup: &Lookup<'_>, path: &Path, schema: &str) -> Option<InvalidInput> {
+    let problem =
+        "must start with `consumer_`, so that received events do not enter the outbox that a service writes to";
+    (!schema.starts_with(SCHEMA_PREFIX)).then(|| lookup.problem(path, problem).remedy("for example consumer_billing"))
+}
+
+fn consumer(
+    lookup: &Lookup<'_>,
+    table: &Path,
+    sources: &[&Path],
+    routes: Option<&Routes>,
+    problems: &mut Vec<InvalidInput>,
+) -> Option<Consumer> {
+    if routes.is_some_and(|routes| !routes.match_all()) {
+        let route = Scope::of_route(table.consumer, 0).header();
+        let problem = "received events that match no route would fill the outbox and stop receiving";
+        let remedy = format!("add a last `[[{route}]]` without `match`; with `[{route}.{DISCARD}]`, it drops them");
+        problems.push(InvalidInput::new(table.sibling("route").to_string(), problem).remedy(remedy));
+    }
+    let name = required(lookup, &table.child("name"), "billing", problems);
+    let sources: Vec<Option<Source>> = sources.iter().map(|table| source(lookup, table, problems)).collect();
+    let name = name?;
+    let max_backlog = match lookup.value(&table.child("max_backlog")) {
+        Some(Value::Number(events)) => events,
+        _ => source::DEFAULT_MAX_BACKLOG,
+    };
+    let inbox_retention = match lookup.value(&table.child("inbox_retention")) {
+        Some(Value::OptionalDuration(retention)) => retention,
+        _ => Some(DEFAULT_RETENTION),
+    };
+    for error in source::problems(&name, max_backlog, inbox_retention) {
+        problems.push(lookup.problem(&table.child(&error.field), error.problem));
+    }
+    let sources = sources.into_iter().collect::<Option<_>>()?;
+    Some(Consumer { table: table.clone(), name, sources, max_backlog, inbox_retention })
+}
+
+fn required(lookup: &Lookup<'_>, path: &Path, example: &str, problems: &mut Vec<InvalidInput>) -> Option<String> {
+    problems.extend((!lookup.is_set(path)).then(|| lookup.missing(path, example)));
+    lookup.text(path)
+}
+
+fn source(lookup: &Lookup<'_>, table: &Path, problems: &mut Vec<InvalidInput>) -> Option<Source> {
+    let mapping = match lookup.text(&table.child("mapping")).as_deref().map(parse_mapping).transpose() {
+        Ok(mapping) => mapping.map(Box::new),
+        Err(problem) => {
+            problems.push(lookup.problem(&table.child("mapping"), problem));
+            None
+        }
+    };
+    let path = table.child("url");
+    let url = required(lookup, &path, EXAMPLE_URL, problems)?;
+    let subscription = match subscription(&url) {
+        Ok(subscription) => subscription,
+        Err(errors) => {
+            problems.extend(errors.into_iter().map(|problem| lookup.problem(&path, problem)));
+            return None;
+        }
+    };
+    let url = lookup.source(&path).unwrap_or_else(|| SecretSource::new(move || url.clone()));
+    Some(Source { table: table.clone(), subscription, url, mapping })
+}
+
+fn subscription(url: &str) -> Result<String, Vec<String>> {
+    if url.trim().starts_with("memory:") {
+        return Err(vec!["`memory:` works only within a Rust program; use a broker".to_owned()]);
+    }
+    let describe = |error: ConfigError| if error.field == "url" { error.problem } else { format!("option {error}") };
+    match url::subscriber(url) {
+        Ok(subscriber) => Ok(subscriber.subscription().unwrap_or_default()),
+        Err(errors) => Err(errors.into_iter().map(describe).collect()),
+    }
+}
+
+/// Checks that the `[[consumer]]` tables fit the rest of the configuration and each other.
+pub(super) fn check_combination(
+    lookup: &Lookup<'_>,
+    served: &[Outbox],
+    has_main: bool,
+    problems: &mut Vec<InvalidInput>,
+) {
+    match lookup.layers.consumers().count() {
+        0 => return,
+        1..=MAX_CONSUMERS => {}
+        count => problems
+            .push(InvalidInput::new("consumer", format!("too many consumers: {count}, at most {MAX_CONSUMERS}"))),
+    }
+    for (section, reason) in [
+        ("outboxes", "tenants have a connection budget of their own; run the consumers in a separate relay"),
+        ("source", "it makes the whole file one consumer; move it and its routes into a `[[consumer]]`"),
+    ] {
+        let problem = format!("cannot be combined with `[[consumer]]`: {reason}");
+        problems.extend(key_of(lookup.layers, section).map(|other| lookup.problem(other, problem)));
+    }
+    if !has_main {
+        let problem = "needs a `[[route]]`, because captured events go to the service's outbox and not to a consumer";
+        problems.extend(key_of(lookup.layers, "capture").map(|capture| lookup.problem(capture, problem)));
+        // Left over from `[source]`. The events that wait in that schema would be stranded.
+        let path = Path::new(None, "database.schema");
+        let schema = lookup.text(&path).unwrap_or_default();
+        if problems.is_empty() && schema.starts_with(SCHEMA_PREFIX) && served.iter().all(|outbox| outbox.name != schema)
+        {
+            let problem = lookup.problem(&path, "does not apply to a `[[consumer]]`");
+            problems.push(problem.remedy("set `schema` in the `[[consumer]]` instead"));
+        }
+    }
+    check_duplicates(lookup, served, problems);
+}
+
+fn check_duplicates(lookup: &Lookup<'_>, served: &[Outbox], problems: &mut Vec<InvalidInput>) {
+    let mut consumers = HashSet::new();
+    let mut names = HashSet::new();
+    let mut schemas = HashSet::new();
+    for outbox in served {
+        let table = outbox.consumer().map(|consumer| consumer.table.clone());
+        let table = table.or_else(|| Some(outbox.routes.first()?.scope.table())).unwrap_or_default();
+        let problem = if outbox.consumer().is_some_and(|consumer| !consumers.insert(&consumer.name)) {
+            "has the name of an earlier consumer".to_owned()
+        } else if !schemas.insert(outbox.schema()) {
+            format!("another outbox has the schema {}, so they would take each other's events", outbox.schema())
+        } else if !names.insert(&outbox.name) {
+            format!("another queue or schema is named `{}`, so --outbox could not tell them apart", outbox.name)
+        } else {
+            continue;
+        };
+        let origin = lookup.layers.items.get(&table).unwrap_or(&Origin::Default);
+        problems.push(InvalidInput::new(table.to_string(), problem).at(origin));
+    }
+    let mut subscriptions = HashMap::new();
+    for source in served.iter().filter_map(Outbox::consumer).flat_map(|consumer| &consumer.sources) {
+        if let Some(earlier) = subscriptions.insert(&source.subscription, &source.table) {
+            let problem =
+                format!("{earlier} receives from the same {}, so each would get only some events", source.subscription);
+            problems.push(lookup.problem(&source.table.child("url"), problem).remedy("give each its own subscription"));
+        }
+    }
+}
