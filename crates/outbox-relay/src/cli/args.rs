@@ -15,13 +15,13 @@ use super::generate::{Generate, version};
 use super::handlers::HandlersCommand;
 use super::history::{PurgeArgs, ReplayArgs};
 use super::inbox::InboxCommand;
+use super::init::InitArgs;
 use super::migrate::SqlArgs;
 use super::output::Output;
 use super::retries::RetriesCommand;
 use super::routes::RoutesCommand;
 use super::scheduled::ScheduledCommand;
 use super::wal::WalCommand;
-use crate::cli::brokers;
 use crate::cli::settings::parse_duration;
 
 const EXAMPLES: &str = "\
@@ -74,29 +74,16 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Invocation {
-    /// Create a starter configuration file
+    /// Create a starter configuration file, or add a consumer to one
     ///
-    /// Writes outbox.toml, or the file given by --config. An existing file is never overwritten.
-    #[command(after_help = "Examples:\n  outbox-relay init --broker rabbitmq\n  outbox-relay init --source rabbitmq")]
-    Init {
-        #[arg(long, value_name = "NAME", help = broker_help(), required_unless_present = "source")]
-        broker: Option<String>,
-        /// Receive from rabbitmq, nats, kafka, redis or sqs, and deliver to an HTTP handler or to --broker
-        #[arg(long, value_name = "NAME")]
-        source: Option<String>,
-    },
+    /// Writes outbox.toml, or the file given by --config. If the file exists, a new consumer or its first route is
+    /// appended to it. Nothing is ever overwritten.
+    #[command(after_help = super::init::EXAMPLES)]
+    Init(InitArgs),
     #[command(flatten)]
     Command(Box<Command>),
     #[command(flatten)]
     Generate(Generate),
-}
-
-/// The help for `init --broker`. It lists every broker, including those that are not compiled in.
-fn broker_help() -> String {
-    let mut names: Vec<&str> =
-        brokers::ALL.iter().filter(|broker| !broker.discards()).map(|broker| broker.name).collect();
-    let last = names.pop().unwrap_or_default();
-    format!("Destination: {} or {last}", names.join(", "))
 }
 
 /// Commands that read the configuration.

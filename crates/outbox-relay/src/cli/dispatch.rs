@@ -37,16 +37,8 @@ pub(super) fn dispatch(
         Invocation::Init { .. } if !args.set.is_empty() => {
             return Err(CommandError::Usage("init does not accept --set; edit the file that it creates".to_owned()));
         }
-        Invocation::Init { broker, source } => {
-            let broker = broker.as_deref().unwrap_or("webhook");
-            return init::init(
-                brokers,
-                source.as_deref(),
-                broker,
-                transforms.first_route(),
-                args.config.as_deref(),
-                args.output,
-            );
+        Invocation::Init(wanted) => {
+            return init::init(brokers, &wanted, transforms.first_route(), args.config.as_deref(), args.output);
         }
     };
     let needs = match &command {

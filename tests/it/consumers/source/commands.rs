@@ -81,7 +81,11 @@ fn init_writes_a_valid_file_for_each_source_and_impossible_settings_are_refused(
         let shown = call(&init(broker, &["--source", broker]), &["check", "--show"], 0);
         assert!(shown.contains("route[0].webhook.responses = handler") && !shown.contains("warning"), "{shown}");
     }
-    let config = init("bridge", &["--source", "nats", "--broker", "kafka"]);
+    let shown = call(&init("bridge", &["--source", "nats", "--broker", "kafka"]), &["check", "--show"], 0);
+    assert!(shown.contains("consumer[0].route[0].kafka.topic"), "{shown}");
+
+    let config = base.clone().with("database.schema", "consumer_billing").with("route.0.stdout", "{}");
+    let config = config.with("source.name", "billing").with("source.url", "nats://127.0.0.1:1?stream=A&consumer=b");
     assert!(call(&config, &["run", "--until-idle"], 2).contains("cannot be used with `[source]`"));
     for (key, value, reason) in [
         ("source.url", "sns+arn:aws:sns:us-east-1:1:t", "sns has no subscriber"),

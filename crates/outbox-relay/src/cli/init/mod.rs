@@ -1,113 +1,104 @@
-//! `init`: creates a starter configuration file.
+//! `init`: creates a starter configuration file, or adds a consumer or the publisher to one.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
+mod file;
+mod templates;
+
 use std::path::Path;
 
+use clap::Args;
+
+use self::file::Existing;
+use self::templates::{Consumer, HEADER, Templates};
 use super::output::{Output, print_report};
 use super::program;
 use crate::admin::failure::CommandError;
-use crate::cli::brokers::custom;
-use crate::cli::settings::compiled_in;
-use crate::cli::settings::table::{Broker, State};
+use crate::cli::brokers;
+use crate::cli::settings::DEFAULT_FILE;
+use crate::cli::settings::table::Broker;
 
-/// The brokers that can be a source, each with a URL that receives what the broker's own template publishes.
-const SOURCES: [(&str, &str); 5] = [
-    ("rabbitmq", "amqp://localhost?queue=billing&exchange=events"),
-    ("nats", "nats://localhost:4222?stream=EVENTS&consumer=billing&stream_subjects=events.>"),
-    ("kafka", "kafka://localhost:9092?topic=events&group=billing"),
-    ("redis", "redis://localhost:6379?stream=events:order&group=billing"),
-    ("sqs", "sqs+https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"),
-];
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay init --broker nats                     # publish the outbox
+  outbox-relay init --source nats --name shipping     # receive, and call an HTTP handler
+  outbox-relay init --source nats --publish           # both
+  outbox-relay init --source rabbitmq --broker kafka  # bridge two brokers";
 
-const HANDLER_TABLE: &str = r#"[route.webhook]
-# Your handler. It answers 2xx when it is done, 422 to reject an event and 503 during an outage.
-url = "http://localhost:8080/events"
-# Sign the requests if others can reach the handler: replace this with secret_file.
-signing = "none"
-# How many events are handled at once.
-max_in_flight = 8
-"#;
+#[derive(Debug, Args)]
+pub(crate) struct InitArgs {
+    #[arg(long, value_name = "NAME", help = broker_help(), required_unless_present = "source")]
+    broker: Option<String>,
+    /// Add a consumer that receives from rabbitmq, nats, kafka, redis or sqs, and delivers to an HTTP handler or to
+    /// --broker
+    #[arg(long, value_name = "NAME")]
+    source: Option<String>,
+    /// Name of the consumer, its schema and its subscription [default: billing]
+    #[arg(long, value_name = "NAME", requires = "source", value_parser = parse_name)]
+    name: Option<String>,
+    /// Also publish the service's own outbox to the broker of --source
+    #[arg(long, requires = "source")]
+    publish: bool,
+}
 
-/// `source` is the broker to receive from, and `broker` the destination.
+/// The help for `--broker`. It lists every broker, including those that are not compiled in.
+fn broker_help() -> String {
+    let mut names: Vec<&str> =
+        brokers::ALL.iter().filter(|broker| !broker.discards()).map(|broker| broker.name).collect();
+    let last = names.pop().unwrap_or_default();
+    format!("Destination: {} or {last}", names.join(", "))
+}
+
+fn parse_name(name: &str) -> Result<String, String> {
+    match crate::source::problems(name, crate::source::DEFAULT_MAX_BACKLOG, None).pop() {
+        Some(error) => Err(error.problem),
+        None => Ok(name.to_owned()),
+    }
+}
+
+/// `route` is the name that a custom binary's transforms require of one route.
 pub(super) fn init(
     brokers: &[Broker],
-    source: Option<&str>,
-    broker: &str,
+    args: &InitArgs,
     route: Option<&str>,
     path: Option<&Path>,
     output: Output,
 ) -> Result<(), CommandError> {
-    let path = path.unwrap_or(Path::new("outbox.toml"));
-    let name = format!("name = {:?}", route.unwrap_or("events"));
-    let available = compiled_in(brokers);
-    let text = match source {
-        Some(source) => render_source(brokers, source, broker, &available)?,
-        None => render(brokers, broker, &available)?,
+    let path = path.unwrap_or(Path::new(DEFAULT_FILE));
+    let existing = Existing::read(path)?;
+    let templates = Templates::new(brokers);
+    let destination = args.broker.as_deref().unwrap_or("webhook");
+    let name = args.name.as_deref().unwrap_or("billing");
+    let publishes_to = match args.source.as_deref() {
+        Some(source) => args.publish.then_some(source),
+        None => Some(destination),
     };
-    let text = text.replacen(r#"name = "events""#, &name, 1);
-    create(path, &text).map_err(|error| {
-        CommandError::Failed(match error.kind() {
-            io::ErrorKind::AlreadyExists => format!("{path:?} already exists; choose another file with --config"),
-            _ => format!("cannot create {path:?}: {error}"),
-        })
-    })?;
-    let text = format!("created {path:?}; edit the addresses in it, then run `outbox-relay migrate up`");
-    print_report(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": broker }))
-}
-
-fn render(brokers: &[Broker], broker: &str, available: &[&str]) -> Result<String, CommandError> {
-    Ok(program::in_examples(include_str!("header.toml")).into_owned() + &table(brokers, broker, available)?)
-}
-
-fn render_source(brokers: &[Broker], source: &str, broker: &str, available: &[&str]) -> Result<String, CommandError> {
-    let Some((_, url)) = SOURCES.into_iter().find(|(name, _)| *name == source) else {
-        let names = SOURCES.map(|(name, _)| name).join(", ");
-        return Err(CommandError::Usage(format!("--source: {source:?} cannot be a source; use one of {names}")));
-    };
-    require(source, available)?;
-    let table = table(brokers, broker, available)?;
-    let header = program::in_examples(include_str!("source.toml")).replace("{url}", url);
-    Ok(header + if broker == "webhook" { HANDLER_TABLE } else { &table })
-}
-
-fn table(brokers: &[Broker], broker: &str, available: &[&str]) -> Result<String, CommandError> {
-    let Some(entry) = brokers.iter().find(|entry| entry.name == broker && !entry.discards()) else {
-        return Err(CommandError::Usage(format!("unknown broker {broker:?}; available: {}", available.join(", "))));
-    };
-    require(broker, available)?;
-    Ok(if let State::Custom(_) = entry.state { custom::template(entry) } else { (entry.init_template)() })
-}
-
-fn require(broker: &str, available: &[&str]) -> Result<(), CommandError> {
-    if available.contains(&broker) {
-        return Ok(());
-    }
-    Err(CommandError::Usage(format!("this binary lacks {broker}; reinstall it with --features cli,{broker}")))
-}
-
-/// Creates a file that only its owner can read, since it may hold credentials.
-fn create(path: &Path, text: &str) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let written = options.write(true).create_new(true).open(path)?.write_all(text.as_bytes());
-    // Remove a partly written file, because `init` refuses to overwrite one and could not be run again.
-    written.inspect_err(|_| drop(fs::remove_file(path)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cli::brokers::ALL;
-
-    #[test]
-    fn every_broker_has_a_config_template_that_is_available_only_with_its_cargo_feature() {
-        for name in ALL.iter().filter(|broker| !broker.discards()).map(|broker| broker.name) {
-            assert!(render(ALL, name, &[name]).unwrap().contains(&format!("[route.{name}]")));
-            assert!(
-                matches!(render(ALL, name, &[]), Err(CommandError::Usage(text)) if text.ends_with(&format!("cli,{name}")))
-            );
+    // Only the file's first route gets that name, so that no event is transformed twice.
+    let mut route = route.filter(|_| existing.is_none());
+    let mut tables = String::new();
+    let mut parts = Vec::new();
+    if let Some(broker) = publishes_to {
+        let consumers = existing.as_ref().map(Existing::consumers).unwrap_or_default();
+        let reader = consumers.first().and_then(|consumer| consumer["name"].as_str()).unwrap_or(name);
+        tables += &templates.publisher(broker, route.take().unwrap_or("events"), reader)?;
+        parts.push(format!("a route from the outbox to {broker}"));
+        if let Some(existing) = &existing {
+            existing.check_new_publisher()?;
         }
     }
+    if let Some(source) = args.source.as_deref() {
+        let index = existing.as_ref().map_or(0, |existing| existing.consumers().len());
+        tables += &templates.consumer(&Consumer { name, index, source, route: route.unwrap_or(name), destination })?;
+        let target = if destination == "webhook" { "an HTTP handler" } else { destination };
+        parts.push(format!("the consumer `{name}` from {source} to {target}"));
+        if let Some(existing) = &existing {
+            existing.check_new_consumer(name)?;
+        }
+    }
+    match &existing {
+        Some(existing) => existing.append(&tables)?,
+        None => file::create(path, &format!("{}{tables}", program::in_examples(HEADER)))?,
+    }
+    let verb = if existing.is_some() { "extended" } else { "created" };
+    let parts = parts.join(" and ");
+    let text = format!("{verb} {path:?} with {parts}\nedit the addresses in it, then run `outbox-relay migrate up`");
+    print_report(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": destination }))
 }

@@ -38,6 +38,7 @@ fn failed_init_reports_the_cause_and_changes_no_file() {
     for (arguments, code, message) in [
         ("init --broker stdout --config taken", 1, "already exists"),
         ("init --broker stdout --config missing/a.toml", 1, "cannot create"),
+        ("init --source nats --name Billing", 2, "lowercase letters"),
         ("init --broker rabbit", 2, "available: stdout"),
         ("init --broker stdout --set relay.window=5", 2, "does not accept --set"),
     ] {
@@ -46,6 +47,50 @@ fn failed_init_reports_the_cause_and_changes_no_file() {
     }
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
     assert_eq!(fs::read_to_string(directory.path().join("taken")).unwrap(), "mine");
+}
+
+#[cfg(all(feature = "nats", feature = "webhook"))]
+#[test]
+fn publisher_and_consumers_are_appended_to_one_valid_file_in_any_order() {
+    for steps in [
+        &["--broker nats", "--source nats", "--source nats --name order-mail"][..],
+        &["--source nats", "--source nats --name order-mail", "--broker nats"],
+        &["--source nats --publish", "--source nats --name order-mail --broker stdout"],
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let run = |line: &str| relay(directory.path(), &line.split(' ').collect::<Vec<_>>(), &[], "");
+        let read = || fs::read_to_string(directory.path().join("outbox.toml")).unwrap_or_default();
+        for step in steps {
+            let before = read();
+            let done = run(&format!("init {step}"));
+            assert!(done.code == Some(0) && read().starts_with(&before), "{done:?}");
+            assert_eq!(run(&format!("init {step}")).code, Some(1), "{step} is not repeated");
+        }
+        let shown = run("check --show");
+        assert_eq!(shown.code, Some(0), "{shown:?}");
+        for part in ["route[0].nats.topic", "consumer[0].name = billing", "consumer[1].name = order-mail"] {
+            assert!(shown.stdout.contains(part), "{shown:?}");
+        }
+    }
+}
+
+#[cfg(all(feature = "nats", feature = "webhook"))]
+#[test]
+fn consumer_is_not_appended_to_a_file_that_it_would_break() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("outbox.toml");
+    for (text, reason) in [
+        ("[package]", "not a relay's configuration"),
+        ("[database]\n[source]", "`[source]`, which cannot be combined"),
+        ("[database]\n[outboxes]", "`[outboxes]`, which cannot be combined"),
+        ("[[consumer]]\nname = 'order_mail'", "has the consumer `order_mail`"),
+        ("consumer = [{ name = 'billing' }]", "as `[[consumer]]` tables"),
+    ] {
+        fs::write(&file, text).unwrap();
+        let done = relay(directory.path(), &["init", "--source", "nats", "--name", "order-mail"], &[], "");
+        assert!(done.code == Some(1) && done.stderr.contains(reason), "{done:?}");
+        assert_eq!(fs::read_to_string(&file).unwrap(), text);
+    }
 }
 
 #[test]

@@ -1,0 +1,111 @@
+//! The text that `init` writes.
+
+use crate::admin::failure::CommandError;
+use crate::cli::brokers::custom;
+use crate::cli::settings::compiled_in;
+use crate::cli::settings::table::{Broker, State};
+
+pub(super) const HEADER: &str = include_str!("header.toml");
+
+/// The brokers that can be a source, each with a URL that receives what the broker's own template publishes.
+const SOURCES: [(&str, &str); 5] = [
+    ("rabbitmq", "amqp://localhost?queue={name}&exchange=events"),
+    ("nats", "nats://localhost:4222?stream=EVENTS&consumer={name}&stream_subjects=events.>"),
+    ("kafka", "kafka://localhost:9092?topic=events&group={name}"),
+    ("redis", "redis://localhost:6379?stream=events:order&group={name}"),
+    ("sqs", "sqs+https://sqs.us-east-1.amazonaws.com/123456789012/{sqs_queue}.fifo"),
+];
+
+const HANDLER_TABLE: &str = r#"[consumer.route.webhook]
+# Your handler. It answers 2xx when it is done, 422 to reject an event and 503 during an outage.
+url = "http://localhost:8080/events"
+# Sign the requests if others can reach the handler: replace this with secret_file.
+signing = "none"
+# How many events are handled at once.
+max_in_flight = 8
+"#;
+
+pub(super) struct Consumer<'a> {
+    pub(super) name: &'a str,
+    /// The number of consumers before it in the file.
+    pub(super) index: usize,
+    pub(super) source: &'a str,
+    pub(super) route: &'a str,
+    pub(super) destination: &'a str,
+}
+
+/// The templates of the brokers that a binary has. Each starts with an empty line.
+pub(super) struct Templates<'a> {
+    brokers: &'a [Broker],
+    available: Vec<&'a str>,
+}
+
+impl<'a> Templates<'a> {
+    pub(super) fn new(brokers: &'a [Broker]) -> Self {
+        Self { brokers, available: compiled_in(brokers) }
+    }
+
+    /// Returns a `[[route]]`. On RabbitMQ, it binds the queue of `consumer`.
+    pub(super) fn publisher(&self, broker: &str, route: &str, consumer: &str) -> Result<String, CommandError> {
+        let head = include_str!("publisher.toml").replace("{route}", &format!("{route:?}"));
+        let table = self.table(broker)?.replace(r#"bindings = ["billing"]"#, &format!("bindings = [{consumer:?}]"));
+        Ok(format!("\n{head}{table}"))
+    }
+
+    pub(super) fn consumer(&self, consumer: &Consumer<'_>) -> Result<String, CommandError> {
+        let Consumer { name, index, source, route, destination } = *consumer;
+        let Some((_, url)) = SOURCES.into_iter().find(|(broker, _)| *broker == source) else {
+            let names = SOURCES.map(|(broker, _)| broker).join(", ");
+            return Err(CommandError::Usage(format!("--source: {source:?} cannot be a source; use one of {names}")));
+        };
+        self.require(source)?;
+        let table = self.table(destination)?.replace("[route.", "[consumer.route.");
+        let table = if destination == "webhook" { HANDLER_TABLE } else { &table };
+        let head = include_str!("consumer.toml")
+            .replace("{url}", url)
+            // An SQS queue serves only one consumer.
+            .replace("{sqs_queue}", if index == 0 { "events" } else { name })
+            .replace("{name}", name)
+            .replace("{schema}", &format!("consumer_{}", name.replace('-', "_")))
+            .replace("{index}", &index.to_string())
+            .replace("{route}", &format!("{route:?}"));
+        Ok(format!("\n{head}{table}"))
+    }
+
+    fn table(&self, broker: &str) -> Result<String, CommandError> {
+        let Some(entry) = self.brokers.iter().find(|entry| entry.name == broker && !entry.discards()) else {
+            let available = self.available.join(", ");
+            return Err(CommandError::Usage(format!("unknown broker {broker:?}; available: {available}")));
+        };
+        self.require(broker)?;
+        Ok(if let State::Custom(_) = entry.state { custom::template(entry) } else { (entry.init_template)() })
+    }
+
+    fn require(&self, broker: &str) -> Result<(), CommandError> {
+        if self.available.contains(&broker) {
+            return Ok(());
+        }
+        Err(CommandError::Usage(format!("this binary lacks {broker}; reinstall it with --features cli,{broker}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::brokers::ALL;
+
+    #[test]
+    fn every_broker_has_a_config_template_that_is_available_only_with_its_cargo_feature() {
+        for name in ALL.iter().filter(|broker| !broker.discards()).map(|broker| broker.name) {
+            let render = |available| Templates { brokers: ALL, available }.publisher(name, "events", "billing");
+            assert!(render(vec![name]).unwrap().contains(&format!("[route.{name}]")));
+            assert!(matches!(render(vec![]), Err(CommandError::Usage(text)) if text.ends_with(&format!("cli,{name}"))));
+        }
+    }
+
+    #[test]
+    fn rabbitmq_publisher_binds_the_queue_of_the_named_consumer() {
+        let templates = Templates { brokers: ALL, available: vec!["rabbitmq"] };
+        assert!(templates.publisher("rabbitmq", "events", "shipping").unwrap().contains(r#"bindings = ["shipping"]"#));
+    }
+}
