@@ -35,6 +35,7 @@ Examples:
   # Test connections and show the effective configuration
   outbox-relay check --connect --show
 
+For the options and examples of a command: outbox-relay help <COMMAND>
 Configuration precedence: --set, then OUTBOX__<TABLE>__<KEY>, then the file (--config or ./outbox.toml).
 Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 `run --until-idle` left due events.";
 
@@ -55,12 +56,13 @@ pub(crate) struct Args {
     #[arg(long = "set", global = true, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
 
-    /// Act on one outbox of the `[outboxes]` section, or on the queue of a destination
+    /// Act on one consumer, one queue of a destination, or one outbox of the `[outboxes]` section
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) outbox: Option<String>,
 
-    /// Act on every outbox or queue: for events list and discard, dead-letters redrive and discard, and with
-    /// `[outboxes]` also routes pause and resume and migrate roles
+    /// Act on every outbox, queue and consumer: for the lists of events, dead-letters, blocked, retries and scheduled,
+    /// events discard, dead-letters redrive and discard, and with `[outboxes]` also routes pause and resume and migrate
+    /// roles
     #[arg(long, global = true, conflicts_with = "outbox")]
     pub(crate) all_outboxes: bool,
 

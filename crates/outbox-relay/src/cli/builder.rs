@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::args::Args;
 use super::dispatch::dispatch;
 use super::output::{Output, render_failure};
-use super::{generate, program};
+use super::{generate, help, program};
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::{self, Transforms, custom};
 use crate::cli::settings::InvalidInput;
@@ -173,7 +173,7 @@ impl Cli {
     fn command(&self) -> clap::Command {
         let name = self.name.or_else(program::executable).unwrap_or(program::STOCK_NAME);
         program::set_name(name);
-        let command = program::in_help(Args::command()).name(name);
+        let command = help::group_commands(program::in_help(Args::command())).name(name);
         let Some(version) = self.version else { return command };
         let long = format!("{version}\n{}: {}", program::STOCK_NAME, generate::version());
         command.version(version).long_version(&*long.leak())

@@ -25,6 +25,7 @@ mod filter;
 pub mod fuzzing;
 mod generate;
 mod handlers;
+mod help;
 mod history;
 mod inbox;
 mod init;

@@ -13,6 +13,8 @@ fn help_lists_options_and_examples_for_every_command() {
         }
     };
     check(&["--help"], &["run", "migrate", "check", "status", "enqueue", "Examples:", "Exit codes: 0 success"]);
+    check(&["-h"], &["\n\nSet up:\n  init ", "\n\nRecover from failures:\n  dead-letters  List", "\n\nOptions:\n"]);
+    check(&["init", "--help"], &["--name", "--publish", "Examples:"]);
     check(&["run", "--help"], &["SIGTERM", "/readyz", "--until-idle", "Examples:"]);
     check(&["migrate", "--help"], &["up", "status", "sql"]);
     check(&["migrate", "sql", "--help"], &["--no-doorbell", "psql"]);
