@@ -2,9 +2,9 @@
 
 use clap::Subcommand;
 
-use super::output::{Output, print};
+use super::columns::Columns;
+use super::output::Output;
 use crate::admin::AdminService;
-use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::AuditEntry;
 
@@ -25,12 +25,14 @@ pub(crate) enum AuditCommand {
 pub(super) async fn run(mut admin: AdminService, command: AuditCommand, output: Output) -> Result<(), CommandError> {
     let AuditCommand::List { limit, after } = command;
     let found = admin.audit(after, limit).await?;
-    let mut text = String::new();
+    let mut list = Columns::new(["ID", "TIME", "ACTOR (LOGIN)", "ACTION", "EVENTS", "FILTER", "REASON"]);
     for AuditEntry { id, done_at, login, actor, action, filter, affected, reason } in &found.items {
         let [actor, filter, reason] = [actor, filter, reason].map(|text| text.as_deref().unwrap_or("-"));
-        text += &one_line(&format!("{id}  {done_at}  {actor} ({login})  {action}  {affected}  {filter}  {reason}"));
-        text.push('\n');
+        let actor = format!("{actor} ({login})");
+        list.row([&id.to_string(), done_at, &actor, action, &affected.to_string(), filter, reason]);
     }
-    text.extend(found.items.get(limit as usize - 1).map(|last| format!("there may be more: --after {}\n", last.id)));
-    print(output, &text, &found)
+    if let Some(last) = found.items.get(limit as usize - 1) {
+        list.note(&format!("there may be more: --after {}", last.id));
+    }
+    list.print(output, &found)
 }

@@ -5,6 +5,7 @@ use outbox_core::EventId;
 use uuid::Uuid;
 
 use super::change::{ChangeArgs, RepublishArgs, apply};
+use super::columns::Columns;
 use super::filter::{FailedFilterArgs, ListArgs};
 use super::list::print_page;
 use super::notes::{mention_copies, mention_dead_letters, mention_others};
@@ -85,11 +86,13 @@ pub(super) async fn run(
         }
         DeadLettersCommand::Reasons { filter, normalized } => {
             let found = admin.reasons(filter.into(), normalized).await?;
-            let line =
-                |Reason { kind, error, events, .. }: &Reason| one_line(&format!("{events:>7}  {kind}: {error}")) + "\n";
-            let lines: String = found.items.iter().map(line).collect();
+            let mut list = Columns::new([" EVENTS", "ERROR"]);
+            for Reason { kind, error, events, .. } in &found.items {
+                list.row([&format!("{events:>7}"), &format!("{kind}: {error}")]);
+            }
             let total = if found.total.exact { "in total" } else { "counted; there may be more" };
-            print(output, &format!("{lines}{:>7}  {total}", found.total.rows), &found)
+            list.note(&format!("{:>7}  {total}", found.total.rows));
+            list.print(output, &found)
         }
         DeadLettersCommand::Show { event_id } => {
             let found = admin.dead_letter(EventId::from_uuid(event_id)).await?;

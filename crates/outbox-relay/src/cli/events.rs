@@ -5,6 +5,7 @@ use outbox_core::EventId;
 use uuid::Uuid;
 
 use super::change::{ChangeArgs, apply};
+use super::columns::Columns;
 use super::filter::{FailedFilterArgs, FilterArgs};
 use super::notes::mention_copies;
 use super::output::{Output, print};
@@ -80,7 +81,7 @@ pub(super) async fn run(
             if !found.has_history {
                 eprintln!("history is off (history.keep), so an event that is not listed may have been delivered");
             }
-            print(output, &page(&found), &found)
+            with_cursor(&found).print(output, &found)
         }
         EventsCommand::Show { event_id } => {
             let found = admin.event(EventId::from_uuid(event_id), None).await?;
@@ -95,24 +96,40 @@ pub(super) async fn run(
 }
 
 pub(super) fn page(found: &EventList) -> String {
-    let why = if found.cut_short { "the search was cut short" } else { "there may be more" };
-    lines(found) + &found.next.as_ref().map(|next| format!("{why}: --cursor {next}\n")).unwrap_or_default()
+    with_cursor(found).plain()
 }
 
-fn lines(list: &EventList) -> String {
-    let events = list.items.iter().map(|event| {
+fn with_cursor(found: &EventList) -> Columns<6> {
+    let mut list = columns(found);
+    if let Some(next) = &found.next {
+        let why = if found.cut_short { "the search was cut short" } else { "there may be more" };
+        list.note(&format!("{why}: --cursor {next}"));
+    }
+    list
+}
+
+fn columns(found: &EventList) -> Columns<6> {
+    let mut list = Columns::new(["EVENT ID", "STATE", "AGGREGATE", "TYPE", "DELIVERY", "DETAILS"]);
+    for event in &found.items {
         let EventSummary { event_id, aggregate_type, aggregate_id, event_type, .. } = &event.summary;
-        let (state, route, attempts) = (event.state.as_str(), event.route.as_deref().unwrap_or("none"), event.attempts);
-        let mut line = format!("{event_id}  {state:<9}  {aggregate_type} {aggregate_id}  {event_type}");
-        line += &format!("  route {route}, {attempts} attempts  ");
-        let Some(waiting) = &event.waiting else { return line + &event.changed_at };
-        line += waiting.summary;
-        line.extend(waiting.behind.map(|id| format!(" ({id})")));
-        line.extend(waiting.detail.as_ref().map(|detail| format!(": {detail}")));
-        line
-    });
-    let warning = list.warning.as_ref().map(|warning| format!("warning: {warning}"));
-    events.chain(warning).map(|line| one_line(&line) + "\n").collect()
+        let state = format!("{:<9}", event.state.as_str());
+        let aggregate = format!("{aggregate_type} {aggregate_id}");
+        let delivery = format!("route {}, {} attempts", event.route.as_deref().unwrap_or("none"), event.attempts);
+        let details = match &event.waiting {
+            Some(waiting) => {
+                let mut text = waiting.summary.to_owned();
+                text.extend(waiting.behind.map(|id| format!(" ({id})")));
+                text.extend(waiting.detail.as_ref().map(|detail| format!(": {detail}")));
+                text
+            }
+            None => event.changed_at.clone(),
+        };
+        list.row([&event_id.to_string(), &state, &aggregate, event_type, &delivery, &details]);
+    }
+    if let Some(warning) = &found.warning {
+        list.note(&format!("warning: {warning}"));
+    }
+    list
 }
 
 fn details(found: &EventDetail) -> String {
@@ -139,7 +156,7 @@ fn details(found: &EventDetail) -> String {
     let mut text: String =
         fields.into_iter().filter_map(|(name, value)| Some(format!("{name:<14}{}\n", one_line(&value?)))).collect();
     let scope = if timeline.next.is_some() { " (incomplete; use `events list --aggregate-id`)" } else { "" };
-    text += &format!("\ntimeline{scope}\n{}", lines(timeline));
+    text += &format!("\ntimeline{scope}\n{}", columns(timeline).plain());
     text.extend(found.payload.as_ref().map(|payload| format!("\npayload\n{}", multiline(payload))));
     text.extend(found.payload_base64.as_ref().map(|payload| format!("\npayload (base64)\n{payload}")));
     text

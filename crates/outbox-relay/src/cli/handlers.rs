@@ -7,8 +7,8 @@ use outbox_core::{StoreError, StoreErrorKind};
 use outbox_pg::inbox::{HandledType, HandledTypes};
 use serde_json::{Value, json};
 
+use super::columns::Columns;
 use super::output::{Output, print};
-use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::Outbox;
 
@@ -53,8 +53,7 @@ pub(super) async fn run(outbox: &Outbox, command: HandlersCommand, output: Outpu
         HandlersCommand::List => {
             let mut types = table.list(&mut connection).await.map_err(failed)?;
             types.sort_by_key(|known| (known.aggregate_type.clone(), known.event_type.clone()));
-            let text: String = types.iter().map(line).collect();
-            print(output, &text, &json!({ "items": types.iter().map(item).collect::<Value>() }))
+            columns(&types).print(output, &json!({ "items": types.iter().map(item).collect::<Value>() }))
         }
         HandlersCommand::Expire { aggregate_type, event_type } => {
             let types = table.list(&mut connection).await.map_err(failed)?;
@@ -78,9 +77,13 @@ pub(super) async fn run(outbox: &Outbox, command: HandlersCommand, output: Outpu
     }
 }
 
-fn line(known: &HandledType) -> String {
-    let state = if known.is_live { "seen within a minute" } else { "not running" };
-    one_line(&format!("{} {}: {state}", known.aggregate_type, known.event_type)) + "\n"
+fn columns(types: &[HandledType]) -> Columns<3> {
+    let mut list = Columns::new(["AGGREGATE TYPE", "EVENT TYPE", "STATE"]);
+    for HandledType { aggregate_type, event_type, is_live, .. } in types {
+        let state = if *is_live { "seen within a minute" } else { "not running" };
+        list.row_with_line([aggregate_type, event_type, state], &format!("{aggregate_type} {event_type}: {state}"));
+    }
+    list
 }
 
 fn item(known: &HandledType) -> Value {

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use super::output::{Output, print};
+use super::columns::Columns;
+use super::output::Output;
 use crate::admin::Page;
-use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::{EventSummary, Items};
 
@@ -15,15 +15,20 @@ pub(super) fn print_page<T: Serialize>(
     found: &Items<T>,
     describe: fn(&T) -> (&EventSummary, String),
 ) -> Result<(), CommandError> {
-    let (mut text, mut last) = (String::new(), 0);
+    columns(page, found, describe).print(output, found)
+}
+
+pub(super) fn columns<T>(page: Page, found: &Items<T>, describe: fn(&T) -> (&EventSummary, String)) -> Columns<5> {
+    let mut list = Columns::new(["ID", "EVENT ID", "AGGREGATE", "TYPE", "DETAILS"]);
+    let mut last = 0;
     for (event, details) in found.items.iter().map(describe) {
         let EventSummary { id, event_id, aggregate_type, aggregate_id, event_type } = event;
-        text += &one_line(&format!("{id}  {event_id}  {aggregate_type} {aggregate_id}  {event_type}  {details}"));
-        text.push('\n');
+        let aggregate = format!("{aggregate_type} {aggregate_id}");
+        list.row([&id.to_string(), &event_id.to_string(), &aggregate, event_type, &details]);
         last = *id;
     }
     if found.items.len() >= page.limit as usize {
-        text += &format!("there may be more: --after {last}\n");
+        list.note(&format!("there may be more: --after {last}"));
     }
-    print(output, &text, found)
+    list
 }

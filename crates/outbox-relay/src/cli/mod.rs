@@ -12,6 +12,7 @@ mod brokers;
 mod builder;
 mod change;
 mod check;
+mod columns;
 mod credentials;
 mod daemon;
 mod dead_letters;
