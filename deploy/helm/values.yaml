@@ -1,7 +1,7 @@
 # The relay's configuration file: helm install … --set-file config=outbox.toml
 # The chart sets admin.listen to 0.0.0.0:9464 for the probes, unless the file uses [::]:9464.
-# For a consumer, use a file from `outbox-relay init --source NAME`. Its handler is then a Service, so set the webhook's
-# url to that Service, and plain_http = "anywhere" unless it has TLS.
+# One release runs the file's routes and every [[consumer]], which `outbox-relay init --source NAME` adds. A consumer's
+# handler is a Service, so set the webhook's url to that Service, and plain_http = "anywhere" unless it has TLS.
 # If empty, first create a ConfigMap that has the release's name and an outbox.toml that sets admin.listen.
 config: ""
 
@@ -9,7 +9,7 @@ config: ""
 secret: outbox-relay
 
 # Runs `outbox-relay migrate up` before each install and upgrade. Existing relays keep running.
-# With [source], it also creates the inbox.
+# With [[consumer]], it also creates the inbox and the schema of each consumer.
 # The job gets the relays' configuration, environment and secrets, with its own database URL.
 migrate:
   enabled: true

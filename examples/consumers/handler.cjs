@@ -1,4 +1,4 @@
-// Bills each order once. `outbox-relay` with a `[source]` calls it on PORT (8080). DATABASE_URL names the database.
+// Bills each order once. The relay's `[[consumer]]` calls it on PORT (8080). DATABASE_URL names the database.
 const http = require("node:http");
 const { text } = require("node:stream/consumers");
 const { DatabaseError, Pool } = require("pg");

@@ -1,4 +1,4 @@
-"""Bills each order once. `outbox-relay` with a `[source]` calls it on PORT (8080). DATABASE_URL names the database."""
+"""Bills each order once. The relay's `[[consumer]]` calls it on PORT (8080). DATABASE_URL names the database."""
 
 import json
 import os

@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::relay::binary;
 
-const PAGES: [&str; 13] = [
+const PAGES: [&str; 14] = [
     "brokers/kafka.md",
     "brokers/moving.md",
     "brokers/nats.md",
@@ -16,6 +16,7 @@ const PAGES: [&str; 13] = [
     "brokers/webhook.md",
     "concepts/routing.md",
     "guides/capture.md",
+    "guides/http-handlers.md",
     "guides/outboxes.md",
     "guides/queued-destinations.md",
     "operations/tuning.md",

@@ -104,7 +104,7 @@ impl Session {
     /// Registers the shell's relay processes with the guard that kills them on drop. Returns whether the shell has
     /// exited.
     fn watch(&mut self) -> bool {
-        for name in ["relay.pid", "first.pid", "second.pid", "handler.pid", "source.pid"] {
+        for name in ["relay.pid", "first.pid", "second.pid", "handler.pid"] {
             let pid = self.read(name).trim().parse().ok().filter(|pid| !self.watched.contains(pid));
             if let Some(process) = pid.and_then(Identity::of) {
                 self.guard.watch(&process).unwrap();
@@ -132,7 +132,7 @@ impl Session {
     /// Asserts that every step printed its documented output and that the script succeeded.
     fn judge(&mut self, steps: &[Step<'_>]) {
         let logs = |session: &Self| {
-            ["shell.log", "relay.log", "first.log", "second.log", "handler.log", "source.log"].map(|name| {
+            ["shell.log", "relay.log", "first.log", "second.log", "handler.log"].map(|name| {
                 let text = session.read(name);
                 let lines: Vec<&str> = text.lines().collect();
                 format!("{name}:\n{}", lines[lines.len().saturating_sub(15)..].join("\n"))
@@ -269,7 +269,7 @@ async fn tutorial_works_with_a_python_handler() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tutorial_works_with_a_rust_handler() {
-    tutorial_prints_documented_output("cat >billing.toml").await;
+    tutorial_prints_documented_output("cat >>outbox.toml").await;
 }
 
 #[test]

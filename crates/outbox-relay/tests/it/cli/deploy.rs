@@ -64,7 +64,7 @@ fn deployment_configs_are_valid_with_generated_secrets() {
     assert!(env.len() == 1 && done.code == Some(0), "{env:?}: {done:?}");
 }
 
-#[cfg(feature = "rabbitmq")]
+#[cfg(all(feature = "rabbitmq", feature = "webhook"))]
 #[test]
 fn readme_configuration_is_valid() {
     let readme = text("../README.md");

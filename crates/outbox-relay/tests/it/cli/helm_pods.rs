@@ -201,20 +201,21 @@ fn migration_job_uses_the_same_schema_as_the_relay_pods() {
 
 #[cfg(all(feature = "nats", feature = "webhook"))]
 #[test]
-fn migration_job_creates_the_inbox_of_a_source() {
+fn migration_job_prepares_the_outbox_and_a_consumer() {
     let db = require_database("cli_helm_source");
     let secrets = json!({
         "outbox-relay": { "database_url": db.url, "source_url": "nats://token@127.0.0.1:1?stream=A&consumer=billing" },
         "outbox-migrate": { "database_url": db.url },
     });
-    let config = "[database]\nurl_file = '/run/secrets/outbox/database_url'\nschema = 'consumer_billing'\n\
-        [source]\nname = 'billing'\nurl_file = '/run/secrets/outbox/source_url'\n\
-        [[route]]\n[route.webhook]\nurl = 'http://billing/events'\nsigning = 'none'\nplain_http = 'anywhere'\n";
+    let config = "[database]\nurl_file = '/run/secrets/outbox/database_url'\n[[route]]\n[route.stdout]\n\
+        [[consumer]]\nname = 'billing'\n[[consumer.source]]\nurl_file = '/run/secrets/outbox/source_url'\n\
+        [[consumer.route]]\n[consumer.route.webhook]\n\
+        url = 'http://billing/events'\nsigning = 'none'\nplain_http = 'anywhere'\n";
     let release = Release::render(&json!({ "config": config }), secrets);
     let job = release.pod("Job");
     job.exec(&items(&job.container["args"]).map(string).collect::<Vec<_>>());
-    db.psql("SELECT FROM consumer_billing.events, inbox.processed_events, inbox.replicas").unwrap();
-    assert!(release.pod("Deployment").exec(&["check", "--show"]).stdout.contains("source.name = billing "));
+    db.psql("SELECT FROM outbox.events, consumer_billing.events, inbox.processed_events, inbox.replicas").unwrap();
+    assert!(release.pod("Deployment").exec(&["check", "--show"]).stdout.contains("consumer[0].name = billing "));
 }
 
 #[test]
