@@ -62,3 +62,19 @@ async fn commands_cover_all_outboxes_or_the_selected_one() {
     }
     assert_eq!(relay.stop().await, Some(0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cause_that_tenants_share_is_printed_once() {
+    let db = Database::unmigrated("outboxes_one_cause");
+    db.psql("CREATE SCHEMA t_a; CREATE SCHEMA t_b; CREATE SCHEMA t_c; CREATE SCHEMA t_d; CREATE SCHEMA t_e");
+    let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}").with("outboxes.schemas", "t_*");
+    for command in ["status", "check --connect"] {
+        let (code, text) = call(&config, command);
+        let lines = text.lines().filter(|line| !line.starts_with("failing: ") && !line.starts_with("database_error: "));
+        let causes: Vec<&str> = lines.filter(|line| line.contains("migrate up")).collect();
+        assert!(code == 1 && causes.len() == 1, "{text}");
+        assert!(causes[0].contains("5 outboxes (`t_a`, `t_b`, `t_c` and 2 more): "), "{text}");
+    }
+    let status: Value = serde_json::from_slice(&config.call(&["status", "--output", "json"]).stdout).unwrap();
+    assert_eq!(status["problems"].as_array().unwrap().len(), 5, "{status}");
+}

@@ -1,9 +1,10 @@
-//! The binary with `[source]`, and the example HTTP handlers.
+//! The binary with `[[consumer]]` or `[source]`, and the example HTTP handlers.
 
 mod chaos;
 mod commands;
 mod handlers;
 mod mappings;
+mod one_file;
 mod released;
 mod schemas;
 
