@@ -119,7 +119,6 @@ pub use problem::WAITING_FOR_HANDLER;
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};
 #[cfg(feature = "postgres")]
 pub use service::{Service, shutdown_signal};
-use telemetry::problem;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use wakeup::PollWakeup;
 

@@ -4,21 +4,26 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::args::{Command, Migrate};
+use super::blocked::{self, BlockedCommand};
 use super::change::{execute, os_user};
-use super::dead_letters::DeadLettersCommand;
+use super::dead_letters::{self, DeadLettersCommand};
 use super::each::{Item, Results, for_all};
 use super::events::{self, EventsCommand};
+use super::list::columns;
 use super::output::{Output, print};
+use super::retries::{self, RetriesCommand};
 use super::routes::{self, RoutesCommand};
+use super::scheduled::{self, ScheduledCommand};
 use super::selection::{Discovered, NO_OTHER_OUTBOXES, Selection};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
-use crate::admin::{Action, Change, EventQuery, RouteChange};
+use crate::admin::response::{EventSummary, Items};
+use crate::admin::{Action, AdminError, AdminService, Change, EventQuery, Filter, Page, RouteChange};
 use crate::cli::settings::{Outbox, for_admin};
 
-const SUPPORTED: &str = "--all-outboxes applies to `events list`, `events discard`, `dead-letters redrive` and \
-                         `dead-letters discard`, and with `[outboxes]` to `routes pause`, `routes resume` and \
-                         `migrate roles`";
+const SUPPORTED: &str = "--all-outboxes applies to the `list` of events, dead-letters, blocked, retries and scheduled, to \
+                         `events discard`, `dead-letters redrive` and `dead-letters discard`, and with `[outboxes]` to \
+                         `routes pause`, `routes resume` and `migrate roles`";
 
 /// One outbox's result.
 #[derive(Debug, Serialize)]
@@ -41,6 +46,18 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
         Command::DeadLetters(DeadLettersCommand::Discard(args)) => apply(selection, Action::Discard, args.into()).await,
         Command::Events(EventsCommand::Discard(args)) => apply(selection, Action::DiscardEvents, (*args).into()).await,
         Command::Events(EventsCommand::List(args)) => search(selection, (*args).into()).await,
+        Command::DeadLetters(DeadLettersCommand::List(args)) => {
+            list(selection, args.split(), AdminService::dead_letters, dead_letters::describe).await
+        }
+        Command::Blocked(BlockedCommand::List(args)) => {
+            list(selection, args.split(), AdminService::blocked, blocked::describe).await
+        }
+        Command::Retries(RetriesCommand::List(args)) => {
+            list(selection, args.split(), AdminService::retries, retries::describe).await
+        }
+        Command::Scheduled(ScheduledCommand::List(args)) => {
+            list(selection, args.split(), AdminService::scheduled, scheduled::describe).await
+        }
         Command::Migrate(Migrate::Roles) if selection.has_tenants() => return roles(selection, output).await,
         _ => Err(CommandError::Usage(SUPPORTED.to_owned())),
     }?;
@@ -112,6 +129,22 @@ async fn search(selection: &Selection<'_>, query: EventQuery) -> Result<Results<
     let call = async |outbox: &Outbox| {
         let found = for_admin::service(outbox).events(query.clone()).await?;
         Ok(Printed { text: events::page(&found), json: json!(found) })
+    };
+    for_all(&discover(selection).await?, call, |_| Ok(())).await
+}
+
+async fn list<T: Serialize>(
+    selection: &Selection<'_>,
+    (filter, page): (Filter, Page),
+    read: impl AsyncFn(&mut AdminService, Filter, Page) -> Result<Items<T>, AdminError>,
+    describe: fn(&T) -> (&EventSummary, String),
+) -> Result<Results<Printed>, CommandError> {
+    if page.after.is_some() {
+        return Err(CommandError::Usage("--after belongs to one outbox; use it with --outbox NAME".to_owned()));
+    }
+    let call = async |outbox: &Outbox| {
+        let found = read(&mut for_admin::service(outbox), filter.clone(), page).await?;
+        Ok(Printed { text: columns(page, &found, describe).plain(), json: json!(found) })
     };
     for_all(&discover(selection).await?, call, |_| Ok(())).await
 }

@@ -54,7 +54,7 @@ pub(super) async fn run(mut admin: AdminService, command: BlockedCommand, output
     }
 }
 
-fn describe(item: &BlockedEvent) -> (&EventSummary, String) {
+pub(super) fn describe(item: &BlockedEvent) -> (&EventSummary, String) {
     let BlockedEvent { event, attempts, crashes, kind, error, blocked_seconds: age } = item;
     (event, format!("{kind} after {attempts} attempts and {crashes} crashes, {} s ago: {error}", age.trunc()))
 }

@@ -111,7 +111,7 @@ pub(super) async fn run(
     }
 }
 
-fn describe(item: &DeadLetter) -> (&EventSummary, String) {
+pub(super) fn describe(item: &DeadLetter) -> (&EventSummary, String) {
     let DeadLetter { event, attempts, kind, reason, dead_seconds } = item;
     (event, format!("{kind} after {attempts} attempts, {} s ago: {reason}", dead_seconds.trunc()))
 }

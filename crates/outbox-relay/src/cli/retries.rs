@@ -35,7 +35,7 @@ pub(super) async fn run(mut admin: AdminService, command: RetriesCommand, output
     }
 }
 
-fn describe(item: &WaitingEvent) -> (&EventSummary, String) {
+pub(super) fn describe(item: &WaitingEvent) -> (&EventSummary, String) {
     let WaitingEvent { event, attempts, crashes, kind, error, due_in_seconds } = item;
     let due = match due_in_seconds {
         Some(0.0) => "due now".to_owned(),

@@ -49,6 +49,6 @@ pub(super) async fn run(
     }
 }
 
-fn describe(item: &ScheduledEvent) -> (&EventSummary, String) {
+pub(super) fn describe(item: &ScheduledEvent) -> (&EventSummary, String) {
     (&item.event, format!("due {}", item.due_at))
 }
