@@ -114,11 +114,11 @@ pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
 #[cfg(feature = "postgres")]
 pub use pg_relay::{PgRelay, builder::PgRelayBuilder, destination::Destination, health::PgRelayHealth};
-#[doc(hidden)]
-pub use problem::WAITING_FOR_HANDLER;
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};
 #[cfg(feature = "postgres")]
 pub use service::{Service, shutdown_signal};
+#[doc(hidden)]
+pub use telemetry::problem::WAITING_FOR_HANDLER;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use wakeup::PollWakeup;
 

@@ -176,7 +176,7 @@ async fn inbox_purge_deletes_only_expired_ids_and_rejects_short_retention() {
 /// Claims `schema` for a new replica, and returns the owner if the replica is refused.
 async fn claim_schema(conn: &mut PgConnection, schema: &str, [name, queue, handler]: [&str; 3]) -> Option<String> {
     let replica = Replicas::new(&Inbox::default());
-    let claim = SchemaClaim::new(SchemaName::new(schema.to_owned()).unwrap(), name, queue, Some(handler));
+    let claim = SchemaClaim::new(SchemaName::new(schema.to_owned()).unwrap(), name, &[queue], Some(handler));
     let owner = replica.schema_owner(conn, &claim).await.unwrap();
     assert_eq!(replica.claim_schema(conn, &claim).await.unwrap(), owner);
     // Shutdown must not end the claim.

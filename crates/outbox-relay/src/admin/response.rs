@@ -12,7 +12,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::problems::rules::{self, Stored};
-use crate::problems::{Code, Problem, ProblemJson};
+use crate::problems::{Problem, ProblemJson};
 
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Items<T> {

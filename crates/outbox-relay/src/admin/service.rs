@@ -113,10 +113,6 @@ impl AdminService {
         Ok(read!(self.database, status::status))
     }
 
-    pub(crate) fn takes_turns(&self) -> bool {
-        self.local.takes_turns
-    }
-
     pub(crate) async fn connect(&mut self) -> Result<()> {
         self.database.open().await.map(drop)
     }

@@ -139,7 +139,7 @@ async fn list<T: Serialize>(
     read: impl AsyncFn(&mut AdminService, Filter, Page) -> Result<Items<T>, AdminError>,
     describe: fn(&T) -> (&EventSummary, String),
 ) -> Result<Results<Printed>, CommandError> {
-    if page.after.is_some() {
+    if page.after > 0 {
         return Err(CommandError::Usage("--after belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
     let call = async |outbox: &Outbox| {

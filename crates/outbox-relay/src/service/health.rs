@@ -39,7 +39,7 @@ impl Member {
     pub(crate) fn sources(&self) -> Vec<outbox_core::SourceReport> {
         #[cfg(feature = "source")]
         if let Some(intake) = &self.intake {
-            return intake.sources();
+            return crate::problems::Component::sources(&**intake);
         }
         Vec::new()
     }

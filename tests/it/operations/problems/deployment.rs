@@ -167,7 +167,7 @@ impl Deployment {
             }
             Kind::Service => {
                 let service = Service::builder()
-                    .relay(main().route(route("main"), Arc::new(MemoryPublisher::new())))
+                    .relay(main().publish(route("main"), Arc::new(MemoryPublisher::new())))
                     .consumer(consumer("orders", &self.source))
                     .consumer(consumer("mail", &MemoryQueue::new()))
                     .build()

@@ -113,7 +113,7 @@ fn cloudevent_survives_binary_keys_binary_headers_and_a_named_zone() {
     assert_eq!(event.aggregate_id, "0x0000000000000007");
     assert_eq!(["count", "size", "app:version"].map(|name| event.header(name).unwrap()), ["0x00000001", "0x00c8", "2"]);
     assert_eq!(event.created_at, parse_rfc3339("2024-02-29T23:59:59Z"));
-    let with_function = decoder("cloudevents", Some(Box::new(|_: &Undecodable| Ok(None))));
+    let with_function = decoder("cloudevents", Some(std::sync::Arc::new(|_: &Undecodable| Ok(None))));
     assert_eq!(with_function.decode(message, |_| Vec::new()), None);
 }
 

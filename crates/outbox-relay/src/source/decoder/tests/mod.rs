@@ -114,7 +114,7 @@ fn mapping_identifies_equal_bodies_by_position_and_keeps_what_it_cannot_map() {
             Payload::raw_json("1"),
         ))),
     };
-    let decoder = decoder("debezium", Some(Box::new(mapping)));
+    let decoder = decoder("debezium", Some(std::sync::Arc::new(mapping)));
     let at = |position: &str, body: &str| {
         let mut message = raw(&[], body);
         message.origin = Origin::new("placed", position);
