@@ -1,7 +1,8 @@
-//! Monitoring and graceful shutdown.
+//! Monitoring, graceful shutdown and the compatibility of commands.
 
 mod metrics;
 mod problems;
+mod released;
 mod shutdown;
 mod status;
 mod traces;
