@@ -102,9 +102,13 @@ async fn cloudevents_are_ordered_by_key_once_nothing_is_queued_by_subject() {
     send_line(&case, 2);
     case.wait_for(QUEUED, "line-1 line-2");
 
+    // Release 0.1.4 holds back only the switch for binary keys.
+    case.db.psql(&OLD_REPLICA.replace("0.1.3", "0.1.4")).unwrap();
     case.db.psql("DELETE FROM consumer_test.events").unwrap();
     send_line(&case, 3);
     case.wait_for(QUEUED, "order-1");
+    case.wait_for("SELECT string_agg(consumer, ',') FROM inbox.ordered_by_key", "test");
+    case.db.psql("DELETE FROM consumer_test.relays WHERE name = 'old'").unwrap();
     let _another = cloudevents(&case).ready();
     (4..=5).for_each(|number| send_line(&case, number));
     case.wait_for(QUEUED, "order-1 order-1 order-1");

@@ -109,9 +109,23 @@ impl LocalQueue {
     #[doc(hidden)]
     pub async fn lock<'a>(&self, conn: &'a mut PgConnection) -> Result<(PgTransaction<'a>, bool), StoreError> {
         let mut tx = self.begin(conn).await?;
-        let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.by_key))).bind(&self.consumer);
-        let by_key = if_accessible("reading the order of CloudEvents", session::fetch_one(&mut tx, query).await)?;
-        Ok((tx, by_key == Some((true,))))
+        let by_key = self.switch_order(&mut tx, &self.consumer, r"^0\.1\.[0-3]$").await?;
+        Ok((tx, by_key))
+    }
+
+    /// Returns what [`lock`](Self::lock) does, for keys that are not text. `tx` must hold the queue's lock.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn orders_by_binary_key(&self, tx: &mut PgConnection) -> Result<bool, StoreError> {
+        self.switch_order(tx, &format!("{} (binary keys)", self.consumer), r"^0\.1\.[0-4]$").await
+    }
+
+    async fn switch_order(&self, tx: &mut PgConnection, name: &str, old_releases: &str) -> Result<bool, StoreError> {
+        let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.by_key))).bind(name).bind(old_releases);
+        let by_key = if_accessible("reading the order of CloudEvents", session::fetch_one(tx, query).await)?;
+        Ok(by_key == Some((true,)))
     }
 
     /// Returns those of `ids` that have been received, each with its aggregate ID if the event is still queued.

@@ -11,6 +11,7 @@ pub mod fuzzing;
 mod health;
 mod intake;
 mod misfits;
+mod order;
 mod redriven;
 mod store;
 mod subscription;

@@ -15,6 +15,7 @@ use super::admission::Gate;
 use super::clash;
 use super::decoder::Decoded;
 use super::health::IntakeHealth;
+use super::order::KeyOrder;
 use super::store::commit;
 
 const AMBIGUOUS: &str = "the message's source is unknown, and several sources read it differently; redrive it while \
@@ -40,7 +41,7 @@ impl Redecoder {
         loop {
             let mut conn = self.pool.acquire().await?;
             let recorded = self.gates[0].recorded(&mut conn).await?;
-            let (mut tx, by_key) = self.queue.lock(&mut conn).await?;
+            let (mut tx, order) = KeyOrder::lock(&self.queue, &mut conn).await?;
             let messages = self.queue.take_redriven(&mut tx, event).await?;
             let has_more = !messages.is_empty();
             let mut decoded: Vec<Decoded> =
@@ -48,7 +49,7 @@ impl Redecoder {
             if clash::separate(&self.queue, &mut tx, &mut decoded).await? {
                 self.health.subscriptions[0].misfits.on_clash();
             }
-            let deliveries: Vec<Delivery> = decoded.into_iter().map(|message| message.into_delivery(by_key)).collect();
+            let deliveries: Vec<Delivery> = decoded.into_iter().map(|message| message.into_delivery(order)).collect();
             self.queue.store_redriven(&mut tx, &deliveries).await?;
             commit(tx).await?;
             if !has_more {

@@ -12,6 +12,7 @@ use super::admission::Gate;
 use super::clash;
 use super::decoder::Decoded;
 use super::misfits::Misfits;
+use super::order::KeyOrder;
 
 /// The timeout for a database call. It exceeds the 20 s for which storing may wait for another replica.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,7 +30,7 @@ pub(super) enum Batch {
 
 impl Batch {
     pub(super) fn new(messages: Vec<Decoded>) -> Self {
-        if messages.iter().any(|message| message.may_clash || message.subject.is_some()) {
+        if messages.iter().any(|message| message.may_clash || message.former.is_some()) {
             return Self::Provisional(messages);
         }
         Self::Final(messages.into_iter().map(|message| message.delivery).collect())
@@ -52,14 +53,14 @@ pub(super) struct Store {
     last_used: Instant,
     /// Nothing has been inserted through `connection` yet.
     is_new: bool,
-    /// The queue is known to order CloudEvents by key, which is permanent.
-    is_by_key: bool,
+    /// The switches that the queue is known to have made.
+    order: KeyOrder,
 }
 
 /// Each call keeps the connection only if it succeeds.
 impl Store {
     pub(super) fn new(pool: Arc<HandlerPool>, queue: LocalQueue) -> Self {
-        Self { pool, queue, connection: None, last_used: Instant::now(), is_new: true, is_by_key: false }
+        Self { pool, queue, connection: None, last_used: Instant::now(), is_new: true, order: KeyOrder::default() }
     }
 
     pub(super) async fn count(&mut self, limit: u64) -> Result<u64, String> {
@@ -100,20 +101,23 @@ impl Store {
         mut messages: Vec<Decoded>,
         misfits: &Misfits,
     ) -> Result<u64, StoreError> {
-        let needs_order = !self.is_by_key && messages.iter().any(|message| message.subject.is_some());
-        let (mut tx, is_by_key) = if needs_order {
-            self.queue.lock(connection).await?
+        let (mut tx, order) = if self.needs_order(&messages) {
+            KeyOrder::lock(&self.queue, connection).await?
         } else {
-            (self.queue.begin(connection).await?, self.is_by_key)
+            (self.queue.begin(connection).await?, self.order)
         };
         if clash::separate(&self.queue, &mut tx, &mut messages).await? {
             misfits.on_clash();
         }
-        let deliveries: Vec<Delivery> = messages.into_iter().map(|message| message.into_delivery(is_by_key)).collect();
+        let deliveries: Vec<Delivery> = messages.into_iter().map(|message| message.into_delivery(order)).collect();
         let stored = self.queue.store(&mut tx, &deliveries).await?;
         commit(tx).await?;
-        self.is_by_key = is_by_key;
+        self.order = order;
         Ok(stored)
+    }
+
+    fn needs_order(&self, messages: &[Decoded]) -> bool {
+        messages.iter().any(|message| self.order.retained(message.former.as_ref()).is_some())
     }
 
     pub(super) async fn close_if_idle(&mut self) {

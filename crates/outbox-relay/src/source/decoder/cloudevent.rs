@@ -1,5 +1,6 @@
 //! Reads any valid CloudEvent, by adding the attributes that the relay's own have.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
@@ -11,6 +12,7 @@ use serde_json::value::RawValue;
 
 use super::id::{derived_id, short_name};
 use super::{Decoded, header};
+use crate::source::order::FormerAggregate;
 
 /// The header prefixes of the HTTP and NATS, Kafka and AMQP bindings.
 const PREFIXES: [&str; 4] = ["ce-", "ce_", "cloudEvents:", "cloudEvents_"];
@@ -70,6 +72,7 @@ impl<'a> CloudEvent<'a> {
             |name| self.attribute(name).ok_or_else(|| Unreadable::new(format!("the attribute `{name}`"), "is missing"));
         let source = required("source")?;
         let key = self.message.origin.key.as_deref().filter(|key| !key.is_empty()).map(text_or_hex);
+        let is_binary_key = matches!(key, Some(Cow::Owned(_))) && self.attribute("partitionkey").is_none();
         let key = self.attribute("partitionkey").or(key.as_deref());
         let subject = self.attribute("subject");
         let added = [
@@ -95,8 +98,12 @@ impl<'a> CloudEvent<'a> {
         let mut event = format.read(headers, body, "ce-")?;
         event.created_at = self.attribute("time").and_then(time);
         event.headers.extend(attributes());
-        let subject = subject.map(short_name).filter(|subject| *subject != event.aggregate_id);
-        Ok(Decoded { delivery: Delivery::Event(event), subject, may_clash: true })
+        let former = if is_binary_key {
+            Some(FormerAggregate::OfBinaryKey(short_name(subject.unwrap_or(source))))
+        } else {
+            subject.map(short_name).filter(|subject| *subject != event.aggregate_id).map(FormerAggregate::OfTextKey)
+        };
+        Ok(Decoded { delivery: Delivery::Event(event), former, may_clash: true })
     }
 }
 

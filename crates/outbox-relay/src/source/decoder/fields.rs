@@ -51,7 +51,7 @@ impl<'a> Fields<'a> {
         if let Identity::Hashed(_, original) = identity {
             event.headers.insert(ID_HEADER.to_owned(), id::short_name(&original));
         }
-        Ok(Decoded { delivery: Delivery::Event(event), subject: None, may_clash })
+        Ok(Decoded { delivery: Delivery::Event(event), former: None, may_clash })
     }
 
     fn require(&self, name: &str, field: &'a Field) -> Result<Found<'a>, String> {

@@ -19,6 +19,7 @@ use outbox_core::{Decoding, Delivery, Event as _, InvalidEvent, NewEvent, Payloa
 
 use self::cloudevent::CloudEvent;
 use self::fields::Fields;
+use super::order::{FormerAggregate, KeyOrder};
 use crate::HandlerError;
 
 const NEEDS_MAPPING: &str =
@@ -38,17 +39,15 @@ type AggregateTypes<'f, 'a> = &'f dyn Fn(&str) -> Vec<&'a str>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Decoded {
     pub(super) delivery: Delivery,
-    /// The subject of a CloudEvent whose aggregate is its key. A queue that releases before 0.1.4 have filled is ordered
-    /// by subject until it is safe to switch.
-    pub(super) subject: Option<String>,
+    pub(super) former: Option<FormerAggregate>,
     /// Another producer chose the ID, and may have given it to other events too.
     pub(super) may_clash: bool,
 }
 
 impl Decoded {
-    pub(super) fn into_delivery(mut self, by_key: bool) -> Delivery {
-        if let (Delivery::Event(event), Some(subject), false) = (&mut self.delivery, self.subject, by_key) {
-            event.aggregate_id = subject;
+    pub(super) fn into_delivery(mut self, order: KeyOrder) -> Delivery {
+        if let (Delivery::Event(event), Some(former)) = (&mut self.delivery, order.retained(self.former.as_ref())) {
+            former.clone_into(&mut event.aggregate_id);
         }
         self.delivery
     }
@@ -56,7 +55,7 @@ impl Decoded {
 
 impl From<Delivery> for Decoded {
     fn from(delivery: Delivery) -> Self {
-        Self { delivery, subject: None, may_clash: false }
+        Self { delivery, former: None, may_clash: false }
     }
 }
 
@@ -190,8 +189,8 @@ impl Decoder {
         if let (Some(mapping), Delivery::Event(read)) = (self.fields.as_deref(), &decoded.delivery) {
             let fields = Fields { mapping, message: event.message, cloudevent: Some(read), aggregate_type: declared };
             let mapped = fields.read(aggregate_types)?;
-            let subject = decoded.subject.filter(|_| mapping.aggregate_id.is_none() && !mapping.unordered);
-            decoded = Decoded { subject, ..mapped };
+            let former = decoded.former.filter(|_| mapping.aggregate_id.is_none() && !mapping.unordered);
+            decoded = Decoded { former, ..mapped };
         }
         if let Delivery::Event(event) = &mut decoded.delivery {
             event.headers.insert(FORWARDED_HEADER.to_owned(), event.event_id.to_string());

@@ -1,8 +1,9 @@
 use outbox_core::wire::{NULL_PAYLOAD_HEADER, Received};
-use outbox_core::{Decoding, Envelope, NewEvent, Origin, Payload, Undecodable, parse_rfc3339};
+use outbox_core::{Decoding, Delivery, Envelope, NewEvent, Origin, Payload, Undecodable, parse_rfc3339};
 
 use super::super::{Decoder, json};
 use super::{START, decode, decoder, raw};
+use crate::source::order::KeyOrder;
 
 fn mapped(format: &str, mapping: &str) -> Decoder {
     let mut decoding = Decoding::new(format.parse().unwrap());
@@ -158,5 +159,20 @@ fn debezium_is_read_with_each_converter() {
     ] {
         let event = decode(&decoder("debezium", None), keyed(key.as_bytes(), &[("id", "1")], body)).unwrap();
         assert_eq!((&*event.aggregate_id, &*event.payload), (aggregate_id, &b"[1]"[..]), "{key}");
+    }
+}
+
+#[test]
+fn binary_key_is_ignored_until_the_queue_has_switched() {
+    for (rest, binary, expected) in [
+        ("", false, "/shop"),
+        (r#","subject":"line-1""#, false, "line-1"),
+        (r#","subject":"line-1","partitionkey":"order-1""#, false, "order-1"),
+        (r#","subject":"line-1""#, true, "0x0007"),
+    ] {
+        let message = keyed(&[0, 7], &[], format!(r#"{{{START},"type":"paid"{rest}}}"#));
+        let decoded = decoder("cloudevents", None).decode(message, |_| Vec::new()).unwrap();
+        let delivery = decoded.into_delivery(KeyOrder { text: true, binary });
+        assert!(matches!(delivery, Delivery::Event(event) if event.aggregate_id == expected), "{expected}");
     }
 }

@@ -1,0 +1,41 @@
+//! Keeps CloudEvents in the aggregates that earlier releases gave them, until ordering them by key reorders nothing.
+
+use outbox_core::StoreError;
+use outbox_pg::inbox::LocalQueue;
+use sqlx::{PgConnection, PgTransaction};
+
+/// The aggregate ID that earlier releases gave a CloudEvent instead of its key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum FormerAggregate {
+    /// The subject, up to 0.1.3.
+    OfTextKey(String),
+    /// The subject or source, up to 0.1.4.
+    OfBinaryKey(String),
+}
+
+/// The kinds of key to which a queue has switched. A switch is permanent.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct KeyOrder {
+    pub(super) text: bool,
+    pub(super) binary: bool,
+}
+
+impl KeyOrder {
+    /// Locks the queue, and switches it where that is safe.
+    pub(super) async fn lock<'a>(
+        queue: &LocalQueue,
+        connection: &'a mut PgConnection,
+    ) -> Result<(PgTransaction<'a>, Self), StoreError> {
+        let (mut tx, text) = queue.lock(connection).await?;
+        let binary = queue.orders_by_binary_key(&mut tx).await?;
+        Ok((tx, Self { text, binary }))
+    }
+
+    /// Returns the former aggregate ID if the queue still uses it.
+    pub(super) fn retained(self, former: Option<&FormerAggregate>) -> Option<&str> {
+        match former? {
+            FormerAggregate::OfTextKey(id) => (!self.text).then_some(id.as_str()),
+            FormerAggregate::OfBinaryKey(id) => (!self.binary).then_some(id.as_str()),
+        }
+    }
+}
