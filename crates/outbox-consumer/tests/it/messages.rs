@@ -145,6 +145,13 @@ async fn cloudevents_that_share_an_id_are_each_kept_once() {
     send("a", &[1, 2]);
     send("b", &[3, 4, 6]);
     case.wait_for(QUEUED, "5 6");
+
+    // After a batch of new IDs, the next is first stored without a check.
+    send("c", &[7]);
+    case.wait_for(QUEUED, "5 6 7");
+    send("c", &[8]);
+    send("d", &[9]);
+    case.wait_for(QUEUED, "5 6 7 8 9");
 }
 
 /// Prints the headers and body of one event per binding and mode. The last repeats the first one's ID.

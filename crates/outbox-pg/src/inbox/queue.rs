@@ -92,6 +92,29 @@ impl LocalQueue {
         self.store_all(conn, deliveries, false).await
     }
 
+    /// Stores all messages if their IDs are new and distinct and the table accepts them. Otherwise stores none, and
+    /// returns `false`.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn store_if_new(&self, conn: &mut PgConnection, deliveries: &[Delivery]) -> Result<bool, StoreError> {
+        let failed = |error| store_error("storing received events", error);
+        let rows: Vec<Row<'_>> = deliveries.iter().map(Row::of).collect();
+        let mut seen = HashSet::new();
+        if !rows.iter().all(|row| seen.insert(row.event_id)) {
+            return Ok(false);
+        }
+        let begun = if self.is_direct { session::begin_query(conn).await } else { lock(conn, &self.schema).await };
+        let mut tx = begun.map_err(failed)?;
+        let is_complete = match self.execute_store(&mut tx, &rows, false, self.is_direct).await {
+            Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => false,
+            stored => stored.map_err(failed)? == rows.len() as u64,
+        };
+        let ended = if is_complete { tx.commit().await } else { tx.rollback().await };
+        ended.map(|()| is_complete).map_err(failed)
+    }
+
     /// Begins a transaction that excludes the other replicas' changes.
     ///
     /// # Errors
@@ -265,10 +288,25 @@ impl LocalQueue {
     }
 
     async fn insert(&self, conn: &mut PgConnection, rows: &[Row<'_>], is_redriven: bool) -> Result<u64, sqlx::Error> {
+        if self.is_direct && !conn.is_in_transaction() {
+            return self.execute_store(conn, rows, is_redriven, true).await;
+        }
+        let mut tx = lock(conn, &self.schema).await?;
+        let stored = self.execute_store(&mut tx, rows, is_redriven, false).await?;
+        tx.commit().await?;
+        Ok(stored)
+    }
+
+    async fn execute_store(
+        &self,
+        conn: &mut PgConnection,
+        rows: &[Row<'_>],
+        is_redriven: bool,
+        is_named: bool,
+    ) -> Result<u64, sqlx::Error> {
         let text = |name: &str| -> Vec<Option<&str>> { rows.iter().map(|row| row.fields[name].as_str()).collect() };
-        let is_direct = self.is_direct && !conn.is_in_transaction();
         let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.store)))
-            .persistent(is_direct)
+            .persistent(is_named)
             .bind(self.schema.as_str())
             .bind(rows.iter().map(|row| row.event_id).collect::<Vec<_>>())
             .bind(text("aggregate_type"))
@@ -281,13 +319,7 @@ impl LocalQueue {
             .bind(rows.iter().map(|row| row.payload).collect::<Vec<_>>())
             .bind(is_redriven)
             .bind(&self.consumer);
-        if is_direct {
-            return Ok(conn.execute(query).await?.rows_affected());
-        }
-        let mut tx = lock(conn, &self.schema).await?;
-        let stored = tx.execute(query).await?.rows_affected();
-        tx.commit().await?;
-        Ok(stored)
+        Ok(conn.execute(query).await?.rows_affected())
     }
 }
 

@@ -55,12 +55,22 @@ pub(super) struct Store {
     is_new: bool,
     /// The switches that the queue is known to have made.
     order: KeyOrder,
+    /// The last batch had duplicates or shared IDs, so storing the next without a check would probably be undone.
+    expects_known_ids: bool,
 }
 
 /// Each call keeps the connection only if it succeeds.
 impl Store {
     pub(super) fn new(pool: Arc<HandlerPool>, queue: LocalQueue) -> Self {
-        Self { pool, queue, connection: None, last_used: Instant::now(), is_new: true, order: KeyOrder::default() }
+        Self {
+            pool,
+            queue,
+            connection: None,
+            last_used: Instant::now(),
+            is_new: true,
+            order: KeyOrder::default(),
+            expects_known_ids: false,
+        }
     }
 
     pub(super) async fn count(&mut self, limit: u64) -> Result<u64, String> {
@@ -82,7 +92,7 @@ impl Store {
         let stored = match batch {
             Batch::Final(messages) => bounded(self.queue.store(&mut connection, messages)).await?,
             Batch::Provisional(messages) => {
-                bounded(self.insert_provisional(&mut connection, messages.clone(), misfits)).await?
+                bounded(self.insert_provisional(&mut connection, messages, misfits)).await?
             }
         };
         // The first insert of a connection has a lock timeout, so that retries cannot pile up behind a locked table.
@@ -94,8 +104,24 @@ impl Store {
         Ok(stored)
     }
 
-    /// Reads the queue's order and IDs under the same lock as the insert, so that no other replica changes them in between.
+    /// New IDs cannot be shared, so the usual batch needs no check.
     async fn insert_provisional(
+        &mut self,
+        connection: &mut PgConnection,
+        messages: &[Decoded],
+        misfits: &Misfits,
+    ) -> Result<u64, StoreError> {
+        if !self.expects_known_ids && !self.needs_order(messages) {
+            let deliveries: Vec<Delivery> = messages.iter().map(|message| message.delivery.clone()).collect();
+            if self.queue.store_if_new(connection, &deliveries).await? {
+                return Ok(deliveries.len() as u64);
+            }
+        }
+        self.insert_checked(connection, messages.to_vec(), misfits).await
+    }
+
+    /// Reads the queue's order and IDs under the same lock as the insert, so that no other replica changes them in between.
+    async fn insert_checked(
         &mut self,
         connection: &mut PgConnection,
         mut messages: Vec<Decoded>,
@@ -106,13 +132,15 @@ impl Store {
         } else {
             (self.queue.begin(connection).await?, self.order)
         };
-        if clash::separate(&self.queue, &mut tx, &mut messages).await? {
+        let has_clash = clash::separate(&self.queue, &mut tx, &mut messages).await?;
+        if has_clash {
             misfits.on_clash();
         }
         let deliveries: Vec<Delivery> = messages.into_iter().map(|message| message.into_delivery(order)).collect();
         let stored = self.queue.store(&mut tx, &deliveries).await?;
         commit(tx).await?;
         self.order = order;
+        self.expects_known_ids = has_clash || stored < deliveries.len() as u64;
         Ok(stored)
     }
 
