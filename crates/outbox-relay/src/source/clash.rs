@@ -61,16 +61,23 @@ fn visible_clashes(events: &[&mut Received], known: &HashMap<EventId, Option<Str
     for event in events {
         let aggregate_id = event.aggregate_id.as_str();
         let first = *first_aggregates.entry(event.event_id).or_insert(aggregate_id);
-        // An earlier release may have queued this very CloudEvent under its subject or source.
-        let is_own = |queued: &str| {
-            queued == aggregate_id || ["ce-subject", "ce-source"].iter().any(|name| event.header(name) == Some(queued))
-        };
         let queued = known.get(&event.event_id).and_then(Option::as_deref);
-        if first != aggregate_id || !queued.is_none_or(is_own) {
+        if first != aggregate_id || queued.is_some_and(|queued| !could_have_aggregate(event, queued)) {
             shared.insert(event.event_id);
         }
     }
     shared
+}
+
+/// Whether this very event may have been queued under `queued`: by an earlier release, or before `unordered` changed.
+fn could_have_aggregate(event: &Received, queued: &str) -> bool {
+    let is_unordered_form = |unordered: &str, key: &str| {
+        unordered.parse::<EventId>().is_ok_and(|id| id == event.event_id || id == within_aggregate(event.event_id, key))
+    };
+    queued == event.aggregate_id
+        || ["ce-partitionkey", "ce-subject", "ce-source"].iter().any(|name| event.header(name) == Some(queued))
+        || is_unordered_form(queued, &event.aggregate_id)
+        || is_unordered_form(&event.aggregate_id, queued)
 }
 
 fn within_aggregate(id: EventId, aggregate_id: &str) -> EventId {
@@ -80,4 +87,29 @@ fn within_aggregate(id: EventId, aggregate_id: &str) -> EventId {
 /// No aggregate ID is empty, so no event has this ID.
 fn marker(id: EventId) -> EventId {
     within_aggregate(id, "")
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::{NewEvent, Payload};
+
+    use super::*;
+
+    #[test]
+    fn redelivery_is_no_clash_after_unordered_has_changed() {
+        let id = derived_id("/shop", "1");
+        let unordered = |key: &str| derived_id(&id.to_string(), key).to_string();
+        for (one, other, is_same) in [
+            ("7".to_owned(), unordered("7"), true),
+            ("7".to_owned(), id.to_string(), true),
+            ("7".to_owned(), unordered("8"), false),
+            (unordered("7"), unordered("8"), false),
+        ] {
+            for (queued, received) in [(&one, &other), (&other, &one)] {
+                let event =
+                    Received::new(id, NewEvent::new("order", received.as_str(), "placed", Payload::raw_json("1")));
+                assert_eq!(could_have_aggregate(&event, queued), is_same, "{queued} {received}");
+            }
+        }
+    }
 }

@@ -95,7 +95,11 @@ impl<'a> Fields<'a> {
         let key = self.message.origin.key.as_deref().filter(|key| !key.is_empty()).map(text_or_hex);
         if self.mapping.unordered {
             // With the key in the aggregate, messages that only share an ID can still be told apart.
-            return Ok(key.map_or(event_id, |key| id::derived_id(&event_id.to_string(), &key)).to_string());
+            let key = match self.cloudevent {
+                Some(event) => event.header("ce-partitionkey").or(key.as_deref()).or(event.header("ce-subject")),
+                None => key.as_deref(),
+            };
+            return Ok(key.map_or(event_id, |key| id::derived_id(&event_id.to_string(), key)).to_string());
         }
         match (&self.mapping.aggregate_id, self.cloudevent, key) {
             (Some(field), ..) => Ok(id::short_name(&self.require("aggregate_id", field)?.text())),

@@ -176,3 +176,14 @@ fn binary_key_is_ignored_until_the_queue_has_switched() {
         assert!(matches!(delivery, Delivery::Event(event) if event.aggregate_id == expected), "{expected}");
     }
 }
+
+#[test]
+fn unordered_cloudevents_that_share_an_id_can_be_told_apart() {
+    for attribute in ["partitionkey", "subject"] {
+        let [first, second] = [1, 2].map(|row| {
+            let message = raw(&[], format!(r#"{{{START},"type":"paid","{attribute}":"{row}"}}"#));
+            decode(&mapped("cloudevents", r#"{"unordered": true}"#), message).unwrap().aggregate_id
+        });
+        assert_ne!(first, second);
+    }
+}
