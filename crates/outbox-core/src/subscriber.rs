@@ -65,7 +65,7 @@ pub struct Undecodable {
     pub headers: Headers,
     /// The headers whose values are not UTF-8.
     pub binary_headers: BTreeMap<String, Bytes>,
-    /// The body. A null body is empty, and is marked by [`NULL_PAYLOAD_HEADER`](crate::wire::NULL_PAYLOAD_HEADER).
+    /// The body. A null body is empty, and is marked by [`NULL_BODY_HEADER`](crate::wire::NULL_BODY_HEADER).
     pub body: Bytes,
     /// Where the broker held the message.
     pub origin: Origin,

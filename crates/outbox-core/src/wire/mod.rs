@@ -64,8 +64,8 @@ const DEBEZIUM_HEADERS: [&str; 2] = ["id", "eventType"];
 /// The default topic of Debezium's outbox event router, as a topic template.
 pub const DEBEZIUM_TOPIC: &str = "outbox.event.{aggregate_type:tokens}";
 
-/// The header whose value `true` marks a payload as null, like that of a Kafka tombstone.
-pub const NULL_PAYLOAD_HEADER: &str = "outbox-null-payload";
+/// The header whose value `true` marks a message that was received with a null body, such as a Kafka tombstone.
+pub const NULL_BODY_HEADER: &str = "outbox-null-body";
 
 /// Marks an event that was received as another producer's CloudEvent, whose attributes are its `ce-` headers. The value
 /// is the event ID, so the mark has no effect on another event to which the headers are copied.

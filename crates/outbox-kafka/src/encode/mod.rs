@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use krafka::Record;
-use outbox_core::wire::NULL_PAYLOAD_HEADER;
+use outbox_core::wire::NULL_BODY_HEADER;
 use outbox_core::{Envelope, PublishError, TopicTemplate};
 
 use crate::config::KafkaConfig;
@@ -28,7 +28,7 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
     let topic = topic::render(template, event, &config.format)?;
     let mut message = config.format.render(event, ATTRIBUTE_PREFIX);
     // A structured CloudEvent's body holds its attributes, so it is never empty.
-    let is_null = message.body.is_empty() && event.header(NULL_PAYLOAD_HEADER) == Some("true");
+    let is_null = message.body.is_empty() && event.header(NULL_BODY_HEADER) == Some("true");
     let (max, max_payload) = (config.max_message_bytes, config.max_payload_bytes());
     // Skip the conversion of an oversized payload, which avoids copying it. Conversion only adds bytes, so the check
     // below would reject it anyway.

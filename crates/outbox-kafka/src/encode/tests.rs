@@ -157,6 +157,16 @@ fn record_is_a_tombstone_only_if_the_configured_tombstone_header_is_true() {
 }
 
 #[test]
+fn only_a_received_null_is_a_tombstone_without_a_setting() {
+    let template = topic::parse("orders").unwrap();
+    for (header, is_tombstone) in [(NULL_BODY_HEADER, true), ("outbox-null-payload", false)] {
+        let event = event().with_payload(Payload::bytes("", "text/plain"));
+        let event = event.with_headers(Headers::from([(header.into(), "true".into())]));
+        assert_eq!(encode(&event, &template, &config()).unwrap().value.is_none(), is_tombstone, "{header}");
+    }
+}
+
+#[test]
 fn id_header_replaces_the_event_id_only_if_configured_and_present() {
     let (template, disabled) = (topic::parse("orders").unwrap(), config().with_format(Format::Debezium));
     let (enabled, uuid) = (disabled.clone().with_id_header("outbox-id"), event().event_id.to_string());

@@ -8,7 +8,7 @@ use std::fmt;
 use async_trait::async_trait;
 use krafka::ConsumerRecord;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
-use outbox_core::wire::{Format, NULL_PAYLOAD_HEADER};
+use outbox_core::wire::{Format, NULL_BODY_HEADER};
 use outbox_core::{
     BrokerObject, ConfigError, Decoding, Delivery, Origin, Provision, ProvisionError, SubscribeError, Subscriber,
 };
@@ -149,7 +149,7 @@ impl fmt::Debug for KafkaSubscriber {
 
 fn delivery(format: &Format, mut record: ConsumerRecord) -> Delivery {
     if record.value.is_none() {
-        record.headers.push((NULL_PAYLOAD_HEADER.to_owned(), Some("true".into())));
+        record.headers.push((NULL_BODY_HEADER.to_owned(), Some("true".into())));
     }
     Delivery::new(receive(format, &record), || {
         let headers = record.headers.iter().filter_map(|(name, value)| {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use krafka::Record;
-use outbox_core::wire::NULL_PAYLOAD_HEADER;
+use outbox_core::wire::NULL_BODY_HEADER;
 use outbox_core::{Origin, Payload, Subscriber};
 use outbox_fixtures::kafka::{add_partitions, client};
 use outbox_kafka::{KafkaConfig, KafkaSubscriber, KafkaSubscriberConfig};
@@ -61,7 +61,7 @@ async fn foreign_record_arrives_whole_and_only_a_tombstone_is_published_as_null(
     let messages = receive_raw(&mut KafkaSubscriber::connect(config).unwrap(), 2).await;
     assert_eq!(messages[0].binary_headers["count"], long);
     assert_eq!(messages[0].headers["app:version"], "\0");
-    assert_eq!(messages[0].headers[NULL_PAYLOAD_HEADER], "true");
+    assert_eq!(messages[0].headers[NULL_BODY_HEADER], "true");
     assert_eq!(messages[1].origin, Origin::new(&topic.name, "0:1").with_key(Some(long)));
 
     let target = Topic::created(&address).await;

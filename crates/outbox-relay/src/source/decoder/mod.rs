@@ -14,7 +14,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use outbox_core::mapping::MessageMapping;
-use outbox_core::wire::{FORWARDED_HEADER, Format, NULL_PAYLOAD_HEADER, Received, text_or_hex};
+use outbox_core::wire::{FORWARDED_HEADER, Format, NULL_BODY_HEADER, Received, text_or_hex};
 use outbox_core::{Decoding, Delivery, Event as _, InvalidEvent, NewEvent, Payload, Undecodable};
 
 use self::cloudevent::CloudEvent;
@@ -236,7 +236,7 @@ fn header<'a>(message: &'a Undecodable, name: &str) -> Option<&'a str> {
 }
 
 fn is_tombstone(message: &Undecodable) -> bool {
-    message.body.is_empty() && header(message, NULL_PAYLOAD_HEADER) == Some("true")
+    message.body.is_empty() && header(message, NULL_BODY_HEADER) == Some("true")
 }
 
 /// Whether this is the Redis subscriber's record of an entry that no longer exists.

@@ -1,4 +1,4 @@
-use outbox_core::wire::{NULL_PAYLOAD_HEADER, Received};
+use outbox_core::wire::{NULL_BODY_HEADER, Received};
 use outbox_core::{Decoding, Delivery, Envelope, NewEvent, Origin, Payload, Undecodable, parse_rfc3339};
 
 use super::super::{Decoder, json};
@@ -91,13 +91,13 @@ fn body_beyond_the_limits_is_refused() {
 
 #[test]
 fn tombstone_is_skipped_or_stays_null() {
-    let tombstone = || keyed(b"7", &[(NULL_PAYLOAD_HEADER, "true")], "");
+    let tombstone = || keyed(b"7", &[(NULL_BODY_HEADER, "true")], "");
     let skipping = mapped("plain", r#"{"skip_tombstones": true}"#);
     assert_eq!(skipping.decode(tombstone(), |_| Vec::new()), None);
     assert!(decode(&skipping, keyed(b"7", &[], "")).is_err());
     assert!(decode(&decoder("plain", None), tombstone()).unwrap_err().contains("skip_tombstones"));
     let event = decode(&mapped("plain", r#"{"payload": {"path": ["data"]}}"#), tombstone()).unwrap();
-    assert_eq!((event.payload.len(), event.header(NULL_PAYLOAD_HEADER)), (0, Some("true")));
+    assert_eq!((event.payload.len(), event.header(NULL_BODY_HEADER)), (0, Some("true")));
 }
 
 #[test]
