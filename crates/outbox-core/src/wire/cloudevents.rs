@@ -64,7 +64,8 @@ pub enum CloudEventsMode {
 /// attribute.
 ///
 /// # Other producers' CloudEvents
-/// An event with [`FORWARDED_HEADER`] keeps the attributes with which it was received, and gets no others.
+/// An event with [`FORWARDED_HEADER`] keeps the attributes with which it was received, and gets no others
+/// except a missing `partitionkey` where its order depends on one.
 ///
 /// # Structured mode
 /// A JSON payload is validated without building a tree and embedded in `data` byte for byte. Other payloads go in
@@ -202,6 +203,11 @@ fn received_attributes(event: &Envelope) -> Vec<(&str, Cow<'_, str>)> {
         if is_plain && !matches!(name, "" | "data" | "data_base64" | "datacontenttype") {
             attributes.push((name, encode_attribute(value)));
         }
+    }
+    // Most protocols have no message key, so the next consumer would order the event by its subject or source.
+    let implied_key = event.header("ce-subject").or(event.header("ce-source"));
+    if event.header("ce-partitionkey").is_none() && implied_key != Some(event.aggregate_id.as_str()) {
+        attributes.push(("partitionkey", encode_attribute(&event.aggregate_id)));
     }
     attributes.sort_by_key(|(name, _)| !matches!(*name, "specversion" | "id" | "source" | "type"));
     attributes

@@ -141,6 +141,8 @@ fn forwarded_cloudevent_is_unchanged_but_a_copy_of_its_headers_has_no_effect() {
     let mut envelope = Envelope::new(1, event.event_id, new).with_headers(event.headers);
     let format: outbox_core::wire::Format = "cloudevents-structured".parse().unwrap();
     let parse = |body: &[u8]| serde_json::from_slice::<serde_json::Value>(body).unwrap();
+    assert_eq!(parse(&format.render(&envelope, "ce-").body)["partitionkey"], "7");
+    envelope.aggregate_id = "line-1".to_owned();
     assert_eq!(parse(&format.render(&envelope, "cloudEvents:").body), parse(body.as_bytes()));
     assert!(format.render(&envelope, "cloudEvents:").own.is_empty());
     envelope.event_id = uuid::Uuid::nil().into();
