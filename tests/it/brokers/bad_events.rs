@@ -44,9 +44,8 @@ async fn only_events_invalid_for_rabbitmq_are_dead_lettered() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_events_invalid_for_nats_are_dead_lettered() {
     let stream = NatsStream::shared().await;
-    let kinds: [Bad; 5] = [
+    let kinds: [Bad; 4] = [
         (oversize, &["70000 bytes", "65536"]),
-        (|event| set(event, "bad name", "v"), &["header name `bad name`", "8 bytes"]),
         (|event| set(event, "padding", &"p".repeat(65_536)), &["headers take", "65535"]),
         (|event| set(event, PART.0, &"s".repeat(4_100)), &["bytes, the broker allows 4000"]),
         (without_part, &["needs header `part`"]),

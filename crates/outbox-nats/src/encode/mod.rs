@@ -1,5 +1,7 @@
 //! Encodes an event as a NATS message. Performs no I/O and does not read the clock.
 
+use std::borrow::Cow;
+
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use outbox_core::wire::{Format, PLAIN_HEADERS, encode_header, is_plain_in_http, percent_encode};
@@ -75,7 +77,7 @@ impl Encoder {
     /// Encodes one event.
     ///
     /// # Errors
-    /// Returns `Rejected` if the subject cannot be rendered or is reserved, a header name is invalid in NATS, the body
+    /// Returns `Rejected` if the subject cannot be rendered or is reserved, a header name is empty, the body
     /// exceeds `max_message_bytes` or the headers exceed 64 KiB. The error states the actual and allowed sizes.
     pub(crate) fn encode(&self, event: &Envelope) -> Result<Message, PublishError> {
         let subject = self.topic.render(event).map_err(|error| rejected(error.to_string()).with_source(error))?;
@@ -91,7 +93,7 @@ impl Encoder {
         let mut headers = Headers::default();
         for (name, value) in rendered.own {
             if !name.to_ascii_lowercase().contains(CONTROL_HEADER_MARKER) {
-                headers.add(name, value)?;
+                headers.add(&encode_name(name), value)?;
             }
         }
         let is_attribute = matches!(self.format, Format::CloudEvents(_));
@@ -155,17 +157,15 @@ impl Headers {
     }
 }
 
+/// Percent-encodes a name that NATS forbids. Any other is unchanged, even if it contains `%`.
+fn encode_name(name: &str) -> Cow<'_, str> {
+    let is_allowed = |c: char| c.is_ascii_graphic() && c != ':';
+    if name.chars().all(is_allowed) { Cow::Borrowed(name) } else { percent_encode(name, is_allowed) }
+}
+
 fn header_name(name: &str) -> Result<HeaderName, PublishError> {
     if let Some(common) = COMMON_HEADERS.into_iter().flatten().find(|common| **common == name) {
         return Ok(HeaderName::from_static(common));
-    }
-    let bad = name.char_indices().find(|(_, c)| !c.is_ascii_graphic() || *c == ':');
-    if let Some((at, c)) = bad {
-        return Err(rejected(format!(
-            "the header name {} ({} bytes) is invalid: {c:?} at byte {at}; NATS allows printable ASCII except spaces and `:`",
-            excerpt(name),
-            name.len()
-        )));
     }
     if name.is_empty() {
         return Err(rejected("a header has an empty name (0 bytes), which NATS does not allow".to_owned()));

@@ -52,7 +52,7 @@ fn formats_match_golden_files() {
         let encoder = encoder(config.with_expected_stream("ORDERS"));
         let mut text = String::new();
         for (title, mut event) in golden::events() {
-            // NATS does not allow `:` in header names. A separate test covers the rejection.
+            // NATS does not allow `:` in header names. A separate test covers their encoding.
             event.headers.retain(|name, _| !name.contains(':'));
             let message = encoder.encode(&event).unwrap();
             let mut parts = vec![("(subject)".to_owned(), message.subject.clone())];
@@ -132,16 +132,6 @@ fn unsendable_events_are_rejected_with_details() {
     let mut large = event();
     large.payload = Payload::raw_json("x".repeat(1001));
     check(&large, "the body has 1001 bytes, max_message_bytes allows 1000");
-    let name = |name: &str, shown: &str, problem: &str| {
-        let carries = "NATS allows printable ASCII except spaces and `:`";
-        let text = format!("the header name `{shown}` ({} bytes) is invalid: {problem}; {carries}", name.len());
-        check(&with_header(name, "v"), &text);
-    };
-    name("bad name", "bad name", "' ' at byte 3");
-    name("a:b", "a:b", "':' at byte 1");
-    name("ключ", "ключ", "'к' at byte 0");
-    name("a\r\nb", "a\\r\\nb", "'\\r' at byte 1");
-    name("a\0", "a\\0", "'\\0' at byte 1");
     check(&with_header("", "v"), "a header has an empty name (0 bytes), which NATS does not allow");
     assert!(encode(&with_header(&"n".repeat(300), "v")).is_ok());
     let mut long = event();
@@ -166,4 +156,13 @@ fn event_data_cannot_select_a_reserved_subject() {
     assert!(subject("{aggregate_type}.x", "_INBOX").is_err());
     assert_eq!(subject("x.{aggregate_type}", "$JS").unwrap(), "x.$JS");
     assert_eq!(subject("$KV.bucket.{aggregate_type}", "a.b>*").unwrap(), "$KV.bucket.a%2Eb%3E%2A");
+}
+
+#[test]
+fn forbidden_header_names_are_percent_encoded() {
+    for (name, sent) in [("app:version", "app%3Aversion"), ("a\r\nb c", "a%0D%0Ab%20c"), ("ü", "%C3%BC"), ("5%", "5%")]
+    {
+        let message = encode(&with_header(name, "v")).unwrap();
+        assert!(headers(&message).contains(&(sent.to_owned(), "v".to_owned())), "{sent}");
+    }
 }

@@ -22,13 +22,10 @@ async fn invalid_event_is_rejected_without_affecting_its_batch() {
         config.url = proxy.url_for(&url);
         let publisher = NatsPublisher::connect(config).unwrap();
         type Corrupt = fn(&mut Envelope);
-        let kinds: [(Corrupt, &str); 9] = [
+        let kinds: [(Corrupt, &str); 6] = [
             (|event| event.payload = Payload::bytes(vec![b'x'; 1_048_577], "text/plain"), "the body has 1048577 bytes"),
             (|event| event.payload = Payload::bytes(vec![b'x'; 1_048_576], "text/plain"), "max_payload allows 1048576"),
             (|event| set_header(event, "padding", "p".repeat(65_536)), "JetStream allows 65535"),
-            (|event| set_header(event, "bad name", "v"), "the header name `bad name` (8 bytes)"),
-            (|event| set_header(event, "a:b", "v"), "the header name `a:b` (3 bytes)"),
-            (|event| set_header(event, "ключ", "v"), "the header name `ключ` (8 bytes)"),
             (|event| set_header(event, "", "v"), "a header has an empty name (0 bytes)"),
             (|event| set_header(event, "last", "s".repeat(MAX_SUBJECT_BYTES)), "bytes, the broker allows 4000"),
             (|event| set_header(event, "last", ""), "the topic template needs header `last`"),
