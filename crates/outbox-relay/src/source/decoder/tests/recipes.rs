@@ -14,7 +14,12 @@ const ORDER: &str = r#"{"orderId": 7}"#;
 
 #[derive(Deserialize)]
 struct Recipe {
-    source: Source,
+    consumer: Consumer,
+}
+
+#[derive(Deserialize)]
+struct Consumer {
+    source: Vec<Source>,
 }
 
 #[derive(Deserialize)]
@@ -34,7 +39,8 @@ fn message(topic: &str, key: &[u8], headers: &[(&str, &str)], body: impl Into<Ve
 fn follow(heading: &str, message: Undecodable) -> Received {
     let (_, section) = PAGE.split_once(&format!("# {heading}\n")).unwrap();
     let block = section.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
-    let source = toml::from_str::<Recipe>(block).unwrap().source;
+    let start = if block.starts_with("[[consumer.source]]") { "" } else { "[[consumer.source]]\n" };
+    let source = toml::from_str::<Recipe>(&format!("{start}{block}")).unwrap().consumer.source.remove(0);
     let format = source.url.split_once("format=").map_or("plain", |(_, name)| name);
     if let Some(mapping) = &source.mapping {
         mapping.validate().unwrap();
