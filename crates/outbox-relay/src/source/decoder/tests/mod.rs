@@ -96,7 +96,7 @@ fn reason_names_the_likely_format() {
         ("plain", raw(&[("ce_specversion", "1.0")], ""), "the format `cloudevents`"),
         ("plain", raw(&[], format!("{{{START}}}")), "the format `cloudevents`"),
         ("cloudevents", raw(&[("event-id", "1")], ""), "the format `plain`"),
-        ("plain", raw(&[], "{}"), "`[source.mapping]`"),
+        ("plain", raw(&[], "{}"), "`mapping`"),
     ] {
         assert!(decode(&decoder(format, None), message).unwrap_err().contains(hint), "{hint}");
     }
