@@ -56,8 +56,8 @@ impl ConsumerHealth {
         self.relay.is_live()
     }
 
-    /// Returns whether events are being received and handled. Events that wait for another version's handler are a
-    /// [`problem`](Self::problem), but leave the replica ready.
+    /// Returns whether events are being received and handled. A paused event type is a [`problem`](Self::problem), but
+    /// leaves the replica ready unless another replica has taken over its events.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.not_ready().is_none()
@@ -67,7 +67,11 @@ impl ConsumerHealth {
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.not_ready().or_else(|| {
-            let waiting = self.relay.problems().into_iter().find(|problem| problem.code == Code::HandlerMissing);
+            let waiting = self
+                .relay
+                .problems()
+                .into_iter()
+                .find(|problem| matches!(problem.code, Code::TopicPaused | Code::HandlerMissing));
             waiting.map(|problem| problem.cause)
         })
     }

@@ -41,6 +41,7 @@ async fn outage_and_slow_handler_hold_only_their_types_and_aggregates() {
     let two_at_once = HandlerOptions::default().with_concurrency(2).with_timeout(Duration::from_secs(600));
     let replica = Replica::start(case.builder().handle(mail).handle_with(two_at_once, print).handle(placed));
     until(|| replica.health.problem().is_some_and(|problem| problem.contains("the mail API is down")));
+    until(|| replica.health.is_ready());
     until(|| TRAYS.available_permits() == 0);
     case.queue.send(&event("placed", 1));
     case.wait_for(ENTRIES, "1");

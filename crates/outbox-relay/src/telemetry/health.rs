@@ -59,6 +59,8 @@ pub struct RouteStatus {
     pub(crate) is_connecting: bool,
     /// The paused topics only wait for another version of the consumer.
     pub(crate) awaits_handler: bool,
+    /// The route's topics are the event types of a consumer.
+    pub(crate) has_handlers: bool,
 }
 
 impl RouteStatus {
@@ -95,8 +97,18 @@ impl RouteStatus {
     /// not clear until publishing resumes.
     pub(crate) fn first_error(&self) -> Option<Problem> {
         self.problems()
-            .filter(Problem::prevents_readiness)
+            .filter(|problem| problem.prevents_readiness() && !self.is_shared_handler_outage(problem))
             .find(|problem| !self.paused || problem.code == Code::DatabaseError)
+    }
+
+    /// A handler's outage affects readiness only once another replica has taken over. Otherwise a third party could take
+    /// every replica out of service.
+    fn is_shared_handler_outage(&self, problem: &Problem) -> bool {
+        let reaches_handlers = matches!(self.destination, DestinationState::Up | DestinationState::TopicsPaused(..));
+        self.has_handlers
+            && reaches_handlers
+            && !self.is_replaced
+            && matches!(problem.code, Code::TopicPaused | Code::RelayYielded)
     }
 
     /// Words one of the route's problems for `/readyz`.

@@ -170,6 +170,10 @@ impl Reporter {
         self.update(|status| status.ended = true);
     }
 
+    pub(crate) fn calls_handlers(&self, has_handlers: bool) {
+        self.update(|status| status.has_handlers = has_handlers);
+    }
+
     pub(crate) fn destination(&self, state: DestinationState, awaits_handler: bool) {
         self.update(|status| {
             status.destination = state;

@@ -131,8 +131,9 @@ async fn interfaces_agree(is_selected: impl Fn(Kind, Code) -> bool) {
     let failures =
         FAILURES.into_iter().flat_map(|(code, kinds, is_ready)| kinds.iter().map(move |kind| (*kind, code, is_ready)));
     for (kind, code, is_ready) in failures.filter(|(kind, code, _)| is_selected(*kind, *code)) {
-        // The outage of a queued destination must not stop a deploy.
+        // The outage of a queued destination or a handler must not stop a deploy.
         let is_ready = is_ready || kind == Queue && code != Code::DatabaseError;
+        let is_ready = is_ready || matches!(kind, Consumer | Service) && code == Code::TopicPaused;
         let name = format!("{kind:?}_{}", code.as_str()).to_lowercase();
         db.psql(&format!("CREATE DATABASE {name}"));
         let on_dead = if code == Code::Blocked { OnDead::Block } else { OnDead::default() };

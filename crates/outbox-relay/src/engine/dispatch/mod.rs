@@ -109,6 +109,7 @@ impl<'a> Dispatch<'a> {
     pub(super) fn new(cx: &Context<'_>, publisher: &'a dyn Publisher, destination: &'a mut Destination) -> Self {
         destination.pipeline_started(cx.now);
         let capabilities = publisher.capabilities();
+        cx.reporter.calls_handlers(capabilities.topics_are_handlers);
         Self {
             publisher,
             capabilities,

@@ -59,6 +59,7 @@ pub(super) struct Topics {
     /// When an event was last waiting to be published alone.
     isolation_waited: Option<Instant>,
     backoff: Backoff,
+    are_handlers: bool,
 }
 
 impl Topics {
@@ -73,6 +74,7 @@ impl Topics {
             silent_probed: None,
             isolation_waited: None,
             backoff: Backoff::new(initial, probe_max),
+            are_handlers,
         }
     }
 
@@ -264,7 +266,11 @@ impl Topics {
 
     /// Each paused topic with the reason.
     pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
-        self.sorted().map(|(name, paused)| describe_pause(name, &paused.reason))
+        self.sorted().map(|(name, paused)| self.describe(name, paused))
+    }
+
+    fn describe(&self, name: &str, Paused { reason, .. }: &Paused) -> String {
+        if self.are_handlers { format!("event type `{name}`: {reason}") } else { describe_pause(name, reason) }
     }
 }
 

@@ -95,7 +95,10 @@ async fn backlogs_of_a_dead_and_a_slow_handler_delay_no_other_even_if_they_excee
         let probes = mail_calls() - calls_before;
         assert!(probes > 0 && (probes - 1) * SECOND <= started.elapsed(), "{probes}");
         assert!(handlers.slow.delivered().len() >= 24, "the slow handler stays busy");
-        assert!(matches!(running.health.status().destination, DestinationState::TopicsPaused(1, _)));
+        let status = running.health.status();
+        assert_eq!(status.not_ready(), None);
+        let DestinationState::TopicsPaused(1, cause) = &status.destination else { panic!("{status:?}") };
+        assert!(cause.starts_with("event type `mail`: "), "{cause}");
         running.stop().await;
     }
 }
@@ -172,6 +175,7 @@ async fn outage_that_names_no_handler_pauses_all() {
     running.status(|status| matches!(status.destination, DestinationState::Paused(_))).await;
     insert(&store, "quick", [1]);
     elapse(5 * SECOND).await;
+    assert!(running.health.status().not_ready().is_some());
     assert!(handlers.quick.delivered().is_empty());
     running.stop().await;
 }
