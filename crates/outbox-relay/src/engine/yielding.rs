@@ -8,6 +8,8 @@
 //! | `OnTrial` | The fault returns | `Yielded` |
 //! | `OnTrial` | An event is acknowledged, or none fails for [`TRIAL`] | `Serving` |
 //!
+//! If the fault is one handler's outage, only that handler's acknowledgements count.
+//!
 //! Order does not depend on these decisions. Yielding ends the pipeline as an expired lease does.
 
 use std::time::Duration;
@@ -35,12 +37,23 @@ pub(super) struct Fault {
     pub(super) cause: String,
     /// The destination's health check does not show it, as with a webhook that answers 401.
     pub(super) passes_checks: bool,
+    /// Set if the fault is that of one handler, so other events may still be delivered.
+    pub(super) handler: Option<HandlerOutage>,
+}
+
+/// A handler that has reported an outage, and has not succeeded on this relay since.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct HandlerOutage {
+    pub(super) topic: String,
+    /// [`Ability::deliveries`] when it began, which tells it from the handler's next outage.
+    pub(super) after_deliveries: u64,
 }
 
 /// What a relay knows about its own ability to deliver.
 #[derive(Debug)]
 pub(super) struct Ability {
     pub(super) fault: Option<Fault>,
+    pub(super) handler_outages: Vec<HandlerOutage>,
     /// Whether any check or publish has completed.
     pub(super) is_known: bool,
     /// Counts the publish calls that had an acknowledgement.
@@ -90,6 +103,9 @@ pub(super) struct Yielding {
     /// The peer that took its buckets was refused too, and no relay has delivered since. The refusal follows the events,
     /// so yielding again would only move them back and forth.
     is_refusal_common: bool,
+    /// The latest fault of a handler, and when to forget it. Until then the relay is no substitute, even if the failing
+    /// events have moved elsewhere, so an outage of all relays stops moving buckets.
+    failed_handler: Option<(HandlerOutage, Instant)>,
 }
 
 impl Yielding {
@@ -103,6 +119,7 @@ impl Yielding {
             deliveries: 0,
             common_cause: None,
             is_refusal_common: false,
+            failed_handler: None,
         }
     }
 
@@ -117,7 +134,7 @@ impl Yielding {
 
     /// Decides after a lease renewal.
     pub(super) fn update(&mut self, own: &Ability, peers: &Peers, owns_buckets: bool, now: Instant) {
-        let has_delivered = std::mem::replace(&mut self.deliveries, own.deliveries) != own.deliveries;
+        let has_delivered = self.track_deliveries(own, peers, now);
         self.has_failing_peer = peers.any_fails;
         self.substitute = substitute(own, peers);
         if has_delivered || peers.any_publishes {
@@ -156,11 +173,27 @@ impl Yielding {
 
             (Role::OnTrial { .. }, Some(fault)) if is_replaceable => self.yield_for(fault, owns_buckets, now),
             // While no other relay works, ending the trial would make them yield to this one in turn.
-            (Role::OnTrial { fault, until }, None) if !has_delivered && (now < until || self.substitute.is_none()) => {
+            (Role::OnTrial { fault, until }, None)
+                if !has_delivered && (now < until || self.substitute.is_none() && fault.handler.is_none()) =>
+            {
                 Role::OnTrial { fault, until }
             }
             (Role::OnTrial { .. }, _) => SERVING,
         };
+    }
+
+    /// Returns whether the failed handler has succeeded since the previous update, or any event if there is no such handler.
+    fn track_deliveries(&mut self, own: &Ability, peers: &Peers, now: Instant) -> bool {
+        let mut has_delivered = std::mem::replace(&mut self.deliveries, own.deliveries) != own.deliveries;
+        if let Some((outage, until)) = self.failed_handler.take() {
+            has_delivered = !own.handler_outages.contains(&outage);
+            let until = if peers.any_fails || self.fault(own).is_some() { now + TRIAL } else { until };
+            self.failed_handler = (!has_delivered && now < until).then_some((outage, until));
+        }
+        if let Some(outage) = own.fault.as_ref().and_then(|fault| fault.handler.clone()) {
+            self.failed_handler = Some((outage, now + TRIAL));
+        }
+        has_delivered
     }
 
     /// Decides for a standby, which leaves the buckets to the active relays in any case.
@@ -177,8 +210,8 @@ impl Yielding {
     /// Adds the role to the report that the other relays read.
     pub(super) fn describe(&self, own: &Ability, report: &mut RouteReport) {
         report.fault = self.fault(own).map(|fault| fault.cause.clone());
-        report.can_deliver = Some(own.is_known && report.fault.is_none());
-        report.is_refused = self.fault(own).is_some_and(|fault| fault.passes_checks);
+        report.can_deliver = Some(own.is_known && report.fault.is_none() && self.failed_handler.is_none());
+        report.is_refused = self.fault(own).map_or(self.failed_handler.is_some(), |fault| fault.passes_checks);
         report.has_yielded = self.has_yielded();
         report.has_yielded_all_routes = self.has_yielded() && self.substitute == Some(Substitute::OtherRoutes);
     }
@@ -215,7 +248,9 @@ impl Yielding {
         }
         self.returned_at = Some(now);
         self.is_refusal_common = are_all_refused;
-        if fault.passes_checks { Role::OnTrial { fault, until: now + TRIAL } } else { SERVING }
+        // A trial would make this relay unready as soon as a handler's shared outage ends for another.
+        let is_shared = fault.handler.is_some() && are_all_refused;
+        if fault.passes_checks && !is_shared { Role::OnTrial { fault, until: now + TRIAL } } else { SERVING }
     }
 
     fn yield_for(&mut self, fault: Fault, owns_buckets: bool, now: Instant) -> Role {

@@ -117,7 +117,8 @@ impl Destination {
             _ => is_silent.then(|| "the destination does not respond to a health check".to_owned()),
         };
         Ability {
-            fault: cause.map(|cause| Fault { cause, passes_checks }),
+            fault: cause.map(|cause| Fault { cause, passes_checks, handler: None }),
+            handler_outages: self.streak.handler_outages().to_vec(),
             is_known: self.known,
             deliveries: self.streak.deliveries(),
             has_ever_delivered: self.streak.has_ever_delivered(),

@@ -176,12 +176,20 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Returns whether this relay can deliver. Paused topics are a fault only if no topic is known to work.
+    /// Returns whether this relay can deliver. A handler that is down is a fault. Other paused topics are one only
+    /// if no topic is known to work.
     pub(super) fn ability(&self, now: Instant) -> Ability {
         let mut ability = self.destination.ability(now);
         let streak = &self.destination.streak;
         if ability.fault.is_none() && streak.is_conclusive() && !streak.has_working_topic(&self.topics) {
-            ability.fault = self.topics.reasons().next().map(|cause| Fault { cause, passes_checks: true });
+            ability.fault =
+                self.topics.reasons().next().map(|cause| Fault { cause, passes_checks: true, handler: None });
+        }
+        if ability.fault.is_none() {
+            ability.fault = streak.handler_outages().iter().find_map(|outage| {
+                let cause = self.topics.reason(&outage.topic)?;
+                Some(Fault { cause, passes_checks: true, handler: Some(outage.clone()) })
+            });
         }
         ability
     }
@@ -460,10 +468,12 @@ impl<'a> Dispatch<'a> {
                     is_available |= remedy == Remedy::Retry;
                     throttled |= error.kind() == ErrorKind::Throttled && error.topic().is_none();
                     failed_topics.extend(error.topic().filter(|_| remedy != Remedy::Compare).map(str::to_owned));
-                    if self.capabilities.topics_are_handlers && error.topic().is_some() {
-                        // The call reached its handler, whose dependencies the other relays share.
+                    if self.capabilities.topics_are_handlers
+                        && !error.is_ambiguous()
+                        && let Some(topic) = error.topic()
+                    {
                         is_available = true;
-                        self.destination.streak.end();
+                        self.destination.streak.handler_failed(topic, &error);
                     } else if !matches!(remedy, Remedy::Retry | Remedy::GiveUp) {
                         self.destination.streak.failed(flight.event.id(), &error);
                     }

@@ -6,6 +6,7 @@ use outbox_core::{ErrorKind, PublishError};
 
 use super::topics::Topics;
 use crate::engine::shared::SharedRoute;
+use crate::engine::yielding::HandlerOutage;
 
 /// Failures that a bad event could cause count against the relay once this many events have had one.
 const FAILING_EVENTS: usize = 3;
@@ -19,6 +20,8 @@ pub(super) struct Streak {
     failed: Vec<i64>,
     /// A failure is unlikely to be its event's fault.
     was_refused: bool,
+    /// At most one per handler, the oldest first.
+    handler_outages: Vec<HandlerOutage>,
 }
 
 impl Streak {
@@ -31,7 +34,25 @@ impl Streak {
     pub(super) fn delivered(&mut self, topic: &str) {
         topic.clone_into(self.last_topic().get_or_insert_default());
         self.deliveries += 1;
+        self.handler_outages.retain(|outage| outage.topic != topic);
         self.end();
+    }
+
+    /// Records the failure of a call that reached its handler, so the destination as a whole works.
+    pub(super) fn handler_failed(&mut self, topic: &str, error: &PublishError) {
+        self.end();
+        let is_down =
+            matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Misconfigured | ErrorKind::Unconfirmed);
+        // Another relay would not know of a requested delay.
+        if !is_down || error.awaits_handler() || error.retry_delay().is_some() {
+            self.handler_outages.retain(|outage| outage.topic != topic);
+        } else if self.handler_outages.iter().all(|outage| outage.topic != topic) {
+            self.handler_outages.push(HandlerOutage { topic: topic.to_owned(), after_deliveries: self.deliveries });
+        }
+    }
+
+    pub(super) fn handler_outages(&self) -> &[HandlerOutage] {
+        &self.handler_outages
     }
 
     /// Records a failure that uses no attempt.

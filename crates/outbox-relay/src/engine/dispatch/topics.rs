@@ -269,6 +269,11 @@ impl Topics {
         self.sorted().map(|(name, paused)| self.describe(name, paused))
     }
 
+    /// The topic with the reason, if it is paused.
+    pub(super) fn reason(&self, topic: &str) -> Option<String> {
+        self.paused.get(topic).map(|paused| self.describe(topic, paused))
+    }
+
     fn describe(&self, name: &str, Paused { reason, .. }: &Paused) -> String {
         if self.are_handlers { format!("event type `{name}`: {reason}") } else { describe_pause(name, reason) }
     }

@@ -11,7 +11,9 @@ use outbox_relay::DestinationState;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::engine::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, run, settled};
+use crate::engine::fixture::{
+    MILLI, Running, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, run, settled,
+};
 
 /// A consumer's handlers. The event types `mail` and `quick` take 5 ms, and all others 2 s.
 #[derive(Debug)]
@@ -144,25 +146,99 @@ async fn aggregates_take_turns_within_a_handlers_own_concurrency() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn outage_of_a_handler_holds_its_aggregates_later_events_and_moves_no_buckets() {
-    let (store, handlers) = (MemoryStore::new(), Handlers::new());
-    let stores = [store.another_relay(), store.another_relay()];
-    let relays = stores.each_ref().map(|store| run(config().with_poll_interval(200 * MILLI), store, &handlers));
-    elapse(15 * SECOND).await;
-    handlers.mail.set_script(|event, _| Scripted::Fail(mail_outage(event)));
-    // Only one relay has a failing event, so the other appears to work.
-    insert(&store, "mail", [1]);
-    store.insert(&NewEvent::new("mail", "1", "quick", Payload::raw_json("{}")));
-    elapse(30 * SECOND).await;
-    assert_eq!(stores.each_ref().map(|store| store.calls(Call::Release)), [0, 0]);
-    assert!(handlers.quick.delivered().is_empty());
-    handlers.mail.set_script(|_, _| Scripted::Confirm);
-    settled(&store).await;
-    assert_once_in_order(&store, &handlers.quick, 1);
-    for relay in relays {
-        relay.stop().await;
+struct Replica {
+    handlers: Arc<Handlers>,
+    store: MemoryStore,
+    running: Running,
+}
+
+impl Replica {
+    /// Returns once each has its share of the buckets.
+    async fn start<const N: usize>(store: &MemoryStore) -> [Self; N] {
+        let replicas = [(); N].map(|()| {
+            let (store, handlers) = (store.another_relay(), Handlers::new());
+            Self { running: run(config().with_poll_interval(200 * MILLI), &store, &handlers), handlers, store }
+        });
+        elapse(15 * SECOND).await;
+        replicas
     }
+
+    fn break_mail(&self) {
+        self.handlers.mail.set_script(|event, _| Scripted::Fail(mail_outage(event)));
+    }
+
+    fn repair_mail(&self) {
+        self.handlers.mail.set_script(|_, _| Scripted::Confirm);
+    }
+
+    fn is_ready(&self) -> bool {
+        self.running.health.status().not_ready().is_none()
+    }
+
+    /// Counts the calls that change which buckets it owns.
+    fn moves(&self) -> u64 {
+        [Call::Release, Call::GiveBack, Call::TakeMore].map(|call| self.store.calls(call)).iter().sum()
+    }
+}
+
+/// Writes ten events of each type every second.
+async fn write_for(store: &MemoryStore, event_types: &[&str], seconds: usize) {
+    for second in 0..seconds {
+        for event_type in event_types {
+            insert(store, event_type, 10 * second..10 * (second + 1));
+        }
+        elapse(SECOND).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_whose_handler_is_down_yield_although_their_other_handlers_work() {
+    let store = MemoryStore::new();
+    let replicas = Replica::start::<3>(&store).await;
+    replicas[1..].iter().for_each(Replica::break_mail);
+    write_for(&store, &["mail", "quick"], 10).await;
+    write_for(&store, &["quick"], 25).await;
+    assert_eq!(replicas[0].handlers.mail.delivered().len(), 100);
+    assert_eq!(replicas.each_ref().map(Replica::is_ready), [true, false, false]);
+
+    replicas.iter().for_each(Replica::repair_mail);
+    write_for(&store, &["mail"], 30).await;
+    assert!(replicas.iter().all(Replica::is_ready));
+    assert_no_retries_or_dead_letters(&store);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_of_a_handler_on_all_replicas_moves_nothing_until_one_recovers() {
+    let store = MemoryStore::new();
+    let replicas = Replica::start::<2>(&store).await;
+    let moves = replicas.each_ref().map(Replica::moves);
+    replicas.iter().for_each(Replica::break_mail);
+    insert(&store, "mail", 0..40);
+    write_for(&store, &["quick"], 30).await;
+    assert_eq!(replicas.each_ref().map(Replica::moves), moves);
+    assert!(replicas.iter().all(Replica::is_ready));
+
+    replicas[0].repair_mail();
+    write_for(&store, &["quick"], 40).await;
+    assert_eq!(replicas[0].handlers.mail.delivered().len(), 40);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_event_of_a_dead_handler_stops_moving_and_holds_its_aggregate() {
+    let store = MemoryStore::new();
+    let replicas = Replica::start::<3>(&store).await;
+    replicas.iter().for_each(Replica::break_mail);
+    insert(&store, "mail", [1]);
+    store.insert(&NewEvent::new("mail", "1", "slow", Payload::raw_json("{}")));
+    write_for(&store, &["quick"], 120).await;
+    let moves = replicas.each_ref().map(Replica::moves);
+    write_for(&store, &["quick"], 60).await;
+    assert_eq!(replicas.each_ref().map(Replica::moves), moves);
+    assert!(replicas.iter().all(|replica| replica.is_ready() && replica.handlers.slow.delivered().is_empty()));
+
+    replicas.iter().for_each(Replica::repair_mail);
+    settled(&store).await;
+    assert_no_retries_or_dead_letters(&store);
 }
 
 #[tokio::test(start_paused = true)]
