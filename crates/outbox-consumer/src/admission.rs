@@ -60,10 +60,7 @@ impl Admission for TypeRecord {
         if self.is_recorded.load(Relaxed) { self.table.list(conn).await } else { Ok(Vec::new()) }
     }
 
-    async fn announce(&self, conn: &mut PgConnection, may_create: bool) -> Result<(), StoreError> {
-        if may_create {
-            self.table.create(conn).await?;
-        }
+    async fn announce(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
         if self.table.record(conn, &self.handled, &self.retired).await? {
             self.is_recorded.store(true, Relaxed);
         } else {

@@ -254,7 +254,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     }
 
     /// Does not create or upgrade the local queue and the inbox at startup, for a role that may not.
-    /// [`Service::migrate`](outbox_relay::Service::migrate) still does.
+    /// [`Service::migrate`](outbox_relay::Service::migrate) skips them too.
     #[must_use]
     pub const fn without_migrations(mut self) -> Self {
         self.source.migrates = false;
@@ -305,11 +305,10 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             concurrency: concurrency as usize,
         };
         self.source.admission = Some(Arc::<TypeRecord>::clone(&types));
-        let inbox = self.source.inbox.clone();
         let source = Source::new(&database, self.source).map_err(|error| vec![error])?;
         let intake = source.health();
         let relay = PgRelay::builder(database).with_name(name).with_source(source).publish(route, Arc::new(dispatcher));
-        Ok(Parts { relay: relay.for_consumer(inbox).with_component(metrics), intake, types })
+        Ok(Parts { relay: relay.for_consumer().with_component(metrics), intake, types })
     }
 
     fn problems(&self) -> Vec<ConfigError> {

@@ -111,9 +111,13 @@ async fn failed_server_stops_the_consumers_before_the_relay() {
 }
 
 #[tokio::test]
-async fn spawned_migration_creates_all_tables_of_a_consumer() {
+async fn spawned_migration_creates_all_tables_of_a_consumer_unless_it_opts_out() {
     let case = Case::new();
-    let consumer = consumer(&case, "test").handle(placed).without_migrations();
+    let skipped = consumer(&case, "skipped").handle(placed).without_migrations();
+    Service::builder().consumer(skipped).build().unwrap().migrate().await.unwrap();
+    assert_eq!(case.db.psql("SELECT to_regnamespace('consumer_skipped') IS NULL").unwrap(), "t");
+
+    let consumer = consumer(&case, "test").handle(placed);
     let service = Service::builder().consumer(consumer).build().unwrap();
     tokio::spawn(async move { service.migrate().await }).await.unwrap().unwrap();
     let tables = "consumer_test.events, consumer_test.handled_types, inbox.processed_events, inbox.replicas";

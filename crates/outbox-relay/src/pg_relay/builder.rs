@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use outbox_core::units::format_duration;
 use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher, Routes};
-use outbox_pg::inbox::Inbox;
 use outbox_pg::queues::Queue;
 #[cfg(feature = "wal")]
 use outbox_pg::wal::{Capture, CaptureConfig};
@@ -58,7 +57,7 @@ pub struct PgRelayBuilder {
     components: Components,
     shared: Option<SharedConnections>,
     /// Set if the relay calls the handlers of a Rust consumer.
-    pub(crate) inbox: Option<Inbox>,
+    calls_handlers: bool,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
     #[cfg(feature = "source")]
@@ -84,7 +83,7 @@ impl PgRelayBuilder {
             has_queue_relays: false,
             components: Components::default(),
             shared: None,
-            inbox: None,
+            calls_handlers: false,
             #[cfg(feature = "wal")]
             capture: None,
             #[cfg(feature = "source")]
@@ -199,11 +198,11 @@ impl PgRelayBuilder {
         self
     }
 
-    /// Declares that the relay calls the handlers of a Rust consumer with this inbox, whose tables a service migrates.
+    /// Declares that the relay calls the handlers of a Rust consumer.
     #[doc(hidden)]
     #[must_use]
-    pub fn for_consumer(mut self, inbox: Inbox) -> Self {
-        self.inbox = Some(inbox);
+    pub const fn for_consumer(mut self) -> Self {
+        self.calls_handlers = true;
         self
     }
 
@@ -328,7 +327,7 @@ impl PgRelayBuilder {
                 None => publisher,
             };
             // A consumer has spans of its own.
-            let publisher = if self.inbox.is_some() { publisher } else { with_spans(publisher, &config.name) };
+            let publisher = if self.calls_handlers { publisher } else { with_spans(publisher, &config.name) };
             relay = match &doorbell {
                 Some(doorbell) => relay.route_with_wakeup(config, publisher, doorbell.wakeup()),
                 None => relay.publish(config, publisher),

@@ -82,7 +82,8 @@ impl ServiceBuilder {
         for (name, builder) in self.relays {
             publishers.extend(builder.publishers());
             let database = builder.database().clone();
-            let inbox = builder.inbox.clone();
+            #[cfg(feature = "source")]
+            let tables = builder.source().and_then(crate::source::Source::tables);
             #[cfg(feature = "source")]
             let intake = builder.source().map(crate::source::Source::health);
             match share(builder, &mut connections).and_then(PgRelayBuilder::build) {
@@ -91,7 +92,8 @@ impl ServiceBuilder {
                         queue: self.queues.iter().find(|queue| queue.name() == name).cloned(),
                         name,
                         database,
-                        inbox,
+                        #[cfg(feature = "source")]
+                        tables,
                         health: relay.health(),
                         #[cfg(feature = "source")]
                         intake,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use outbox_pg::PgConfig;
-use outbox_pg::inbox::Inbox;
 use outbox_pg::outboxes::Backlog;
 use outbox_pg::queues::Queue;
 
@@ -20,8 +19,9 @@ pub(crate) struct Member {
     pub(crate) health: PgRelayHealth,
     /// Set if the outbox is the queue of a destination.
     pub(crate) queue: Option<Queue>,
-    /// Set if the outbox is the local queue of Rust handlers.
-    pub(super) inbox: Option<Inbox>,
+    /// Set if the outbox is that of a consumer that migrates.
+    #[cfg(feature = "source")]
+    pub(super) tables: Option<crate::source::Tables>,
     #[cfg(feature = "source")]
     pub(super) intake: Option<Arc<crate::source::IntakeHealth>>,
 }
@@ -94,7 +94,8 @@ impl ServiceHealth {
             database,
             health,
             queue: None,
-            inbox: None,
+            #[cfg(feature = "source")]
+            tables: None,
             #[cfg(feature = "source")]
             intake: None,
         }])

@@ -1,8 +1,5 @@
 //! Creates and upgrades the tables of a service.
 
-use std::time::Duration;
-
-use outbox_pg::inbox::{HandledTypes, Replicas};
 use outbox_pg::migrate;
 
 use super::error::ServiceError;
@@ -19,16 +16,19 @@ pub(super) async fn migrate_all(health: ServiceHealth) -> Result<(), ServiceErro
 }
 
 async fn migrate_one(member: &Member) -> Result<(), HandlerError> {
+    #[cfg(feature = "source")]
+    if let Some(tables) = &member.tables {
+        let mut connection = member.database.connect().await?;
+        return tables.create(&mut connection).await;
+    }
+    if member.is_consumer() {
+        return Ok(());
+    }
     let schema = &member.database.schema;
     let mut connection = member.database.connect().await?;
     migrate::ensure(&mut connection, schema).await?;
     if let Some(queue) = &member.queue {
         queue.set_up(&mut connection).await?;
-    }
-    if let Some(inbox) = &member.inbox {
-        inbox.create(&mut connection).await?;
-        Replicas::new(inbox).create(&mut connection).await?;
-        HandledTypes::new(schema.clone(), Duration::ZERO).create(&mut connection).await?;
     }
     Ok(())
 }

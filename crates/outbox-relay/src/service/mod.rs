@@ -75,8 +75,8 @@ impl Service {
         observer
     }
 
-    /// Creates or upgrades the tables of every relay, queue and consumer, with [`outbox_pg::migrate::ensure`]. That
-    /// includes consumers that are built `without_migrations`. It contacts no broker, so a migration job can call it and exit.
+    /// Creates or upgrades the tables of every relay, queue and consumer, with [`outbox_pg::migrate::ensure`]. It
+    /// skips consumers that are built `without_migrations`. It contacts no broker, so a migration job can call it and exit.
     ///
     /// # Errors
     /// Fails if a database is unavailable or the role may not change the schema.

@@ -33,7 +33,7 @@ pub trait Admission: Debug + Send + Sync + 'static {
     async fn recorded(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError>;
 
     /// Records that a replica with these types is running.
-    async fn announce(&self, conn: &mut PgConnection, may_create: bool) -> Result<(), StoreError>;
+    async fn announce(&self, conn: &mut PgConnection) -> Result<(), StoreError>;
 
     /// Returns how often to announce at least.
     fn announce_interval(&self) -> Duration;

@@ -15,6 +15,7 @@ mod order;
 mod redriven;
 mod store;
 mod subscription;
+mod tables;
 mod upkeep;
 
 use std::fmt;
@@ -37,6 +38,7 @@ use self::intake::Intake;
 use self::redriven::Redecoder;
 use self::store::Store;
 use self::subscription::Subscription;
+pub(crate) use self::tables::Tables;
 use self::upkeep::Upkeep;
 
 /// Leaves room for `consumer_` in a schema name.
@@ -162,6 +164,11 @@ impl Source {
         let names: Vec<&str> = subscriptions.iter().filter_map(|subscription| subscription.name.as_deref()).collect();
         let schema_claim = (!names.is_empty())
             .then(|| SchemaClaim::new(database.schema.clone(), &config.name, &names, config.handler.as_deref()));
+        let tables = Tables {
+            schema: database.schema.clone(),
+            inbox: config.inbox.clone(),
+            records_types: config.admission.is_some(),
+        };
         let upkeep = Upkeep {
             name: config.inbox_name,
             pool: Arc::clone(&pool),
@@ -171,7 +178,7 @@ impl Source {
             subscriptions: subscriptions.iter().map(|each| (Arc::clone(each), Replicas::new(&config.inbox))).collect(),
             schema_claim,
             inbox: config.inbox,
-            migrates: config.migrates,
+            tables: config.migrates.then_some(tables),
             retention: config.retention,
         };
         let health = Arc::new(IntakeHealth { name: config.name, subscriptions });
@@ -189,6 +196,11 @@ impl Source {
     #[must_use]
     pub fn health(&self) -> Arc<IntakeHealth> {
         Arc::clone(&self.health)
+    }
+
+    /// Returns the tables to migrate, or `None` if the user creates them.
+    pub(crate) fn tables(&self) -> Option<Tables> {
+        self.upkeep.tables.clone()
     }
 
     pub(crate) fn subscribers_mut(&mut self) -> Vec<&mut dyn Subscriber> {

@@ -5,13 +5,14 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use outbox_pg::SchemaName;
 use outbox_pg::inbox::{HandlerPool, Inbox, Replicas, SchemaClaim};
-use outbox_pg::{SchemaName, migrate};
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
 
 use super::admission::Admission;
 use super::subscription::Subscription;
+use super::tables::Tables;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
@@ -38,7 +39,8 @@ pub(super) struct Upkeep {
     /// Each subscription, with the entry by which this replica claims it.
     pub(super) subscriptions: Vec<(Arc<Subscription>, Replicas)>,
     pub(super) schema_claim: Option<SchemaClaim>,
-    pub(super) migrates: bool,
+    /// `None` if the user creates them.
+    pub(super) tables: Option<Tables>,
     pub(super) retention: Option<Duration>,
 }
 
@@ -54,19 +56,17 @@ impl Upkeep {
     pub(super) async fn prepare(&self) {
         let prepare = || async {
             let mut connection = self.pool.connect().await?;
-            if self.migrates {
-                migrate::ensure(&mut connection, &self.schema).await?;
-                self.inbox.create(&mut connection).await?;
-                self.replicas.create(&mut connection).await?;
+            if let Some(tables) = &self.tables {
+                tables.create(&mut connection).await?;
             }
             let refusal = self.claim_schema(&mut connection).await?;
             if refusal.is_none() {
-                self.record(&mut connection, self.migrates).await?;
+                self.record(&mut connection).await?;
             }
             connection.close().await?;
             Ok(refusal)
         };
-        let step = if self.migrates { "creating the consumer's tables" } else { "connecting" };
+        let step = if self.tables.is_some() { "creating the consumer's tables" } else { "connecting" };
         let refusal: Option<String> = loop {
             match attempt(prepare()).await {
                 Ok(refusal) => break refusal,
@@ -91,7 +91,7 @@ impl Upkeep {
                 let refusal = self.claim_schema(&mut connection).await?;
                 match refusal {
                     Some(_) => self.each().for_each(|each| each.set_conflict(refusal.clone())),
-                    None => self.record(&mut connection, false).await?,
+                    None => self.record(&mut connection).await?,
                 }
                 Ok(connection.close().await?)
             };
@@ -121,9 +121,9 @@ impl Upkeep {
         attempt(read).await
     }
 
-    async fn record(&self, connection: &mut PgConnection, may_create: bool) -> Result<(), UpkeepError> {
+    async fn record(&self, connection: &mut PgConnection) -> Result<(), UpkeepError> {
         if let Some(admission) = &self.admission {
-            admission.announce(connection, may_create).await?;
+            admission.announce(connection).await?;
         }
         for (subscription, entry) in &self.subscriptions {
             let Some(name) = &subscription.name else { continue };
