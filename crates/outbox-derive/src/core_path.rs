@@ -19,8 +19,11 @@ pub(crate) fn find() -> Path {
 
 fn has_only_consumer(manifest: &str) -> bool {
     let lines = || manifest.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let mentions = |name: &str| lines().any(|line| line.replace('_', "-").contains(name));
-    mentions("outbox-consumer") && !mentions("outbox-core")
+    let mentions_core = lines().any(|line| line.replace('_', "-").contains("outbox-core"));
+    // Only a key counts, because the name may also be part of a package's name, path or description.
+    let keys = lines().filter_map(|line| line.split('=').next());
+    let mut names = keys.flat_map(|key| key.split(['.', ']', '"']));
+    names.any(|name| name.trim().replace('_', "-") == "outbox-consumer") && !mentions_core
 }
 
 #[cfg(test)]
@@ -31,6 +34,8 @@ mod tests {
     fn direct_dependency_is_preferred() {
         assert!(has_only_consumer("outbox-consumer.workspace = true\n# outbox-core = '1'"));
         assert!(!has_only_consumer("outbox-consumer = '1'\n[dependencies.outbox-core]"));
+        assert!(has_only_consumer("[dependencies.outbox-consumer]"));
+        assert!(!has_only_consumer("name = 'my-outbox-consumer'\nevents = { package = 'outbox-consumer' }"));
         assert!(!has_only_consumer("outbox-pg = '1'"));
     }
 }
