@@ -28,6 +28,7 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
     for key in KEYS.iter().filter(|key| !of_routes(key)) {
         shown.extend(line(key, Path::new(None, key.paths().swap_remove(0)), values, true));
     }
+    raise_shutdown_grace(&mut shown, layers);
     shown.extend(route_lines(None, values, layers));
     let keys_of = |table| KEYS.iter().filter(move |key| key.place == Place::Table(table));
     for consumer in layers.consumers() {
@@ -39,6 +40,16 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
         shown.extend(route_lines(Some(consumer), values, layers));
     }
     shown
+}
+
+/// A webhook's timeouts raise its route's default, and the process waits for its slowest route.
+fn raise_shutdown_grace(shown: &mut [Shown], layers: &Layers) {
+    let routes = layers.items.keys().filter_map(Path::scope).map(Scope::whole_route);
+    let longest = routes.map(|route| layers.route_defaults(Some(route), String::new()).shutdown_grace).max();
+    let unset = shown.iter_mut().find(|line| line.key == "relay.shutdown_grace" && line.origin == Origin::Default);
+    if let Some((line, longest)) = unset.zip(longest) {
+        line.value = format_duration(longest);
+    }
 }
 
 fn of_routes(key: &Key) -> bool {

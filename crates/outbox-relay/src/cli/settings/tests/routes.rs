@@ -214,6 +214,8 @@ fn timeouts_of_a_route_follow_its_webhook_unless_they_are_set() {
         let text = format!("{text}request_timeout = '{timeout}'\n");
         let settings = load_text_for(&text, &[], flags, &["webhook"]).unwrap();
         let config = &settings.served[0].routes[0].config;
+        let shown = settings.shown.iter().find(|shown| shown.key == "relay.shutdown_grace").unwrap();
+        assert_eq!(shown.value, outbox_core::units::format_duration(config.shutdown_grace));
         (config.publish_timeout.as_secs(), config.shutdown_grace.as_secs())
     };
     assert_eq!(seconds("1s", &[]), (30, 20));
