@@ -19,6 +19,9 @@ const MINUTE: Duration = seconds(60);
 /// A bucket can pass through both broken relays, and each yields within 15 s.
 const WAIT_LIMIT: Duration = seconds(30);
 
+/// A relay's wait to yield starts again whenever its healthy peer has not renewed for half of this.
+const LEASE: &str = "9s";
+
 async fn run(seed: u64, healthy: PathBuf, length: Duration) {
     let mut rng = fastrand::Rng::with_seed(seed);
     let db = Database::shared(&format!("broken_replicas_{seed}")).await;
@@ -27,7 +30,7 @@ async fn run(seed: u64, healthy: PathBuf, length: Duration) {
     load::prepare(&db).await;
     let mut members = Vec::new();
     for binary in [healthy, binary(), binary()] {
-        members.push(Member::new(&db.url(), &destination, binary).await);
+        members.push(Member::new(&db.url(), &destination, binary, LEASE).await);
     }
     let mut scenario = Scenario { db, destination, members };
     let Scenario { db, members, .. } = &scenario;

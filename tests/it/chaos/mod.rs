@@ -31,6 +31,8 @@ const SEED: u64 = 90;
 const LENGTH: Duration = seconds(25);
 
 const RELAYS: usize = 3;
+/// The minimum, so that faults outlast it.
+const LEASE: &str = "3s";
 /// The limit on a relay's events in flight, and therefore on its duplicates per fault.
 const WINDOW: usize = 300;
 /// The time allowed for recovery after the last fault.
@@ -98,7 +100,7 @@ struct Member {
 }
 
 impl Member {
-    async fn new(database: &str, destination: &impl Proxyable, binary: PathBuf) -> Self {
+    async fn new(database: &str, destination: &impl Proxyable, binary: PathBuf, lease: &str) -> Self {
         let to_database = FaultProxy::start(authority(database)).await.unwrap();
         let to_broker = FaultProxy::start(authority(&destination.url())).await.unwrap();
         let config = destination.configure(RelayConfig::new(&to_database.url_for(database)));
@@ -111,7 +113,7 @@ impl Member {
             let key = format!("route.0.{}.url", destination.kind());
             (config.with(&key, &to_broker.url_for(&destination.url())), None)
         };
-        let config = config.with_binary(binary).with_short_lease().with("relay.window", &WINDOW.to_string());
+        let config = config.with_binary(binary).with("relay.lease", lease).with("relay.window", &WINDOW.to_string());
         let relay = Some(config.start().await);
         Self { config, to_database, to_broker, _gateway: gateway, relay }
     }
@@ -206,7 +208,7 @@ impl<D: Proxyable> Scenario<D> {
         for index in 0..RELAYS {
             let other_release = std::env::var_os("OUTBOX_CHAOS_SECOND_RELAY").filter(|_| index == 1);
             let binary = other_release.map_or_else(binary, PathBuf::from);
-            members.push(Member::new(&as_role(db.url()), &destination, binary).await);
+            members.push(Member::new(&as_role(db.url()), &destination, binary, LEASE).await);
         }
         Self { db, destination, members }
     }

@@ -14,8 +14,8 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 
 const LIMIT: Duration = seconds(60);
 
-/// How long a new replica is watched. A healthy one has its share after a third of this short lease.
-const LEASE: Duration = seconds(3);
+/// The lease of a wrong replica, which is watched for half of it. A healthy one has its share after a third.
+const LEASE: Duration = seconds(4);
 
 /// A role that can hold a lease, but cannot delete what it has published.
 const INCOMPLETE_ROLE: &str = "CREATE ROLE incomplete LOGIN; GRANT USAGE ON SCHEMA outbox TO incomplete;
@@ -39,7 +39,8 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
     queue.provision().await;
     load::prepare(&db).await;
     db.psql(INCOMPLETE_ROLE);
-    let good = queue.configure(RelayConfig::new(&db.url())).with("route.0.name", "orders").with_short_lease();
+    // These keep the default lease. If both were late with a renewal, the wrong replica would stop yielding.
+    let good = queue.configure(RelayConfig::new(&db.url())).with("route.0.name", "orders");
     let url = queue.url();
     let closed_port = format!("127.0.0.1:{}", free_port().unwrap());
     let mistakes = [
@@ -53,6 +54,7 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
     let writer = load::trickle(&db.url(), Duration::from_millis(20), 40);
 
     for config in [good.clone(), with_route_change(&good)] {
+        let config = config.with("relay.lease", &format!("{}s", LEASE.as_secs()));
         for (name, key, value, cause) in &mistakes {
             let new = config.clone().with(key, value).with("relay.name", name).start_with(&[]).await;
             let started = Instant::now();

@@ -13,6 +13,9 @@ use crate::fixtures::destination::Restartable as _;
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
+/// Outlasts a stall. If the old relay's lease expired, the new one would take over instead of standing by.
+const LEASE: &str = "6s";
+
 /// Starts a relay, and stops the old one once the new one is ready.
 async fn roll_out(old: Relay, config: &RelayConfig) -> Relay {
     let new = config.start_with(&[]).await;
@@ -29,8 +32,8 @@ async fn roll_out(old: Relay, config: &RelayConfig) -> Relay {
 async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     let db = Database::shared("queues_toggle").await;
     let (mut direct, mut partner) = (endpoint().await, endpoint().await);
-    let off = fan_out(&db.url(), &[("direct", &direct), ("partner", &partner)]).with_short_lease();
-    let on = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]).with_short_lease();
+    let off = fan_out(&db.url(), &[("direct", &direct), ("partner", &partner)]).with("relay.lease", LEASE);
+    let on = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]).with("relay.lease", LEASE);
     load::prepare(&db).await;
     let relay = off.start_with(&[]).await;
     let writer = load::trickle(&db.url(), Duration::from_millis(20), 3);
