@@ -115,7 +115,7 @@ async fn relay_and_commands_work_through_transaction_pooler() {
                       FROM generate_series(1, 20) AS n RETURNING event_id";
         let rows = pooled.connect().await.fetch_all(sqlx::raw_sql(dead)).await.unwrap();
         let ids = rows.iter().map(|row| EventId::from_uuid(sqlx::Row::get(row, 0))).collect::<Vec<_>>();
-        assert!(text(&config.call(&["status"])).contains("20"));
+        assert!(text(&config.call(&["status"])).contains("dead letters    20\n"));
         assert_eq!(text(&config.call(&["dead-letters", "list"])).lines().count(), 20);
         text(&config.call(&["dead-letters", "show", &ids[0].to_string()]));
         text(&config.call(&["dead-letters", "redrive", "--all", "--reason", "mended"]));

@@ -17,10 +17,12 @@ async fn commands_cover_all_outboxes_or_the_selected_one() {
         .with("outboxes.schemas", "t_*")
         .with("outboxes.databases", &json!({ "main": db.url() }).to_string())
         .with("outboxes.query", "SELECT 42 AS name, 'other' AS schema");
+    let migrations = db.number("SELECT count(*) FROM outbox._sqlx_migrations").await;
+    let [by_pattern, by_query] = ["t_a", "42"].map(|name| format!("{name}: {migrations} migrations applied"));
     expect(
         call(&config, "migrate up"),
         1,
-        &["main: up to date", "t_a: 1", "42: 1", "t_clash: error", "1 of 4 outboxes failed"],
+        &["main: up to date", &by_pattern, &by_query, "t_clash: error", "1 of 4 outboxes failed"],
     );
     expect(call(&config, "check --connect"), 1, &["ok: outbox `t_a`", "error: outbox `t_clash`"]);
     expect(call(&config, "status --outbox t_a --exit-code"), 0, &["asleep"]);

@@ -26,7 +26,7 @@ async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() 
     publish(&direct, &[placed(1, 7)]).await;
     until(seconds(60), "the event is delivered", async || relay.output().contains(r#""order": 7"#)).await;
     until(seconds(60), "status names the source", async || call(&config, &["status"], 0).contains(": receiving")).await;
-    assert!(relay.scrape().await.contains(r#"outbox_consumer_received_total{route="billing"} 1"#));
+    assert!(relay.scrape().await.contains("outbox_consumer_received_total{route=\"billing\"} 1\n"));
     assert_eq!(db.psql("SELECT count(*) FROM inbox.replicas"), "2", "the subscription and the schema are claimed");
 
     drop(proxy);

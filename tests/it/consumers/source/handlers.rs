@@ -30,7 +30,7 @@ async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
     process.kill().await.unwrap();
     let _process = handler.start(&db.url());
     wait_for(&db, INVOICES, "1 2").await;
-    let is_counted = async || relay.scrape().await.contains(r#"outbox_events_dropped_total{route="rest"} 1"#);
+    let is_counted = async || relay.scrape().await.contains("outbox_events_dropped_total{route=\"rest\"} 1\n");
     until(seconds(60), "the unwanted event is counted", is_counted).await;
 
     publish(&subscription, &[placed(2, 13)]).await;

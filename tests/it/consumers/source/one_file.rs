@@ -11,6 +11,7 @@ use outbox_testkit::services::nats::Version;
 use outbox_testkit::services::postgres::Options;
 
 use super::{call, placed, publish, source, wait_for};
+use crate::fixtures::commands::has_phrase;
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::destination::{Destination as _, Restartable as _, WebhookEndpoint};
@@ -179,5 +180,5 @@ async fn captured_rows_reach_a_nats_consumer_whose_queue_keeps_its_own_dead_lett
     let listed = call(&config, &["dead-letters", "list", "--all-outboxes"], 0);
     assert!(listed.lines().any(|line| line.starts_with("partner") && line.contains("order 9000")), "{listed}");
     let redriven = call(&config, &["dead-letters", "redrive", "--all"], 0);
-    assert!(redriven.contains("0 will be sent again") && redriven.contains("partner"), "{redriven}");
+    assert!(has_phrase(&redriven, "0 will be sent again") && redriven.contains("partner"), "{redriven}");
 }
