@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::cache::make_base_dir;
+use crate::cache::{make_base_dir, remove};
 use crate::packages::conda;
 use crate::process::{on_path, run};
 use crate::{Result, ServiceError};
@@ -43,11 +43,18 @@ pub fn cargo_tool(subcommand: &str, progress: &dyn Fn(&str)) -> Result<PathBuf> 
     progress(&format!("{name} {version}: downloading with micromamba"));
     if let Err(error) = conda(&[&format!("{name}={version}")], &target) {
         progress(&format!("{name}: {error}; building it from source, which takes a few minutes"));
+        // Cargo's default is a new temporary directory, so a build that timed out would start from nothing.
+        let build_dir = target.with_extension("build");
         let mut build = Command::new("cargo");
         build.args(["install", &name, "--locked", "--debug", "--version", version, "--root"]).arg(&target);
+        build.arg("--target-dir").arg(&build_dir);
         run(build.env("CARGO_PROFILE_DEV_DEBUG", "false")).map_err(|error| {
-            ServiceError::with_context(&format!("cannot install {name} (put it on the PATH)"), error)
+            ServiceError::with_context(
+                &format!("cannot install {name} (run again to resume, or put it on the PATH)"),
+                error,
+            )
         })?;
+        remove(&build_dir)?;
     }
     Ok(program)
 }
