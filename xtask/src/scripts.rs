@@ -1,13 +1,19 @@
-//! Lints and type-checks the console's scripts and style sheet, and the example handlers.
+//! Checks code in other languages: the console's assets, examples, shell scripts and workflows.
 
+use std::fs;
 use std::process::Command;
 
-use crate::cargo::{execute, root};
-use crate::{Outcome, progress};
+use outbox_services::install;
+
+use crate::cargo::{execute, output, root};
+use crate::{Outcome, error_text, progress};
 
 const ASSETS: &str = "crates/outbox-relay/src/http/console/assets";
 
 const NODE_HANDLER: &str = "examples/consumers/handler.cjs";
+
+/// The shell scripts that are older than their linter.
+const UNLINTED_SCRIPTS: [&str; 3] = [".ci/run", ".github/scripts/minimum-rust", "deploy/docker/secrets.sh"];
 
 pub(crate) fn lint() -> Outcome {
     let modules = outbox_services::browser::node_modules(&progress).map_err(|error| error.to_string())?;
@@ -33,4 +39,41 @@ pub(crate) fn lint() -> Outcome {
     execute(with_node_types.args(options).arg(NODE_HANDLER))?;
     let handler = root().join("examples/consumers/handler.py");
     outbox_services::drivers::check_python(&handler, &progress).map_err(|error| error.to_string())
+}
+
+pub(crate) fn lint_shell_and_workflows() -> Outcome {
+    let [shellcheck, actionlint] = install::shell_linters(&progress).map_err(error_text)?;
+    let mut git = Command::new("git");
+    let listed = output(git.args(["ls-files", "--cached", "--others", "--exclude-standard"]).current_dir(root()))?;
+    for path in listed.lines().filter(|path| !UNLINTED_SCRIPTS.contains(path)) {
+        if fs::read_to_string(root().join(path)).is_ok_and(|text| is_shell_script(path, &text)) {
+            execute(Command::new(&shellcheck).arg(path).current_dir(root()))?;
+        }
+    }
+    execute(Command::new(actionlint).arg("-shellcheck").arg(shellcheck).arg("-pyflakes=").current_dir(root()))
+}
+
+fn is_shell_script(path: &str, text: &str) -> bool {
+    let interpreter = text.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
+    path.ends_with(".sh") || interpreter.split(['/', ' ']).any(|word| matches!(word, "sh" | "bash"))
+}
+
+pub(crate) fn compile_go_producer() -> Outcome {
+    let mut go = Command::new(install::go(&progress).map_err(error_text)?);
+    go.current_dir(root().join("examples/producers")).env("CGO_ENABLED", "0");
+    execute(go.args(["build", "-o", "/dev/null", "producer.go"]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_shell_script;
+
+    #[test]
+    fn shell_scripts_are_found_by_extension_or_interpreter() {
+        assert!(is_shell_script("sourced.sh", ""));
+        assert!(is_shell_script("run", "#!/usr/bin/env bash\n"));
+        assert!(is_shell_script("run", "#!/bin/sh -e\n"));
+        assert!(!is_shell_script("run", "#!/usr/bin/env python3\n"));
+        assert!(!is_shell_script("guide.md", "# Example\n#!/bin/sh\n"));
+    }
 }

@@ -50,6 +50,7 @@ pub(super) static FULL: &[Part] = &[
     ("packages", || execute(cargo(&["package", "--allow-dirty", "--quiet"]).args(dist::package_arguments()))),
     ("install", || dist::install::run(&[])),
     ("drivers", || drivers::run(&[]).and_then(|()| two_providers())),
+    ("go-producer", scripts::compile_go_producer),
     ("compat-api", || compat::run(&words("api"))),
     ("compat-data", || compat::run(&words("data"))),
     ("deny", || execute(&mut cargo_tool("deny", &["check", "licenses", "bans", "sources"])?)),
@@ -64,6 +65,7 @@ fn lint() -> Outcome {
     execute(&mut cargo(&["fmt", "--all", "--check"]))?;
     tidy::run(&[])?;
     scripts::lint()?;
+    scripts::lint_shell_and_workflows()?;
     outbox_services::debezium::lint().map_err(error_text)?;
     lint_orm_writers().map_err(error_text)?;
     clippy(&["--workspace", "--all-features", "--all-targets"])

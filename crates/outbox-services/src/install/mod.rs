@@ -91,6 +91,23 @@ pub fn compose(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     Ok(compose)
 }
 
+/// Returns the paths of `shellcheck` and `actionlint`. Downloads them from conda-forge unless both are on the `PATH`.
+///
+/// # Errors
+/// As for [`kubernetes_tools`].
+pub fn shell_linters(progress: &dyn Fn(&str)) -> Result<[PathBuf; 2]> {
+    tools("shell-linters", ["shellcheck", "actionlint"], &["shellcheck=0.11", "actionlint=1.7"], progress)
+}
+
+/// Returns the path of `go`. Downloads it from conda-forge unless it is on the `PATH`.
+///
+/// # Errors
+/// As for [`kubernetes_tools`].
+pub fn go(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    let [go] = tools("go", ["go"], &["go-nocgo=1.26"], progress)?;
+    Ok(go)
+}
+
 /// Finds `programs` on the `PATH`, or installs `packages` from conda-forge into the cache directory `name`.
 fn tools<const N: usize>(
     name: &str,
