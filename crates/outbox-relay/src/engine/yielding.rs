@@ -223,8 +223,9 @@ impl Yielding {
             Role::OnTrial { fault, .. } if self.substitute.is_some() => Some(fault.cause.as_str()),
             Role::OnTrial { .. } | Role::Serving { .. } => None,
         };
-        reporter.yielded(cause, self.substitute.is_some());
+        // In this order, or another task could take a relay that has recovered for one that fails without yielding.
         reporter.faults(self.fault(own).is_some(), self.has_failing_peer);
+        reporter.yielded(cause, self.substitute.is_some());
     }
 
     /// Returns the current fault, or else an earlier one that is not known to be gone.

@@ -53,8 +53,9 @@ impl PgRelayHealth {
             return Some("shutting down".to_owned());
         }
         let of_route = |route: &RouteHealth| Some(format!("route `{}`: {}", route.name(), route.status().not_ready()?));
-        let of_components = self.components.not_ready().map(|problem| problem.to_string());
-        of_components.or_else(|| self.relay.routes().iter().find_map(of_route))
+        // Read the routes first. A component may find its problem just before they become ready.
+        let of_routes = self.relay.routes().iter().find_map(of_route);
+        self.components.not_ready().map(|problem| problem.to_string()).or(of_routes)
     }
 
     /// Returns the outbox's problems, the most urgent first. Those that only the database shows are up to 30 s old, and
