@@ -51,9 +51,8 @@ impl<'a> Existing<'a> {
         if let Some(table) = ["source", "outboxes"].into_iter().find(|table| self.has(table)) {
             return Err(refusal(self.path, &format!("has `[{table}]`, which cannot be combined with `[[consumer]]`")));
         }
-        // Names that differ only in `-` and `_` have the same default schema.
         let mut names = self.consumers().iter().filter_map(|consumer| consumer["name"].as_str());
-        match names.find(|other| other.replace('-', "_") == name.replace('-', "_")) {
+        match names.find(|other| *other == name) {
             Some(taken) => Err(CommandError::Failed(format!(
                 "{:?} already exists and has the consumer `{taken}`; name another with --name",
                 self.path

@@ -66,7 +66,7 @@ impl<'a> Templates<'a> {
             // An SQS queue serves only one consumer.
             .replace("{sqs_queue}", if index == 0 { "events" } else { name })
             .replace("{name}", name)
-            .replace("{schema}", &format!("consumer_{}", name.replace('-', "_")))
+            .replace("{schema}", &format!("consumer_{name}"))
             .replace("{index}", &index.to_string())
             .replace("{route}", &format!("{route:?}"));
         Ok(format!("\n{head}{table}"))
