@@ -47,20 +47,8 @@ mod testing {}
 mod embedding {}
 
 #[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/embedded-console.md")]
-mod embedded_console {}
-
-#[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/in-process.md")]
-mod in_process {}
-
-#[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/observing.md")]
-mod observing {}
-
-#[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/transforms.md")]
-mod transforms {}
+#[doc = include_str!("../../docs/guides/extending.md")]
+mod extending {}
 
 #[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/queued-destinations.md")]
