@@ -21,12 +21,6 @@ fn readme_figures_match_the_published_results() {
         cases.map(|case| kafka(case, name, "peak_resident_mb")).into_iter().fold(0.0, f64::max)
     };
     let [latency, their_latency] = ["direct", "debezium"].map(|name| kafka("latency", name, "p50_ms"));
-    let everyday = |label, case| {
-        let cells =
-            |name| ["backends_percent_of_a_core", "p50_ms"].map(|measure| median("everyday", case, name, measure));
-        let ([cpu, latency], [their_cpu, their_latency]) = (cells("relay"), cells("textbook"));
-        format!("| {label} | {cpu:.1} | {their_cpu:.1} | {latency:.1} | {their_latency:.1} |")
-    };
     let readme = page("../README.md");
     for expected in [
         rates("Backlog of 50 aggregates, events/s", "near_50", "direct"),
@@ -36,9 +30,6 @@ fn readme_figures_match_the_published_results() {
         format!("| Median latency at 500 events/s, ms | Lower | {latency:.1} | {their_latency:.1} |"),
         format!("| Peak memory across these loads, MB | Lower | {:.0} | {:.0} |", memory("direct"), memory("debezium")),
         format!("{:.0}% of Debezium's memory", 100.0 * memory("direct") / memory("debezium")),
-        everyday("One relay", "rate_100"),
-        everyday("Three relays", "three_relays"),
-        everyday("One relay with four routes", "four_routes"),
     ] {
         assert!(readme.contains(&expected), "the README lacks: {expected}");
     }

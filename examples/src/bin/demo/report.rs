@@ -32,30 +32,28 @@ pub(crate) fn report(results: &Results) -> bool {
     row("duplicates", &format!("{}{}", verdict.duplicates, allowed(results)));
     row("lost", &verdict.lost);
     row("rolled back", &rolled_back);
-    row("invented (rolled back or unknown, but delivered)", &verdict.invented);
+    row("delivered but not committed", &verdict.invented);
     row("order violations", &verdict.order_violations);
     row("left in the outbox", &results.left);
     if results.kills > 0 {
         row("relay killed", &results.kills);
     }
     if results.unreadable + results.unreadable_allowed > 0 {
-        row("lines cut short by a kill, or otherwise no event", &results.unreadable);
+        row("truncated or invalid messages", &results.unreadable);
     }
     if let Some(rate) = throughput(results) {
         row("throughput", &format!("{rate:.0} events/s"));
     }
     let (since_commit, since_begin) = latencies(results);
-    row("latency p50 / p99, from the commit's return", &percentiles(since_commit));
-    row("latency p50 / p99, from the transaction's begin", &percentiles(since_begin));
-    println!(
-        "\n  Measured here, by one clock, until the consumer had the event. Writers keep transactions open for 0 to"
-    );
-    println!("  20 ms, one in a hundred for 1 to 2 s: that is part of the second latency and bounds the throughput.\n");
+    row("latency p50 / p99, from commit", &percentiles(since_commit));
+    row("latency p50 / p99, from transaction start", &percentiles(since_begin));
+    println!("\n  Latency ends when the consumer receives the event. Transactions stay open for 0 to 20 ms, and 1%");
+    println!("  for 1 to 2 s. That time is part of the second latency, and limits the throughput.\n");
     let problems = problems(results, &verdict);
     if problems.is_empty() {
-        println!("Everything holds.");
+        println!("All checks passed.");
     } else {
-        println!("BROKEN: {}\n{verdict}", problems.join("; "));
+        println!("FAILED: {}\n{verdict}", problems.join("; "));
     }
     problems.is_empty()
 }
@@ -77,7 +75,7 @@ fn problems(results: &Results, verdict: &Verdict) -> Vec<String> {
         problems.push("what arrived is not what was committed".to_owned());
     }
     if verdict.duplicates > results.duplicates_allowed {
-        problems.push(format!("{} copies, at most {} are excused", verdict.duplicates, results.duplicates_allowed));
+        problems.push(format!("{} duplicates, at most {} allowed", verdict.duplicates, results.duplicates_allowed));
     }
     if results.unreadable > results.unreadable_allowed {
         problems.push(format!("{} messages could not be read", results.unreadable));
@@ -89,7 +87,11 @@ fn problems(results: &Results, verdict: &Verdict) -> Vec<String> {
 }
 
 fn allowed(results: &Results) -> String {
-    if results.kills == 0 { String::new() } else { format!(" (up to {} excused by kills)", results.duplicates_allowed) }
+    if results.kills == 0 {
+        String::new()
+    } else {
+        format!(" (up to {} allowed after crashes)", results.duplicates_allowed)
+    }
 }
 
 fn row(name: &str, value: &dyn std::fmt::Display) {
