@@ -83,7 +83,7 @@ fn consumer_is_not_appended_to_a_file_that_it_would_break() {
         ("[package]", "not a relay's configuration"),
         ("[database]\n[source]", "`[source]`, which cannot be combined"),
         ("[database]\n[outboxes]", "`[outboxes]`, which cannot be combined"),
-        ("[[consumer]]\nname = 'order_mail'", "has the consumer `order_mail`"),
+        ("[[consumer]]\nname = 'order-mail'", "has the consumer `order-mail`"),
         ("consumer = [{ name = 'billing' }]", "as `[[consumer]]` tables"),
     ] {
         fs::write(&file, text).unwrap();

@@ -27,7 +27,7 @@ fn each_consumer_has_its_own_schema_sources_and_routes() {
     let settings = load(&text, &env, &["relay.max_attempts=3", "consumer.0.route.0.max_attempts=4"]).unwrap();
     let describe = |outbox: &Outbox| {
         let route = &outbox.routes[0];
-        let is_handler = route.destinations[0].broker.text("responses").unwrap() == "handler";
+        let is_handler = route.destinations[0].broker.text("responses").as_deref() == Some("handler");
         let sources = outbox.consumer().map_or(0, |consumer| consumer.sources.len());
         format!("{} {sources} {} {is_handler}", outbox.pg().unwrap().schema, route.config.max_attempts)
     };
