@@ -222,7 +222,8 @@ groups:
         expr: |
           max by (job, outbox) (outbox_oldest_pending_age_seconds) > 60
           unless on (job, outbox) job_outbox:outbox_database_alerts:max{alertstate="firing"}
-          unless on (job, outbox) ALERTS{alertstate="firing",alertname=~"Outbox(NoRelay|NoOwner|BreakerOpen|TopicsPaused|Stalled|Blocked|Failing|QueueStuck)"}
+          unless on (job, outbox) ALERTS{alertstate="firing",alertname=~"Outbox(NoRelay|NoOwner|BreakerOpen|TopicsPaused|Stalled|Blocked|QueueStuck)"}
+          unless on (job) ALERTS{alertstate="firing",alertname="OutboxFailing"}
         for: 2m
         labels: { severity: critical }
         annotations:
