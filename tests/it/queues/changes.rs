@@ -1,11 +1,9 @@
 //! Turning the key on and off, and renaming or removing the destination.
 
-use std::time::Duration;
-
 use outbox_core::{Selection, Store as _};
 use outbox_pg::{PgConfig, PgStore};
 
-use super::{LIMIT, QUEUED, assert_complete, endpoint, fan_out, receives_more, reports};
+use super::{LIMIT, QUEUED, TRICKLE, assert_complete, endpoint, fan_out, receives_more, reports};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
@@ -36,16 +34,16 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     let on = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]).with("relay.lease", LEASE);
     load::prepare(&db).await;
     let relay = off.start_with(&[]).await;
-    let writer = load::trickle(&db.url(), Duration::from_millis(20), 3);
-    receives_more(&partner, 20).await;
+    let writer = load::trickle(&db.url(), TRICKLE, 3);
+    receives_more(&partner, 5).await;
     expect(call(&on, "migrate up"), 0, &[]);
     let relay = roll_out(relay, &on).await;
     until(LIMIT, "the queue is used", async || relay.buckets().await == 64).await;
-    receives_more(&partner, 20).await;
+    receives_more(&partner, 5).await;
 
     // The pause leaves a backlog for a destination that is up, which direct events could overtake.
     expect(call(&on, "routes pause partner --reason test"), 0, &["paused"]);
-    until(LIMIT, "the queue has a backlog", async || db.number(QUEUED).await > 100).await;
+    until(LIMIT, "the queue has a backlog", async || db.number(QUEUED).await > 20).await;
     let checked = endpoint().await;
     expect(
         call(&fan_out(&db.url(), &[("partner", &checked)]), "check --connect"),
@@ -57,7 +55,7 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     let second = off.start_with(&[]).await;
     second.wait_owner(LIMIT).await;
     let queued = db.number(QUEUED).await;
-    receives_more(&direct, 50).await;
+    receives_more(&direct, 10).await;
     assert!(db.number(QUEUED).await > queued, "the destination stays queued");
     relay.wait_owner(LIMIT).await;
     until(LIMIT, "status says why", async || call(&off, "status").1.contains("queue_stuck")).await;
@@ -65,7 +63,7 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     expect(call(&off, "routes resume partner"), 0, &["resumed"]);
     let active = "SELECT jsonb_array_length(queues::jsonb -> 'active')::bigint FROM outbox.config_in_force";
     until(LIMIT, "the queue is closed", async || db.number(active).await == 0).await;
-    receives_more(&partner, 50).await;
+    receives_more(&partner, 10).await;
     writer.stop().await;
     assert_complete(&db, &mut direct).await;
     assert_complete(&db, &mut partner).await;

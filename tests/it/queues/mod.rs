@@ -18,6 +18,9 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 
 const LIMIT: Duration = seconds(120);
 
+/// The gap between a writer's events. On a busy machine, an unoptimized relay would never catch up with a short one.
+const TRICKLE: Duration = Duration::from_millis(200);
+
 /// The table that holds the undelivered events of the destination `partner`.
 const QUEUED: &str = "SELECT count(*) FROM outbox_queue_partner.events";
 

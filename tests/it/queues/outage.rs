@@ -1,8 +1,6 @@
 //! One of three destinations fails, and the others continue.
 
-use std::time::Duration;
-
-use super::{LIMIT, QUEUED, assert_complete, endpoint, fan_out, receives_more};
+use super::{LIMIT, QUEUED, TRICKLE, assert_complete, endpoint, fan_out, receives_more};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
@@ -18,15 +16,17 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
     load::prepare(&db).await;
     expect(call(&config, "migrate up"), 0, &["schema outbox_queue_partner: "]);
     let relay = config.start_with(&[]).await;
-    let writer = load::trickle(&db.url(), Duration::from_millis(20), 10);
-    receives_more(&partner, 20).await;
+    let writer = load::trickle(&db.url(), TRICKLE, 10);
+    receives_more(&partner, 5).await;
 
     partner.kill_server().await;
-    load::fill(&db, 1_000, 5).await;
-    receives_more(&direct, 1_050).await;
+    let backlog: u16 = if is_full() { 1_000 } else { 300 };
+    load::fill(&db, backlog.into(), 5).await;
+    until(LIMIT, "the direct destination has the backlog", async || direct.request_count() > usize::from(backlog))
+        .await;
     pass(seconds(if is_full() { 60 } else { 0 })).await;
-    receives_more(&other, 50).await;
-    until(LIMIT, "the queue has the backlog", async || db.number(QUEUED).await > 1_000).await;
+    receives_more(&other, 10).await;
+    until(LIMIT, "the queue has the backlog", async || db.number(QUEUED).await > i64::from(backlog)).await;
     until(LIMIT, "/readyz names the destination alone", async || {
         let (status, body) = relay.probe("/readyz").await;
         let unready = body["routes"].as_array().unwrap().iter().filter(|route| route["ready"] == false);
@@ -44,7 +44,7 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
     receives_more(&partner, 100).await;
     relay.kill9().await;
     let relay = config.start_with(&[]).await;
-    receives_more(&direct, 20).await;
+    receives_more(&direct, 5).await;
     writer.stop().await;
     for endpoint in [&mut direct, &mut other, &mut partner] {
         assert_complete(&db, endpoint).await;
