@@ -10,7 +10,7 @@ use outbox_core::wire::{Format, Unreadable, text_or_hex};
 use outbox_core::{Delivery, Headers, Undecodable, parse_rfc3339};
 use serde_json::value::RawValue;
 
-use super::id::{derived_id, short_name};
+use super::id::{derived_id, of_position, short_name};
 use super::{Decoded, header};
 use crate::source::order::FormerAggregate;
 
@@ -75,8 +75,12 @@ impl<'a> CloudEvent<'a> {
         let is_binary_key = matches!(key, Some(Cow::Owned(_))) && self.attribute("partitionkey").is_none();
         let key = self.attribute("partitionkey").or(key.as_deref());
         let subject = self.attribute("subject");
+        let id = required("id")?;
+        // Debezium builds the ID from a position in the log, which is the same for every row of a snapshot.
+        let is_snapshot_row = self.attribute("iodebeziumop") == Some("r") && id.starts_with("name:");
+        let event_id = if is_snapshot_row { of_position(self.message) } else { derived_id(source, id) };
         let added = [
-            ("id", derived_id(source, required("id")?).to_string()),
+            ("id", event_id.to_string()),
             ("subject", short_name(key.or(subject).unwrap_or(source))),
             ("aggregatetype", aggregate_type.to_owned()),
         ];

@@ -189,3 +189,17 @@ fn unordered_cloudevents_that_share_an_id_can_be_told_apart() {
         assert_ne!(first, second);
     }
 }
+
+#[test]
+fn rows_of_a_debezium_snapshot_have_different_ids_even_with_one_key() {
+    let id = |operation: &str, table: &str| {
+        let body = format!(
+            r#"{{"specversion": "1.0", "id": "name:shop;lsn:26406072;txId:732", "source": "/debezium/postgresql/shop",
+                "type": "change", "iodebeziumop": "{operation}", "iodebeziumtable": "{table}"}}"#
+        );
+        decode(&mapped("cloudevents", "{}"), keyed(br#"{"id":1}"#, &[], body)).unwrap().event_id
+    };
+    assert_ne!(id("r", "orders"), id("r", "customers"));
+    assert_eq!(id("r", "orders"), id("r", "orders"), "a redelivery is a duplicate");
+    assert_eq!(id("u", "orders"), id("u", "customers"), "changes keep the producer's ID");
+}
