@@ -47,6 +47,11 @@ impl<'a> Fields<'a> {
         };
         event.headers.clone_from(self.cloudevent.map_or(&self.message.headers, |event| &event.headers));
         event.headers.retain(|name, _| !name.eq_ignore_ascii_case("content-type"));
+        if let Some(found) = self.mapping.payload.as_ref().and_then(|field| lookup::find(field, self.message))
+            && let (Part::Header(payload), true) = (&found.field.part, found.field.path.is_empty())
+        {
+            event.headers.retain(|name, _| !name.eq_ignore_ascii_case(payload));
+        }
         let may_clash = !matches!(identity, Identity::Position(_));
         if let Identity::Hashed(_, original) = identity {
             event.headers.insert(ID_HEADER.to_owned(), id::short_name(&original));

@@ -203,3 +203,10 @@ fn rows_of_a_debezium_snapshot_have_different_ids_even_with_one_key() {
     assert_eq!(id("r", "orders"), id("r", "orders"), "a redelivery is a duplicate");
     assert_eq!(id("u", "orders"), id("u", "customers"), "changes keep the producer's ID");
 }
+
+#[test]
+fn field_that_becomes_the_payload_is_not_also_a_header() {
+    let message = keyed(b"7", &[("data", "[1]"), ("tenant", "a")], "");
+    let event = decode(&mapped("plain", r#"{"payload": {"header": "data"}}"#), message).unwrap();
+    assert_eq!((&event.payload[..], event.header("data"), event.header("tenant")), (&b"[1]"[..], None, Some("a")));
+}
