@@ -230,6 +230,7 @@ impl AdminService {
             Receipt::At(time) => Ok(Some(time)),
             Receipt::Missing => Ok(None),
             Receipt::Unreadable(inbox) => {
+                // tidy: this text is printed, not executed
                 let needs = format!("USAGE on schema {inbox} and SELECT on {inbox}.processed_events");
                 Err(AdminError::new(
                     ErrorCode::Denied,

@@ -1,6 +1,5 @@
 //! Reads `[[consumer]]`, and refuses the settings with which it cannot work. `[source]` is a file with one consumer.
 
-use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use outbox_core::mapping::MessageMapping;
@@ -8,6 +7,7 @@ use outbox_core::{ConfigError, Routes, SecretSource};
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::DEFAULT_RETENTION;
 
+use super::RouteSettings;
 use super::keys::Value;
 use super::layers::Layers;
 use super::lookup::Lookup;
@@ -15,7 +15,6 @@ use super::mapping::parse_mapping;
 use super::path::{Path, Scope};
 use super::resolve::Values;
 use super::table::DISCARD;
-use super::{Outbox, RouteSettings};
 use crate::admin::failure::problem::{InvalidInput, Origin};
 use crate::{source, url};
 
@@ -24,13 +23,13 @@ pub(super) const MAX_CONSUMERS: usize = 256;
 
 /// In a service's outbox, two relays would take each other's events. No relay can tell whether a service writes to a
 /// schema, so the name keeps them apart.
-const SCHEMA_PREFIX: &str = "consumer_";
+pub(super) const SCHEMA_PREFIX: &str = "consumer_";
 
 const EXAMPLE_URL: &str = "nats://localhost?stream=EVENTS&consumer=billing";
 
 #[derive(Debug, Clone)]
 pub(crate) struct Consumer {
-    table: Path,
+    pub(super) table: Path,
     pub(crate) name: String,
     /// At least one.
     pub(crate) sources: Vec<Source>,
@@ -40,7 +39,7 @@ pub(crate) struct Consumer {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
-    table: Path,
+    pub(super) table: Path,
     /// Describes the subscription, without credentials.
     pub(crate) subscription: String,
     pub(crate) url: SecretSource,
@@ -63,7 +62,7 @@ impl Source {
 }
 
 /// Returns a key of a top-level section, if any is set.
-fn key_of<'a>(layers: &'a Layers, section: &str) -> Option<&'a Path> {
+pub(super) fn key_of<'a>(layers: &'a Layers, section: &str) -> Option<&'a Path> {
     layers.values.keys().find(|path| path.consumer.is_none() && path.key.split('.').next() == Some(section))
 }
 
@@ -210,69 +209,5 @@ fn subscription(url: &str) -> Result<String, Vec<String>> {
     match url::subscriber(url) {
         Ok(subscriber) => Ok(subscriber.subscription().unwrap_or_default()),
         Err(errors) => Err(errors.into_iter().map(describe).collect()),
-    }
-}
-
-/// Checks that the `[[consumer]]` tables fit the rest of the configuration and each other.
-pub(super) fn check_combination(
-    lookup: &Lookup<'_>,
-    served: &[Outbox],
-    has_main: bool,
-    problems: &mut Vec<InvalidInput>,
-) {
-    match lookup.layers.consumers().count() {
-        0 => return,
-        1..=MAX_CONSUMERS => {}
-        count => problems
-            .push(InvalidInput::new("consumer", format!("too many consumers: {count}, at most {MAX_CONSUMERS}"))),
-    }
-    for (section, reason) in [
-        ("outboxes", "tenants have a connection budget of their own; run the consumers in a separate relay"),
-        ("source", "it makes the whole file one consumer; move it and its routes into a `[[consumer]]`"),
-    ] {
-        let problem = format!("cannot be combined with `[[consumer]]`: {reason}");
-        problems.extend(key_of(lookup.layers, section).map(|other| lookup.problem(other, problem)));
-    }
-    if !has_main {
-        let problem = "needs a `[[route]]`, because captured events go to the service's outbox and not to a consumer";
-        problems.extend(key_of(lookup.layers, "capture").map(|capture| lookup.problem(capture, problem)));
-        // Left over from `[source]`. The events that wait in that schema would be stranded.
-        let path = Path::new(None, "database.schema");
-        let schema = lookup.text(&path).unwrap_or_default();
-        if problems.is_empty() && schema.starts_with(SCHEMA_PREFIX) && served.iter().all(|outbox| outbox.name != schema)
-        {
-            let problem = lookup.problem(&path, "does not apply to a `[[consumer]]`");
-            problems.push(problem.remedy("set `schema` in the `[[consumer]]` instead"));
-        }
-    }
-    check_duplicates(lookup, served, problems);
-}
-
-fn check_duplicates(lookup: &Lookup<'_>, served: &[Outbox], problems: &mut Vec<InvalidInput>) {
-    let mut consumers = HashSet::new();
-    let mut names = HashSet::new();
-    let mut schemas = HashSet::new();
-    for outbox in served {
-        let table = outbox.consumer().map(|consumer| consumer.table.clone());
-        let table = table.or_else(|| Some(outbox.routes.first()?.scope.table())).unwrap_or_default();
-        let problem = if outbox.consumer().is_some_and(|consumer| !consumers.insert(&consumer.name)) {
-            "has the name of an earlier consumer".to_owned()
-        } else if !schemas.insert(outbox.schema()) {
-            format!("another outbox has the schema {}, so they would take each other's events", outbox.schema())
-        } else if !names.insert(&outbox.name) {
-            format!("another queue or schema is named `{}`, so --outbox could not tell them apart", outbox.name)
-        } else {
-            continue;
-        };
-        let origin = lookup.layers.items.get(&table).unwrap_or(&Origin::Default);
-        problems.push(InvalidInput::new(table.to_string(), problem).at(origin));
-    }
-    let mut subscriptions = HashMap::new();
-    for source in served.iter().filter_map(Outbox::consumer).flat_map(|consumer| &consumer.sources) {
-        if let Some(earlier) = subscriptions.insert(&source.subscription, &source.table) {
-            let problem =
-                format!("{earlier} receives from the same {}, so each would get only some events", source.subscription);
-            problems.push(lookup.problem(&source.table.child("url"), problem).remedy("give each its own subscription"));
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! Loads typed settings from a TOML file, the environment and `--set`, in increasing precedence.
 
 mod capture;
+mod combination;
 mod consumer;
 mod destinations;
 pub(crate) mod for_admin;

@@ -13,7 +13,7 @@ use super::keys::{self, Field, Key, Place, Value};
 use super::lookup::Lookup;
 use super::path::{Path, Scope};
 use super::{Admin, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration, show};
-use super::{Outbox, OutboxKind, consumer, destinations, outboxes, traces};
+use super::{Outbox, OutboxKind, combination, consumer, destinations, outboxes, traces};
 use crate::admin::failure::problem::InvalidInput;
 use crate::admin::token::Token;
 use crate::cli::credentials;
@@ -64,7 +64,7 @@ impl Reader<'_> {
         let served: Vec<Outbox> = has_main.then_some(main).into_iter().chain(consumers).collect();
         destinations::check_line_streams(served.iter().flat_map(|outbox| &outbox.routes), problems);
         let served: Vec<Outbox> = served.into_iter().flat_map(Outbox::followed_by_queues).collect();
-        consumer::check_combination(self, &served, has_main, problems);
+        combination::check(self, &served, has_main, problems);
         Some(Settings {
             database,
             served,
