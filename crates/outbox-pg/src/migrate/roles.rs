@@ -37,6 +37,16 @@ impl Role {
         if is_plain { name } else { quoted(&name) }
     }
 
+    /// Returns the SQL that gives each role of `outbox` the same role of `part`, which the same process serves.
+    /// Producers are left out, because they write only to `outbox`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn grants_sql(part: &SchemaName, outbox: &SchemaName) -> String {
+        // tidy: this text is printed, not executed
+        let grant = |role: Self| format!("GRANT {} TO {};\n", role.of(part), role.of(outbox));
+        [Self::Relay, Self::Operator, Self::Reader, Self::Migrator].map(grant).concat()
+    }
+
     const fn suffix(self) -> &'static str {
         match self {
             Self::Producer => "producer",

@@ -104,9 +104,7 @@ impl Queue {
     /// Returns a script that creates the queue's roles, and grants each to the same role of the outbox.
     #[must_use]
     pub fn roles_sql(&self) -> String {
-        // tidy: this text is printed, not executed
-        let grant = |role: Role| format!("GRANT {} TO {};\n", role.of(&self.schema), role.of(&self.outbox));
-        let grants = [Role::Relay, Role::Operator, Role::Reader, Role::Migrator].map(grant).concat();
+        let grants = Role::grants_sql(&self.schema, &self.outbox);
         format!("{}\n{grants}", migrate::roles_sql(&self.schema))
     }
 

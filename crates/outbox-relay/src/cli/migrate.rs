@@ -1,8 +1,8 @@
 //! `migrate up`, `migrate status`, `migrate sql` and `migrate roles`.
 
 use clap::Args;
-use outbox_pg::SchemaName;
 use outbox_pg::migrate::{self, MigrateError, MigrationStatus};
+use outbox_pg::{Role, SchemaName};
 use serde::Serialize;
 use serde_json::json;
 
@@ -52,7 +52,8 @@ pub(super) async fn up(selection: &Selection<'_>, doorbell: Option<bool>, output
     let outboxes = selection.configured();
     let Migrated { applied, summary: mut text } = Box::pin(apply(&outboxes[0], doorbell)).await?;
     for outbox in &outboxes[1..] {
-        let migrated = Box::pin(apply(outbox, doorbell)).await.map_err(|error| error.context(&text))?;
+        let migrated =
+            Box::pin(apply(outbox, doorbell)).await.map_err(|error| error.context(&text.replace('\n', "; ")))?;
         text = format!("{text}\n{}", migrated.summary);
     }
     let items = applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
@@ -143,7 +144,14 @@ async fn verify(outbox: &Outbox) -> Result<(), CommandError> {
 }
 
 pub(super) fn roles(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
-    print_scripts(selection, |outbox| Ok(roles_sql(outbox)), output)
+    let first = &selection.configured()[0];
+    let script = |outbox: &Outbox| match (&first.kind, &outbox.kind) {
+        (OutboxKind::Main, OutboxKind::Consumer(_)) => {
+            Ok(roles_sql(outbox) + &Role::grants_sql(outbox.schema(), first.schema()))
+        }
+        _ => Ok(roles_sql(outbox)),
+    };
+    print_scripts(selection, script, output)
 }
 
 pub(super) fn roles_sql(outbox: &Outbox) -> String {

@@ -162,6 +162,11 @@ async fn captured_rows_reach_a_nats_consumer_whose_queue_keeps_its_own_dead_lett
     let config = with_webhook(config, "consumer.0.route.0.destination.0", &handler);
     let config = with_webhook(config, "consumer.0.route.0.destination.1", &partner);
     call(&config, &["migrate", "up"], 0);
+    db.psql(&String::from_utf8(config.call(&["migrate", "roles"]).stdout).unwrap());
+    for table in ["consumer_billing.events", "consumer_billing_queue_partner.events", "inbox.processed_events"] {
+        let may_delete = format!("SELECT has_table_privilege('outbox_relay', '{table}', 'DELETE')");
+        assert_eq!(db.psql(&may_delete), "t", "{table}");
+    }
     db.psql(&String::from_utf8(config.call(&["wal", "sql"]).stdout).unwrap());
     call(&config, &["wal", "init"], 0);
 

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Mutex;
 
+use outbox_pg::Role;
 use outbox_pg::outboxes::Database;
 use outbox_pg::queues::{Contents, Queue, RecordedQueue};
 
@@ -27,7 +28,11 @@ pub(super) async fn check(selection: &Selection<'_>) -> Result<Vec<Finding>, Com
     }
     for outbox in &outboxes[1..] {
         let mut own = Box::pin(check_outbox(selection.settings, outbox, false)).await?;
-        shorten(&mut own, &format!("after adding a {}, apply the output of `migrate roles`", outbox.noun()));
+        let mut hint = format!("after adding a {}, apply the output of `migrate roles`", outbox.noun());
+        if outbox.consumer().is_some() && outboxes[0].consumer().is_some() {
+            hint += &format!(", and grant {} to this login", Role::Relay.of(outbox.schema()));
+        }
+        shorten(&mut own, &hint);
         findings.extend(own.into_iter().map(|finding| about(outbox.noun(), &outbox.name, finding)));
     }
     Ok(findings)
