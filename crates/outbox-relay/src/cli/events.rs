@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::change::{ChangeArgs, apply};
 use super::columns::Columns;
 use super::filter::{FailedFilterArgs, FilterArgs};
-use super::notes::mention_copies;
+use super::notes::{mention_copies, mention_event};
 use super::output::{Output, print};
 use super::selection::Selection;
 use crate::admin::escape::{multiline, one_line};
@@ -84,6 +84,7 @@ pub(super) async fn run(
             with_cursor(&found).print(output, &found)
         }
         EventsCommand::Show { event_id } => {
+            mention_event(selection, EventId::from_uuid(event_id), output).await;
             let found = admin.event(EventId::from_uuid(event_id), None).await?;
             print(output, &details(&found), &found)
         }

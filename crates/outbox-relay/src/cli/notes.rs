@@ -1,15 +1,18 @@
 //! Tells the user of a command on one outbox about the others, on stderr.
 //!
-//! The command has succeeded by then, so an outbox that cannot be read is left out.
+//! A note is not part of the result, so an outbox that cannot be read is left out.
+
+use outbox_core::EventId;
 
 use super::output::Output;
 use super::selection::Selection;
+use crate::admin::escape::one_line;
 use crate::cli::settings::{Outbox, for_admin};
 
 /// After a list, says how to see those of the other outboxes.
 pub(super) fn mention_others(selection: &Selection<'_>, output: Output) {
     for outbox in selection.configured().iter().skip(1).filter(|_| output == Output::Text) {
-        eprintln!("note: {} has its own; add --outbox {}", describe(outbox), outbox.name);
+        eprintln!("note: this list leaves out {}; add --outbox {}", describe(outbox), outbox.name);
     }
 }
 
@@ -33,6 +36,32 @@ pub(super) async fn mention_dead_letters(selection: &Selection<'_>, output: Outp
                 describe(&outbox),
                 counts.dead_letters.rows,
                 outbox.name
+            );
+        }
+    }
+}
+
+/// Says where else an event is.
+pub(super) async fn mention_event(selection: &Selection<'_>, id: EventId, output: Output) {
+    for outbox in others(selection, output).await {
+        let Ok(found) = Box::pin(for_admin::service(&outbox).event(id, None)).await else { continue };
+        let state = found.event.state.as_str();
+        eprintln!("note: the event is {state} in {}; add --outbox {}", describe(&outbox), outbox.name);
+    }
+}
+
+/// After a list of routes, names the problems of the other outboxes' routes.
+pub(super) async fn mention_route_problems(selection: &Selection<'_>, output: Output) {
+    for outbox in selection.configured().iter().skip(1).filter(|_| output == Output::Text) {
+        let Ok(routes) = Box::pin(for_admin::service(outbox).routes()).await else { continue };
+        for route in routes.items {
+            let Some(problem) = route.problem else { continue };
+            let detail = one_line(problem.detail.as_deref().unwrap_or(problem.remedy));
+            eprintln!(
+                "warning: {} has {} pending: {}: {detail}",
+                describe(outbox),
+                route.pending.rows,
+                problem.summary
             );
         }
     }

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 use super::change::os_user;
-use super::notes::mention_others;
+use super::notes::{mention_others, mention_route_problems};
 use super::output::{Output, print, print_report};
 use super::selection::Selection;
 use crate::admin::escape::one_line;
@@ -53,6 +53,7 @@ pub(super) async fn run(
         RoutesCommand::List => {
             let routes = admin.routes().await?;
             mention_others(selection, output);
+            mention_route_problems(selection, output).await;
             return print_report(output, &text(&routes), &routes);
         }
         RoutesCommand::Pause { name, reason } => (name, true, Some(reason)),

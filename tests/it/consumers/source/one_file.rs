@@ -184,6 +184,9 @@ async fn captured_rows_reach_a_nats_consumer_whose_queue_keeps_its_own_dead_lett
 
     let listed = call(&config, &["dead-letters", "list", "--all-outboxes"], 0);
     assert!(listed.lines().any(|line| line.starts_with("partner") && line.contains("order 9000")), "{listed}");
+    let id = db.psql("SELECT id FROM outboxevent WHERE aggregateid = '9000'");
+    let shown = call(&config, &["events", "show", &id], 1);
+    assert!(shown.contains("the event is dead in the queue of `partner`"), "{shown}");
     let redriven = call(&config, &["dead-letters", "redrive", "--all"], 0);
     assert!(has_phrase(&redriven, "0 will be sent again") && redriven.contains("partner"), "{redriven}");
 }
