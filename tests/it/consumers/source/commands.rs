@@ -35,7 +35,7 @@ async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() 
     let (status, ready) = relay.probe("/readyz").await;
     assert!(status == 503 && ready["reason"].as_str().unwrap().contains("intake_failing"), "{ready}");
     let page = relay.http_get("/ui/", "").await.1;
-    assert!(page.contains("The consumer is not receiving") && page.contains("billing, from NATS consumer"), "{page}");
+    assert!(page.contains("A source is not receiving") && page.contains("billing, from NATS consumer"), "{page}");
     assert!(page.contains("from NATS consumer <code>example</code>"), "{page}");
     assert!(relay.scrape().await.contains(r#"outbox_consumer_receiving{route="billing"} 0"#));
 }

@@ -84,7 +84,7 @@ codes! {
         "Fix the cause; `outbox-relay wal status` shows the slot, which retains WAL meanwhile.";
     CaptureStopped = "capture_stopped", Error, "Capture not running",
         "Start a relay with `[capture]`, or fix the cause. Capture resumes automatically.";
-    IntakeFailing = "intake_failing", Error, "The consumer is not receiving",
+    IntakeFailing = "intake_failing", Error, "A source is not receiving",
         "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker unless another replica receives them.";
     MessagesUndecodable(29) = "messages_undecodable", Error, "Messages cannot be decoded",
         "Correct the source's `format` or `mapping`, restart it, and redrive the dead letters. `dead-letters show` shows a message.";
