@@ -48,6 +48,7 @@ pub struct ConsumerBuilder<S = ()> {
     handler_wait: Duration,
     route: RouteConfig,
     pool: Option<PgPool>,
+    replica_name: Option<String>,
     concurrency: Option<u32>,
     timeout: Duration,
 }
@@ -74,6 +75,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             retired: Vec::new(),
             handler_wait: Duration::from_secs(300),
             pool: None,
+            replica_name: None,
             concurrency: None,
             timeout: DEFAULT_TIMEOUT,
         }
@@ -239,6 +241,13 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
+    /// Sets this process's label in `status`, problems and the console, such as its host name. Default: the consumer's name.
+    #[must_use]
+    pub fn with_replica_name(mut self, name: impl Into<String>) -> Self {
+        self.replica_name = Some(name.into());
+        self
+    }
+
     /// Sets the inbox that records received event IDs. Default: the schema `inbox`.
     #[must_use]
     pub fn with_inbox(mut self, inbox: Inbox) -> Self {
@@ -307,7 +316,10 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self.source.admission = Some(Arc::<TypeRecord>::clone(&types));
         let source = Source::new(&database, self.source).map_err(|error| vec![error])?;
         let intake = source.health();
-        let relay = PgRelay::builder(database).with_name(name).with_source(source).publish(route, Arc::new(dispatcher));
+        let relay = PgRelay::builder(database)
+            .with_name(self.replica_name.unwrap_or(name))
+            .with_source(source)
+            .publish(route, Arc::new(dispatcher));
         Ok(Parts { relay: relay.for_consumer().with_component(metrics), intake, types })
     }
 

@@ -10,7 +10,7 @@ use outbox_core::Filter;
 use outbox_relay::PgRelayBuilder;
 use tokio::sync::Notify;
 
-use crate::fixture::{Case, ENTRIES, Placed, event, placed, sequence, until, write};
+use crate::fixture::{Case, ENTRIES, Placed, event, event_of, placed, sequence, until, write};
 
 fn relay(case: &Case) -> PgRelayBuilder {
     PgRelay::builder(case.database()).publish("orders", url::publisher("memory:").unwrap())
@@ -54,6 +54,21 @@ async fn run_until_idle_follows_the_events_that_handlers_write_or_schedule() {
     service.run_until_idle().await.unwrap();
     assert_eq!(case.db.psql(ENTRIES).unwrap(), sequence(21));
     assert_eq!(case.db.psql("SELECT payload FROM outbox.scheduled").unwrap(), "21");
+}
+
+#[tokio::test]
+async fn named_replica_handles_the_events_of_two_subscribers() {
+    async fn record_replica(_: Placed, cx: &mut Context) -> outbox_consumer::HandlerResult {
+        let name: String = sqlx::query_scalar("SELECT name FROM consumer_test.relays").fetch_one(cx.db()).await?;
+        write(cx, &name).await
+    }
+    let case = Case::new();
+    let both = case.builder().subscribe(url::subscriber("memory:").unwrap()).with_replica_name("pod-7");
+    let service = migrated(relay(&case), both.handle(record_replica)).await;
+    case.queue.send(&event_of(1, "placed", 0));
+    enqueue(&case, 1).await;
+    service.run_until_idle().await.unwrap();
+    assert_eq!(case.db.psql(ENTRIES).unwrap().matches("pod-7").count(), 2);
 }
 
 #[tokio::test]
