@@ -90,12 +90,8 @@ async fn select<'a>(
             Err(CommandError::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()))
         }
         (Some(name), _) => Selection::named(settings, name).await,
-        (None, Command::Routes(RoutesCommand::Pause { name, .. })) => {
-            Ok(Selection::of_route(settings, name, false).await)
-        }
-        (None, Command::Routes(RoutesCommand::Resume { name, .. })) => {
-            Ok(Selection::of_route(settings, name, true).await)
-        }
+        (None, Command::Routes(RoutesCommand::Pause { name, .. })) => Selection::of_route(settings, name, false).await,
+        (None, Command::Routes(RoutesCommand::Resume { name, .. })) => Selection::of_route(settings, name, true).await,
         (None, _) => Ok(Selection::all(settings)),
     }
 }

@@ -41,6 +41,18 @@ pub(super) async fn mention_dead_letters(selection: &Selection<'_>, output: Outp
     }
 }
 
+/// Says which routes of the same name a pause or resume leaves as they are.
+pub(super) fn mention_namesakes(selection: &Selection<'_>, route: &str, output: Output) {
+    let others = selection.configured().iter().skip(1);
+    for outbox in others.filter(|outbox| output == Output::Text && outbox.has_route(route)) {
+        eprintln!(
+            "note: {} also has a route of this name, which is unchanged; add --outbox {}",
+            describe(outbox),
+            outbox.name
+        );
+    }
+}
+
 /// Says where else an event is.
 pub(super) async fn mention_event(selection: &Selection<'_>, id: EventId, output: Output) {
     for outbox in others(selection, output).await {

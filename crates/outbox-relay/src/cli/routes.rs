@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 use super::change::os_user;
-use super::notes::{mention_others, mention_route_problems};
+use super::notes::{mention_namesakes, mention_others, mention_route_problems};
 use super::output::{Output, print, print_report};
 use super::selection::Selection;
 use crate::admin::escape::one_line;
@@ -59,6 +59,7 @@ pub(super) async fn run(
         RoutesCommand::Pause { name, reason } => (name, true, Some(reason)),
         RoutesCommand::Resume { name, reason } => (name, false, reason),
     };
+    mention_namesakes(selection, &route, output);
     let result = admin.change_route(RouteChange { route, paused, reason, actor: os_user() }).await?;
     for warning in result.warnings.iter().filter(|_| output == Output::Text) {
         eprintln!("warning: {}", one_line(warning));

@@ -65,20 +65,33 @@ impl<'a> Selection<'a> {
         Err(CommandError::Usage(format!("--outbox: there is no outbox `{}`; {hint}", excerpt(name))))
     }
 
-    /// Selects the only outbox that has this route, or else all.
-    pub(super) async fn of_route(settings: &'a Settings, route: &str, resumes: bool) -> Self {
+    /// Selects the outbox that has this route. The main outbox goes before others, as in a file without consumers.
+    pub(super) async fn of_route(settings: &'a Settings, route: &str, resumes: bool) -> Result<Self, CommandError> {
         let all = Self::all(settings);
         if all.has_tenants() {
-            return all;
+            return Ok(all);
         }
         let owners: Vec<&Outbox> = settings.served.iter().filter(|outbox| outbox.has_route(route)).collect();
         let named = match owners[..] {
-            [owner] => Some(owner.clone()),
             // A former queue may still be paused. Pausing one would not stop its destination, so that stays an error.
-            [] if resumes => all.discover().await.outboxes.into_iter().find(|outbox| outbox.has_route(route)),
-            _ => None,
+            [] if resumes && settings.with_routes().any(|outbox| outbox.destination(route).is_some()) => {
+                let Discovered { outboxes, mut errors, .. } = all.discover().await;
+                if let Some(error) = errors.pop() {
+                    return Err(CommandError::Failed(error));
+                }
+                outboxes.into_iter().find(|outbox| outbox.has_route(route))
+            }
+            [] => None,
+            [owner] => Some(owner.clone()),
+            [first, ..] if matches!(first.kind, OutboxKind::Main) => None,
+            _ => {
+                let names = owners.iter().map(|outbox| outbox.name.as_str()).collect::<Vec<_>>().join(", ");
+                return Err(CommandError::Usage(format!(
+                    "--outbox NAME is required, because these have the route: {names}"
+                )));
+            }
         };
-        Self { settings, named }
+        Ok(Self { settings, named })
     }
 
     /// Returns the selected outboxes that are known without connecting. Never empty.

@@ -187,6 +187,7 @@ async fn captured_rows_reach_a_nats_consumer_whose_queue_keeps_its_own_dead_lett
     let id = db.psql("SELECT id FROM outboxevent WHERE aggregateid = '9000'");
     let shown = call(&config, &["events", "show", &id], 1);
     assert!(shown.contains("the event is dead in the queue of `partner`"), "{shown}");
+    assert!(call(&config, &["routes", "resume", "default"], 0).contains("consumer `billing` also has a route"));
     let redriven = call(&config, &["dead-letters", "redrive", "--all"], 0);
     assert!(has_phrase(&redriven, "0 will be sent again") && redriven.contains("partner"), "{redriven}");
 }

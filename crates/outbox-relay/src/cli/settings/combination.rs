@@ -50,6 +50,12 @@ fn check_duplicates(lookup: &Lookup<'_>, served: &[Outbox], problems: &mut Vec<I
             format!("another outbox has the schema {}, so they would take each other's events", outbox.schema())
         } else if !names.insert(&outbox.name) {
             format!("another queue or schema is named `{}`, so --outbox could not tell them apart", outbox.name)
+        } else if served
+            .iter()
+            .filter_map(Outbox::consumer)
+            .any(|named| named.name == outbox.name && named.table != table)
+        {
+            format!("a consumer is also named `{}`, so --outbox could not tell them apart", outbox.name)
         } else {
             continue;
         };

@@ -47,6 +47,7 @@ fn mistake_is_refused_with_its_key_and_reason() {
         (one.repeat(2), "", "consumer[1]", "the name of an earlier consumer"),
         (one.repeat(2), "consumer.1.name=b", "consumer[1].source[0].url", "only some events"),
         (one.clone() + &consumer("b", "schema = 'consumer_a'"), "", "consumer[1]", "each other's events"),
+        (one.clone() + &consumer("consumer_a", ""), "", "consumer[0]", "could not tell them apart"),
         (consumer("a", "schema = 'outbox'"), "", "consumer[0].schema", "must start with `consumer_`"),
         (consumer("a", "url = 'x'"), "", "consumer[0].url", "`[[consumer.source]]`"),
         (one.replace("[[consumer.source]]", "[consumer.source]"), "", "consumer[0].source", "is a list"),
