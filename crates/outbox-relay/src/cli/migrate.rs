@@ -144,7 +144,7 @@ async fn verify(outbox: &Outbox) -> Result<(), CommandError> {
 }
 
 pub(super) fn roles(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
-    let first = &selection.configured()[0];
+    let first = &selection.settings.served[0];
     let script = |outbox: &Outbox| match (&first.kind, &outbox.kind) {
         (OutboxKind::Main, OutboxKind::Consumer(_)) => {
             Ok(roles_sql(outbox) + &Role::grants_sql(outbox.schema(), first.schema()))
