@@ -33,7 +33,8 @@ pub(super) fn subscriber(url: &str, name: &str) -> Box<dyn Subscriber> {
 pub(super) async fn send_raw(url: &str, name: &str, body: &str) {
     let client = client(brokers(url)).await;
     let producer = Box::pin(client.producer().build()).await.unwrap();
-    let _stored = Box::pin(producer.send(Record::new(name, body.to_owned()))).await.unwrap();
+    // Records without a key would otherwise spread over the partitions, and have no order.
+    let _stored = Box::pin(producer.send(Record::new(name, body.to_owned()).partition(0))).await.unwrap();
 }
 
 pub(super) async fn send_odd(url: &str, name: &str) -> usize {
