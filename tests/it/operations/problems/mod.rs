@@ -67,7 +67,7 @@ async fn inject(code: Code, deployment: &mut Deployment, hold: &Hold) {
         Code::Stalled if !matches!(deployment.kind, One | Queue) => {
             let overdue = "REVOKE DELETE ON scheduled FROM relay;
                 INSERT INTO scheduled (aggregate_type, aggregate_id, event_type, payload, created_at, due_at)
-                VALUES ('order', '1', 'placed', '{}', now() - interval '80 s', now() - interval '80 s')";
+                VALUES ('order', '1', 'placed', json_build_object('order', 1), now() - interval '80 s', now() - interval '80 s')";
             return deployment.sql(overdue).await;
         }
         // The destination never answers.
