@@ -226,6 +226,7 @@ impl Board {
         problems.all(|problem| problem.is_some()).then(|| format!("every outbox is failing; one of them: {first}"))
     }
 
+    #[cfg(feature = "admin")]
     pub(super) fn destinations(&self) -> Vec<(String, Option<String>)> {
         let cause = |index| self.problem_of_route(index).map(|problem| problem.cause);
         self.routes.iter().enumerate().map(|(index, route)| (route.ended.name().to_owned(), cause(index))).collect()
