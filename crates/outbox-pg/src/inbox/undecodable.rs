@@ -39,7 +39,6 @@ pub(super) fn id(Undecodable { headers, body, origin, .. }: &Undecodable) -> Uui
         hasher.write(&(body.len() as u64).to_le_bytes());
         hasher.write(body);
         origin.topic.iter().chain(&origin.position).for_each(|part| text(&mut hasher, part));
-        hasher.write(origin.server().unwrap_or_default().as_bytes());
         hasher.finish()
     };
     Uuid::from_u64_pair(half(0), half(1))
@@ -94,8 +93,10 @@ mod tests {
     }
 
     #[test]
-    fn id_without_an_origin_is_the_released_one() {
-        assert_eq!(id(&message()).simple().to_string(), "337e1a2ddc204b13ddeed153cba44e15");
+    fn id_is_the_released_one_whatever_the_subscription() {
+        let mut message = message();
+        message.origin.subscription = Some("a queue at a server".to_owned());
+        assert_eq!(id(&message).simple().to_string(), "337e1a2ddc204b13ddeed153cba44e15");
     }
 
     #[test]
