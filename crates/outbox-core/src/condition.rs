@@ -113,7 +113,7 @@ pub struct RouteReport {
     /// The subscription from which the relay fills the outbox. Only its first route reports it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
-    /// Each subscription, if there are several. See [`all_sources`](Self::all_sources).
+    /// Each subscription. Releases before 0.1.5 do not report it; see [`all_sources`](Self::all_sources).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<SourceReport>,
     /// Each destination of a route that fans out.
@@ -171,6 +171,10 @@ pub struct SourceReport {
     pub description: String,
     /// Why the relay does not receive from it.
     pub problem: Option<String>,
+    /// The messages at the broker that no replica has acknowledged yet, if known.
+    pub lag: Option<u64>,
+    /// Whether the relay leaves all messages to other replicas for now.
+    pub is_standby: bool,
 }
 
 impl RouteReport {
@@ -185,7 +189,11 @@ impl RouteReport {
         }
         let problem = self.problems.iter().find(|problem| problem.code == "intake_failing");
         let problem = problem.map(|problem| problem.cause.clone());
-        Vec::from_iter(self.source.clone().map(|description| SourceReport { description, problem }))
+        Vec::from_iter(self.source.clone().map(|description| SourceReport {
+            description,
+            problem,
+            ..SourceReport::default()
+        }))
     }
 
     /// Serializes to ASCII JSON, like [`Condition::to_json`].

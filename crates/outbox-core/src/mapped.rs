@@ -4,7 +4,10 @@ use async_trait::async_trait;
 
 use crate::mapping::MessageMapping;
 use crate::wire::Format;
-use crate::{BrokerObject, ConfigError, Decoding, Delivery, Provision, ProvisionError, SubscribeError, Subscriber};
+use crate::{
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Position, Progress, Provision, ProvisionError,
+    SubscribeError, Subscriber,
+};
 
 /// A subscriber whose messages a consumer reads with a [`MessageMapping`], on receipt and after a redrive.
 #[derive(Debug)]
@@ -37,6 +40,18 @@ impl<S: Subscriber> Subscriber for Mapped<S> {
 
     async fn close(&mut self) {
         self.inner.close().await;
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.inner.coverage()
+    }
+
+    async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+        self.inner.rewind(positions).await
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        self.inner.progress().await
     }
 
     fn decoding(&self) -> Option<Decoding> {

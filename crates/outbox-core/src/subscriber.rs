@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::error::{MAX_ERROR_BYTES, sanitize};
 use crate::mapping::MessageMapping;
 use crate::wire::{Format, Received, Unreadable};
-use crate::{BrokerObject, Headers, Provision, ProvisionError};
+use crate::{BrokerObject, Coverage, Headers, Position, Progress, Provision, ProvisionError};
 
 /// The size at which a [`Subscriber`] ends a batch. A consumer holds several copies of a batch while it stores it.
 pub const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
@@ -182,8 +182,12 @@ impl SubscribeError {
 /// - A message that cannot be decoded is returned as [`Delivery::Undecodable`], and acknowledged like any other.
 /// - Errors, logs and `Debug` output never contain secrets or payloads.
 ///
+/// # Positions
+/// If the broker keeps acknowledged messages, implement [`coverage`](Self::coverage), [`rewind`](Self::rewind) and
+/// [`progress`](Self::progress). A consumer then recovers the messages that a database failover has lost.
+///
 /// # Cancel safety
-/// After dropping a `receive` or `acknowledge` future, the caller only closes or drops the subscriber.
+/// After dropping the future of any method, the caller only closes or drops the subscriber.
 #[async_trait]
 pub trait Subscriber: fmt::Debug + Send + 'static {
     /// Returns the next messages, at most `max`, as soon as there is one. Returns none after about a second if the
@@ -201,6 +205,30 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
 
     /// Leaves the subscription, so that other subscribers take over promptly. Acknowledges nothing. Idempotent.
     async fn close(&mut self);
+
+    /// Returns the ranges that the last batch accounts for, even if it was empty. The default returns none.
+    fn coverage(&self) -> Coverage {
+        Coverage::default()
+    }
+
+    /// Discards the last batch unless it was acknowledged, and receives again from these positions of the named
+    /// partitions. The next span of each starts at its position, unless another subscriber has taken the partition over.
+    ///
+    /// # Errors
+    /// Fails if the broker is unreachable. The default always fails.
+    async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+        let _ = positions;
+        Err(SubscribeError::new("this subscriber cannot receive acknowledged messages again"))
+    }
+
+    /// Reads the state of the subscription, without receiving or creating anything. It is called every few seconds,
+    /// between batches, and also before the first. The default knows nothing.
+    ///
+    /// # Errors
+    /// Fails if the broker is unreachable or refuses. The caller goes on to receive.
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        Ok(Progress::default())
+    }
 
     /// Returns how this subscriber decodes messages. With `None`, the default, only a consumer's mapping can read its
     /// undecodable messages.
@@ -246,6 +274,18 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     async fn close(&mut self) {
         S::close(self).await;
+    }
+
+    fn coverage(&self) -> Coverage {
+        S::coverage(self)
+    }
+
+    async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+        S::rewind(self, positions).await
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        S::progress(self).await
     }
 
     fn decoding(&self) -> Option<Decoding> {

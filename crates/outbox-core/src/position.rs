@@ -1,0 +1,163 @@
+//! Where a subscription stands at its broker.
+//!
+//! A consumer stores these positions with the events. It can then tell that its database has lost acknowledged
+//! messages, or that the broker has deleted unread ones.
+
+use std::fmt;
+
+/// A place in a partition: a Kafka offset, a NATS stream sequence or a Redis entry ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Position {
+    number: u64,
+    sequence: Option<u64>,
+}
+
+impl Position {
+    /// Creates a position on a broker that numbers its messages consecutively.
+    #[must_use]
+    pub const fn new(number: u64) -> Self {
+        Self { number, sequence: None }
+    }
+
+    /// Creates a position that consists of a time and a sequence number within that time.
+    #[must_use]
+    pub const fn timed(time: u64, sequence: u64) -> Self {
+        Self { number: time, sequence: Some(sequence) }
+    }
+
+    /// Returns the number, or the time of a [timed](Self::timed) position.
+    #[must_use]
+    pub const fn number(self) -> u64 {
+        self.number
+    }
+
+    /// Returns the sequence number of a [timed](Self::timed) position.
+    #[must_use]
+    pub const fn sequence(self) -> Option<u64> {
+        self.sequence
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.sequence {
+            Some(sequence) => write!(f, "{}-{sequence}", self.number),
+            None => write!(f, "{}", self.number),
+        }
+    }
+}
+
+/// A range of one partition in which the broker has no message for the subscription, apart from those of the batch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Span {
+    /// A stable name of at most 1,000 bytes. It is empty if the subscription has only one sequence of messages.
+    pub partition: String,
+    /// The first position. If in doubt, give a later one: that only causes duplicates.
+    pub from: Position,
+    /// The position after the last.
+    pub until: Position,
+    /// The position after the partition's last message, if known. It reveals that the partition was recreated.
+    pub end: Option<Position>,
+}
+
+impl Span {
+    /// Creates a span that excludes `until`. An empty one says that everything before it has been acknowledged.
+    pub fn new(partition: impl Into<String>, from: Position, until: Position) -> Self {
+        Self { partition: partition.into(), from, until, end: None }
+    }
+
+    /// Sets [`end`](Self::end).
+    #[must_use]
+    pub const fn with_end(mut self, end: Position) -> Self {
+        self.end = Some(end);
+        self
+    }
+}
+
+/// The broker has deleted the oldest messages of a partition, possibly before they were received.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Deletion {
+    /// As in [`Span::partition`].
+    pub partition: String,
+    /// The first position that had not been received, if the subscriber knows it.
+    pub from: Option<Position>,
+    /// The position after the deleted messages.
+    pub until: Position,
+    /// `false` if the range may have held no message for the subscription, for example because of a filter.
+    pub is_certain: bool,
+}
+
+impl Deletion {
+    /// Creates a deletion of everything before `until`.
+    pub fn new(partition: impl Into<String>, from: Option<Position>, until: Position, is_certain: bool) -> Self {
+        Self { partition: partition.into(), from, until, is_certain }
+    }
+
+    /// Returns the first lost position, given the one before which the consumer has stored every message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first_lost(&self, stored: Option<Position>) -> Option<Position> {
+        // Timed positions are not consecutive, so the subscriber has counted the messages after `from`. If another
+        // subscriber has received some since, that count says nothing about the rest.
+        if self.from.is_some_and(|from| from.sequence.is_some() && stored > Some(from)) {
+            return None;
+        }
+        self.from.max(stored).filter(|first| *first < self.until)
+    }
+}
+
+/// The parts of a subscription that a batch accounts for.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Coverage {
+    /// At most one per partition.
+    pub spans: Vec<Span>,
+    /// The same one may be reported repeatedly.
+    pub deletions: Vec<Deletion>,
+}
+
+/// The state of a subscription between two batches. The default knows nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The number of messages that no subscriber has acknowledged yet. It may be approximate.
+    pub lag: Option<u64>,
+    /// Whether this subscriber leaves all messages to others for now.
+    pub is_standby: bool,
+    /// Whether the broker keeps acknowledged messages, for [`Subscriber::rewind`](crate::Subscriber::rewind).
+    pub can_rewind: bool,
+    /// Why this subscriber cannot report positions or deletions although its broker could, with the remedy.
+    pub limitation: Option<String>,
+    /// As for a batch without messages.
+    pub coverage: Coverage,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_starts_at_the_later_of_the_two_known_positions() {
+        for (from, stored, first_lost) in [
+            (None, None, None),
+            (None, Some(3), Some(3)),
+            (Some(3), None, Some(3)),
+            (Some(3), Some(5), Some(5)),
+            (Some(5), Some(3), Some(5)),
+            (Some(3), Some(8), None),
+        ] {
+            let deletion = Deletion::new("", from.map(Position::new), Position::new(8), true);
+            assert_eq!(deletion.first_lost(stored.map(Position::new)), first_lost.map(Position::new));
+        }
+    }
+
+    #[test]
+    fn timed_deletion_is_void_once_another_subscriber_has_received() {
+        let from = Position::timed(100, 1);
+        let deletion = Deletion::new("", Some(from), Position::timed(300, 0), true);
+        assert_eq!(deletion.first_lost(Some(from)), Some(from));
+        assert_eq!(deletion.first_lost(Some(Position::timed(200, 1))), None);
+    }
+}
