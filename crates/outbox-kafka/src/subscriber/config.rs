@@ -8,8 +8,8 @@ use outbox_core::wire::Format;
 use crate::config::KafkaConfig;
 use crate::topic;
 
-/// The default session timeout, which is also the default of Kafka's Java client.
-pub const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+/// The default session timeout. A crashed subscriber's partitions wait this long.
+pub const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest time between two polls, after which the subscriber leaves its group.
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_secs(300);

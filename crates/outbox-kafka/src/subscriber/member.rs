@@ -2,26 +2,31 @@
 //! acknowledged offsets.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use krafka::ConsumerRecord;
-use krafka::admin::{AdminClient, DescribeTopicsOptions, ListOffsetsOptions, OffsetSpec};
+use krafka::admin::{AdminClient, DescribeTopicsOptions, OffsetSpec};
 use krafka::auth::AuthConfig;
-use krafka::consumer::{
-    AutoOffsetReset, Consumer, IsolationLevel, OffsetAndMetadata, PartitionAssignmentStrategy, TopicPartition,
-};
+use krafka::consumer::{AutoOffsetReset, Consumer, IsolationLevel, PartitionAssignmentStrategy, TopicPartition};
 use krafka::error::{ErrorCode, KrafkaError};
-use outbox_core::{MAX_RECEIVE_BYTES, SubscribeError};
+use outbox_core::{Coverage, MAX_RECEIVE_BYTES, Position, Progress, SubscribeError};
 use tokio::time::{Instant, timeout};
 
 use super::config::{KafkaSubscriberConfig, MAX_POLL_INTERVAL};
+use super::entrance::Entrance;
+use super::offsets;
+use super::positions::{self, Assignments, Positions};
 use crate::connection::connect_client;
 
 /// How long an empty poll waits for a record.
 const POLL: Duration = Duration::from_secs(1);
 /// How often the topics are checked while records arrive. They are also checked after each empty poll.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
+/// A member learns of a rebalance from its next heartbeat.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a member may spend on the group's offsets. A partition without a leader must not hold up the others.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The compressed size of a fetch from one broker. The broker still returns a first record batch that is larger.
 const FETCH_BYTES: i32 = 1024 * 1024;
 /// The bits of the ACL operations `Read` and `Describe` in a topic's authorized operations.
@@ -37,8 +42,10 @@ pub(super) struct Member {
     /// Records that were polled but not yet returned. The client gives up partitions only during a poll, and a poll
     /// starts only when this is empty. If the broker evicts the member in between, the next commit fails.
     buffered: VecDeque<ConsumerRecord>,
-    /// For each partition in the last batch, the offset after its last returned record.
-    unacknowledged: HashMap<TopicPartition, OffsetAndMetadata>,
+    assignments: Arc<Assignments>,
+    positions: Positions,
+    /// Set until the client has subscribed.
+    entrance: Option<Entrance>,
 }
 
 impl Member {
@@ -52,15 +59,19 @@ impl Member {
         let partition_counts = partition_counts(&admin, config).await?;
         if config.start_from_now {
             let context = format!("cannot set the starting offsets of consumer group `{}`", config.group);
-            let start = Box::pin(start_new_group_at_end(&admin, &config.group, &partition_counts));
+            let partitions = offsets::partitions(&partition_counts);
+            let start = Box::pin(offsets::start_new_group_at_end(&admin, &config.group, &partitions));
             bounded(start, connection.confirm_timeout, &context).await?;
         }
         let client = connect().await?;
+        let assignments = Arc::<Assignments>::default();
         let builder = client
             .consumer(config.group.clone())
             // This also disables the client's commits on close and on revocation.
             .enable_auto_commit(false)
-            .auto_offset_reset(AutoOffsetReset::Earliest)
+            // The client would skip deleted records without telling.
+            .auto_offset_reset(AutoOffsetReset::None)
+            .rebalance_listener(Arc::clone(&assignments))
             .isolation_level(IsolationLevel::ReadCommitted)
             // With an eager strategy, each rebalance discards the client's positions and prefetched records, and
             // the member never rejoins in the background while a batch is unacknowledged.
@@ -72,19 +83,36 @@ impl Member {
             .metrics_push(false);
         let context = format!("cannot join consumer group `{}`", config.group);
         let consumer = bounded(Box::pin(builder.build()), limit, &context).await?;
-        bounded(Box::pin(consumer.subscribe(config.topics.clone())), limit, &context).await?;
-        Ok(Self {
+        // Waiting only spares the other members a pause, so a failure to look is no reason for it.
+        let entrance = timeout(SURVEY_TIMEOUT, Box::pin(Entrance::begin(&admin, &config.group))).await;
+        let member = Self {
             consumer,
             admin,
             partition_counts,
             checked_at: Instant::now(),
             buffered: VecDeque::new(),
-            unacknowledged: HashMap::new(),
-        })
+            assignments,
+            positions: Positions::default(),
+            entrance: entrance.ok().and_then(Result::ok).flatten(),
+        };
+        if member.entrance.is_none() {
+            member.subscribe(config).await?;
+        }
+        Ok(member)
     }
 
-    pub(super) fn has_unacknowledged(&self) -> bool {
-        !self.unacknowledged.is_empty()
+    async fn subscribe(&self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
+        let context = format!("cannot join consumer group `{}`", config.group);
+        let subscribe = Box::pin(self.consumer.subscribe(config.topics.clone()));
+        bounded(subscribe, config.connection.connect_timeout * 2, &context).await
+    }
+
+    pub(super) const fn has_unacknowledged(&self) -> bool {
+        self.positions.has_unacknowledged()
+    }
+
+    pub(super) fn coverage(&self) -> Coverage {
+        self.positions.coverage()
     }
 
     pub(super) async fn next_batch(
@@ -92,16 +120,27 @@ impl Member {
         max: usize,
         config: &KafkaSubscriberConfig,
     ) -> Result<Vec<ConsumerRecord>, SubscribeError> {
+        self.positions.discard_batch();
+        if let Some(entrance) = &mut self.entrance {
+            let partitions = offsets::partitions(&self.partition_counts);
+            let look = Box::pin(entrance.is_open(&self.admin, &config.group, &partitions, config.session_timeout));
+            if matches!(timeout(POLL + SURVEY_TIMEOUT, look).await, Ok(Ok(false))) {
+                return Ok(Vec::new());
+            }
+            self.entrance = None;
+            self.subscribe(config).await?;
+        }
         if self.buffered.is_empty() {
             let context = format!("cannot receive in consumer group `{}`", config.group);
-            let limit = POLL + config.connection.confirm_timeout;
-            self.buffered = bounded(Box::pin(self.consumer.poll(POLL)), limit, &context).await?.into();
+            self.buffered =
+                bounded(Box::pin(self.poll()), POLL + config.connection.confirm_timeout, &context).await?.into();
             // The client retries failed fetches and joins internally, so an outage looks like an empty poll.
             if self.buffered.is_empty() || self.checked_at.elapsed() >= CHECK_INTERVAL {
                 if partition_counts(&self.admin, config).await? != self.partition_counts {
                     return Err(SubscribeError::new("the partition count changed; rejoining the consumer group"));
                 }
                 self.checked_at = Instant::now();
+                self.note_idle_partitions().await;
             }
         }
         let (mut count, mut bytes) = (0, 0);
@@ -110,18 +149,73 @@ impl Member {
             count += 1;
         }
         let batch: Vec<ConsumerRecord> = self.buffered.drain(..count).collect();
-        for record in &batch {
-            let mut next = OffsetAndMetadata::new(record.offset + 1);
-            next.leader_epoch = record.leader_epoch;
-            self.unacknowledged.insert(TopicPartition::new(&*record.topic, record.partition), next);
-        }
+        batch.iter().for_each(|record| self.positions.on_record(record));
         Ok(batch)
     }
 
+    /// Polls, and starts a partition without a valid offset at its first record.
+    async fn poll(&mut self) -> krafka::Result<Vec<ConsumerRecord>> {
+        loop {
+            let polled = self.consumer.poll(POLL).await;
+            self.positions.forget(&self.assignments.take());
+            let Err(KrafkaError::NoOffset { partitions }) = polled else { return polled };
+            let partitions: Vec<_> =
+                partitions.into_iter().map(|(topic, index)| TopicPartition::new(topic, index)).collect();
+            let starts = offsets::list(&self.admin, &partitions, OffsetSpec::Earliest).await?;
+            let before = self.consumer.lag().await;
+            self.consumer.seek_many(&starts).await?;
+            for (partition, start) in starts {
+                let wanted = before.get(&partition).and_then(|lag| lag.position);
+                self.positions.on_restart(partition, wanted, start);
+            }
+        }
+    }
+
+    async fn note_idle_partitions(&mut self) {
+        let mut idle = self.consumer.lag().await;
+        for record in &self.buffered {
+            idle.remove(&TopicPartition::new(&*record.topic, record.partition));
+        }
+        for (partition, lag) in idle {
+            if let Some(position) = lag.position {
+                self.positions.on_idle(partition, position);
+            }
+        }
+    }
+
     pub(super) async fn commit(&mut self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
-        let offsets = std::mem::take(&mut self.unacknowledged);
+        let offsets = self.positions.acknowledge();
         let context = format!("cannot commit the offsets of consumer group `{}`", config.group);
         bounded(Box::pin(self.consumer.commit_offsets(offsets)), config.connection.confirm_timeout, &context).await
+    }
+
+    /// Returns to the start of the last batch, or to a partition's position in `wanted`.
+    pub(super) async fn rewind(&mut self, wanted: &[(String, Position)]) -> Result<(), SubscribeError> {
+        let mut offsets = HashMap::new();
+        for record in self.buffered.drain(..).rev() {
+            offsets.insert(TopicPartition::new(&*record.topic, record.partition), record.offset);
+        }
+        offsets.extend(self.positions.batch_starts());
+        self.positions.discard_batch();
+        let wanted: HashMap<&str, Position> =
+            wanted.iter().map(|(name, position)| (name.as_str(), *position)).collect();
+        for partition in self.assigned().await {
+            if let Some(position) = wanted.get(positions::name(&partition).as_str()) {
+                let offset = i64::try_from(position.number()).unwrap_or(i64::MAX);
+                self.positions.set(partition.clone(), offset);
+                offsets.insert(partition, offset);
+            }
+        }
+        self.consumer.seek_many(&offsets).await.map_err(|error| SubscribeError::new(format!("cannot rewind: {error}")))
+    }
+
+    async fn assigned(&self) -> Vec<TopicPartition> {
+        self.consumer.lag().await.into_keys().collect()
+    }
+
+    pub(super) async fn progress(&self, config: &KafkaSubscriberConfig) -> Result<Progress, SubscribeError> {
+        let offsets = read_offsets(&self.admin, config, &self.partition_counts, SURVEY_TIMEOUT).await?;
+        Ok(self.positions.progress(&offsets, &self.assigned().await))
     }
 
     /// Leaves the group without committing. If that fails, the session expires instead.
@@ -149,41 +243,26 @@ pub(super) async fn connect(
     bounded(connect, config.connection.connect_timeout * 2, "no connection to kafka").await
 }
 
-/// Commits the end offsets for a group that has neither offsets nor members. Resetting to the latest offset instead
-/// would skip records after a restart, after a rebalance and in an added partition.
-async fn start_new_group_at_end(
-    admin: &AdminClient,
-    group: &str,
-    partition_counts: &BTreeMap<String, usize>,
-) -> krafka::Result<()> {
-    if has_offsets(admin, group).await? {
-        return Ok(());
-    }
-    let mut partitions = Vec::new();
-    for (topic, count) in partition_counts {
-        partitions
-            .extend((0..).take(*count).map(|index| (TopicPartition::new(topic.as_str(), index), OffsetSpec::Latest)));
-    }
-    let mut ends = Vec::new();
-    for (partition, end) in
-        Box::pin(admin.list_offsets(partitions, ListOffsetsOptions::default().read_committed(true))).await?
-    {
-        ends.push((partition, end?.offset));
-    }
-    // Check again after reading the ends; otherwise records that follow another subscriber's start could be skipped.
-    if has_offsets(admin, group).await? {
-        return Ok(());
-    }
-    let results = Box::pin(admin.alter_consumer_group_offsets(group, ends, Default::default())).await?;
-    results.into_values().try_for_each(|result| match result {
-        // The group has members, so it is not new.
-        Err(KrafkaError::Broker { code: ErrorCode::UnknownMemberId, .. }) => Ok(()),
-        other => other,
-    })
+/// Like [`Member::progress`], without joining the group.
+pub(super) async fn progress(
+    config: &KafkaSubscriberConfig,
+    msk_iam: Option<&AuthConfig>,
+) -> Result<Progress, SubscribeError> {
+    let admin = connect(config, msk_iam).await?.admin();
+    let counts = partition_counts(&admin, config).await?;
+    let offsets = read_offsets(&admin, config, &counts, config.connection.connect_timeout).await?;
+    Ok(Positions::default().progress(&offsets, &[]))
 }
 
-async fn has_offsets(admin: &AdminClient, group: &str) -> krafka::Result<bool> {
-    Ok(!Box::pin(admin.list_consumer_group_offsets(group, Default::default())).await?.is_empty())
+async fn read_offsets(
+    admin: &AdminClient,
+    config: &KafkaSubscriberConfig,
+    partition_counts: &BTreeMap<String, usize>,
+    limit: Duration,
+) -> Result<HashMap<TopicPartition, offsets::Offsets>, SubscribeError> {
+    let context = format!("cannot read the offsets of consumer group `{}`", config.group);
+    let partitions = offsets::partitions(partition_counts);
+    bounded(Box::pin(offsets::read(admin, &config.group, &partitions)), limit, &context).await
 }
 
 /// Fetches each topic's partition count from the cluster. Fails if a topic is missing or may not be read.
@@ -197,7 +276,11 @@ async fn partition_counts(
     let mut counts = BTreeMap::new();
     for (topic, found) in described {
         let found = found.map_err(|error| {
-            SubscribeError::new(format!("topic `{topic}` must exist and be readable by this client: {error}"))
+            SubscribeError::new(if is_refusal(&error) {
+                format!("topic `{topic}` must exist and be readable by this client: {error}")
+            } else {
+                format!("kafka is unavailable: cannot fetch the metadata of topic `{topic}`: {error}")
+            })
         })?;
         // The client retries a refused fetch without reporting it.
         if found.authorized_operations.is_some_and(|allowed| allowed & (READ | DESCRIBE) == DESCRIBE) {
@@ -206,6 +289,18 @@ async fn partition_counts(
         counts.insert(topic, found.partitions.len());
     }
     Ok(counts)
+}
+
+/// Whether a broker has answered that the topic is missing or forbidden.
+const fn is_refusal(error: &KrafkaError) -> bool {
+    matches!(
+        error,
+        KrafkaError::UnknownTopic { .. }
+            | KrafkaError::Broker {
+                code: ErrorCode::UnknownTopicOrPartition | ErrorCode::TopicAuthorizationFailed,
+                ..
+            }
+    )
 }
 
 async fn bounded<T>(

@@ -1,7 +1,10 @@
 //! Receives events through a consumer group.
 
 mod config;
+mod entrance;
 mod member;
+mod offsets;
+mod positions;
 
 use std::fmt;
 
@@ -10,7 +13,8 @@ use krafka::ConsumerRecord;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use outbox_core::wire::{Format, NULL_BODY_HEADER};
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Origin, Provision, ProvisionError, SubscribeError, Subscriber,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Origin, Position, Progress, Provision, ProvisionError,
+    SubscribeError, Subscriber,
 };
 
 pub use self::config::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriberConfig};
@@ -29,12 +33,13 @@ use crate::receive::receive;
 /// # Broker setup
 /// The topics must exist, and the client needs the `Read` permission on them and on the group. Keep an aggregate's
 /// events in one topic, do not add partitions while events are unread, and do not enable compaction. Retention must
-/// exceed the longest consumer outage: deleted records are skipped.
+/// exceed the longest consumer outage: deleted records are skipped, and reported as a deletion.
 ///
 /// # Takeover
 /// Other subscribers take over a few seconds after [`Subscriber::close`], and about `session_timeout` after a crash or
 /// drop. A subscriber that does not poll the broker for 5 minutes leaves the group. A rebalance pauses the whole group
-/// until each subscriber has acknowledged the records that it has polled, at most 500.
+/// until each subscriber has acknowledged the records that it has polled, at most 500. A new subscriber therefore does not
+/// join while a crashed one's session lasts.
 pub struct KafkaSubscriber {
     config: KafkaSubscriberConfig,
     msk_iam: Option<AuthConfig>,
@@ -107,7 +112,7 @@ impl Subscriber for KafkaSubscriber {
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
-        let Some(member) = self.member.as_mut().filter(|member| member.has_unacknowledged()) else { return Ok(()) };
+        let Some(member) = self.member.as_mut() else { return Ok(()) };
         let committed = member.commit(&self.config).await;
         if committed.is_err() {
             self.leave().await;
@@ -118,6 +123,26 @@ impl Subscriber for KafkaSubscriber {
     async fn close(&mut self) {
         self.closed = true;
         self.leave().await;
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.member.as_ref().map(Member::coverage).unwrap_or_default()
+    }
+
+    async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+        let Some(member) = &mut self.member else { return Ok(()) };
+        let rewound = member.rewind(positions).await;
+        if rewound.is_err() {
+            self.leave().await;
+        }
+        rewound
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        match &self.member {
+            Some(member) => Box::pin(member.progress(&self.config)).await,
+            None => Box::pin(member::progress(&self.config, self.msk_iam.as_ref())).await,
+        }
     }
 
     fn decoding(&self) -> Option<Decoding> {

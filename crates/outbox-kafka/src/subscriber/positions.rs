@@ -1,0 +1,153 @@
+//! Tracks how far a member has read each of its partitions. No I/O.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+
+use krafka::ConsumerRecord;
+use krafka::consumer::{ConsumerRebalanceListener, OffsetAndMetadata, TopicPartition};
+use outbox_core::{Coverage, Deletion, Position, Progress, Span};
+
+use super::offsets::Offsets;
+
+/// Collects the partitions that polls have assigned. Another member may have read them meanwhile.
+#[derive(Debug, Default)]
+pub(super) struct Assignments(Mutex<Vec<TopicPartition>>);
+
+impl Assignments {
+    pub(super) fn take(&self) -> Vec<TopicPartition> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl ConsumerRebalanceListener for Assignments {
+    async fn on_partitions_assigned(&self, partitions: &[TopicPartition]) {
+        tracing::info!(partitions = partitions.len(), "the kafka consumer group has assigned partitions");
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(partitions);
+    }
+
+    async fn on_partitions_revoked(&self, _: &[TopicPartition]) {}
+}
+
+/// The offsets of one partition that the last batch covers.
+#[derive(Debug)]
+struct Covered {
+    from: i64,
+    next: OffsetAndMetadata,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Positions {
+    /// The offset from which each partition continues once the last batch is discarded.
+    acknowledged: HashMap<TopicPartition, i64>,
+    batch: HashMap<TopicPartition, Covered>,
+    deletions: Vec<Deletion>,
+    has_records: bool,
+}
+
+impl Positions {
+    /// Whether the last batch had records, and is neither acknowledged nor discarded.
+    pub(super) const fn has_unacknowledged(&self) -> bool {
+        self.has_records
+    }
+
+    pub(super) fn discard_batch(&mut self) {
+        self.batch.clear();
+        self.deletions.clear();
+        self.has_records = false;
+    }
+
+    pub(super) fn forget(&mut self, partitions: &[TopicPartition]) {
+        for partition in partitions {
+            self.acknowledged.remove(partition);
+        }
+    }
+
+    pub(super) fn set(&mut self, partition: TopicPartition, offset: i64) {
+        self.acknowledged.insert(partition, offset);
+    }
+
+    /// Records that a partition restarts at `start`, because the group had no offset or `wanted` is out of range.
+    pub(super) fn on_restart(&mut self, partition: TopicPartition, wanted: Option<i64>, start: i64) {
+        self.deletions.extend(deletion(&partition, wanted, start));
+        self.set(partition, wanted.unwrap_or_default().min(start));
+    }
+
+    pub(super) fn on_record(&mut self, record: &ConsumerRecord) {
+        let mut next = OffsetAndMetadata::new(record.offset + 1);
+        next.leader_epoch = record.leader_epoch;
+        self.cover(TopicPartition::new(&*record.topic, record.partition), record.offset, next);
+        self.has_records = true;
+    }
+
+    /// Records the client's position in a partition that has no record left to return. It may have passed transaction
+    /// markers, or compacted or deleted offsets.
+    pub(super) fn on_idle(&mut self, partition: TopicPartition, position: i64) {
+        if *self.acknowledged.entry(partition.clone()).or_insert(position) < position {
+            self.cover(partition, position, OffsetAndMetadata::new(position));
+        }
+    }
+
+    fn cover(&mut self, partition: TopicPartition, first: i64, next: OffsetAndMetadata) {
+        if let Some(covered) = self.batch.get_mut(&partition) {
+            covered.next = next;
+            return;
+        }
+        let from = self.acknowledged.get(&partition).map_or(first, |acknowledged| first.min(*acknowledged));
+        self.batch.insert(partition, Covered { from, next });
+    }
+
+    /// Returns the offset at which each partition of the last batch began.
+    pub(super) fn batch_starts(&self) -> impl Iterator<Item = (TopicPartition, i64)> {
+        self.batch.iter().map(|(partition, covered)| (partition.clone(), covered.from))
+    }
+
+    /// Ends the batch, and returns the offsets to commit.
+    pub(super) fn acknowledge(&mut self) -> HashMap<TopicPartition, OffsetAndMetadata> {
+        let offsets: HashMap<_, _> = self.batch.drain().map(|(partition, covered)| (partition, covered.next)).collect();
+        self.acknowledged.extend(offsets.iter().map(|(partition, next)| (partition.clone(), next.offset)));
+        self.discard_batch();
+        offsets
+    }
+
+    pub(super) fn coverage(&self) -> Coverage {
+        let span = |(partition, covered): (&TopicPartition, &Covered)| {
+            Span::new(name(partition), position(covered.from), position(covered.next.offset))
+        };
+        let mut coverage = Coverage::default();
+        coverage.spans = self.batch.iter().map(span).collect();
+        coverage.deletions.clone_from(&self.deletions);
+        coverage
+    }
+
+    /// Describes the whole group, and the positions in the `assigned` partitions.
+    pub(super) fn progress(&self, offsets: &HashMap<TopicPartition, Offsets>, assigned: &[TopicPartition]) -> Progress {
+        let mut progress = Progress::default();
+        progress.can_rewind = true;
+        progress.is_standby = assigned.is_empty();
+        progress.lag = Some(offsets.values().map(|offsets| offsets.lag()).sum());
+        let deletions = offsets.iter().filter_map(|(key, offsets)| deletion(key, offsets.committed, offsets.start));
+        progress.coverage.deletions = deletions.collect();
+        for partition in assigned {
+            if let (Some(&next), Some(offsets)) = (self.acknowledged.get(partition), offsets.get(partition)) {
+                let span = Span::new(name(partition), position(next), position(next));
+                progress.coverage.spans.push(span.with_end(position(offsets.end.max(next))));
+            }
+        }
+        progress
+    }
+}
+
+/// Compaction leaves the start offset as it is, so only retention and `DeleteRecords` can pass an unread offset.
+fn deletion(partition: &TopicPartition, next: Option<i64>, start: i64) -> Option<Deletion> {
+    (next.unwrap_or_default() < start)
+        .then(|| Deletion::new(name(partition), next.map(position), position(start), true))
+}
+
+/// A topic's name cannot contain a slash.
+pub(super) fn name(partition: &TopicPartition) -> String {
+    format!("{}/{}", partition.topic, partition.partition)
+}
+
+fn position(offset: i64) -> Position {
+    Position::new(u64::try_from(offset).unwrap_or_default())
+}
