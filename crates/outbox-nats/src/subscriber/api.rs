@@ -9,12 +9,14 @@ use futures_util::StreamExt as _;
 use outbox_core::{MAX_RECEIVE_BYTES, Provision, SubscribeError};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::config::NatsSubscriberConfig;
+use super::retention::Retention;
 use super::stored::{Stored, StoredResponse};
 use super::stream::{self, WORK_QUEUE};
-use crate::connection::Session;
+use crate::connection::{Reply, Session};
+use crate::probe;
 use crate::provision::Provisioner;
 use crate::response::ApiError;
 
@@ -50,6 +52,10 @@ pub(super) struct ConsumerInfo {
     pub(super) delivered: Position,
     pub(super) ack_floor: Position,
     pub(super) num_ack_pending: usize,
+    /// The messages that have not been delivered yet.
+    pub(super) num_pending: u64,
+    /// The pull requests that wait for a message.
+    pub(super) num_waiting: u64,
 }
 
 impl ConsumerInfo {
@@ -71,6 +77,10 @@ impl ConsumerInfo {
         if filters.is_empty() { vec![">"] } else { filters }
     }
 
+    pub(super) fn is_filtered(&self) -> bool {
+        self.filters() != [">"]
+    }
+
     /// Returns the most messages that one pull can get. A request for more would wait until it expires.
     pub(super) fn max_batch(&self) -> usize {
         let limit = self.config["max_ack_pending"].as_u64().filter(|limit| *limit > 0);
@@ -90,6 +100,9 @@ pub(super) struct Pulled {
     pub(super) message: Message,
     pub(super) stream_seq: u64,
     pub(super) consumer_seq: u64,
+    pub(super) is_first_delivery: bool,
+    /// The number of messages that the consumer had left.
+    pub(super) remaining: u64,
     pub(super) has_valid_headers: bool,
 }
 
@@ -100,7 +113,9 @@ impl Pulled {
         let index = if tokens.len() == 9 { 5 } else { 7 };
         let stream_seq = tokens.get(index)?.parse().ok()?;
         let consumer_seq = tokens.get(index + 1)?.parse().ok()?;
-        Some(Self { message, stream_seq, consumer_seq, has_valid_headers: true })
+        let is_first_delivery = tokens[index - 1] == "1";
+        let remaining = tokens.get(index + 3)?.parse().ok()?;
+        Some(Self { message, stream_seq, consumer_seq, is_first_delivery, remaining, has_valid_headers: true })
     }
 }
 
@@ -132,7 +147,7 @@ impl Api<'_> {
     /// Like [`Self::consumer`], for the first use of a session. Warns of filters that the configuration does not show.
     pub(super) async fn attach(&self) -> Result<ConsumerInfo, SubscribeError> {
         let info = self.consumer().await?;
-        if self.config.filter_subject.is_none() && info.filters() != [">"] {
+        if self.config.filter_subject.is_none() && info.is_filtered() {
             tracing::warn!(
                 consumer = %self.config.consumer,
                 filter = %info.filters().join(","),
@@ -181,6 +196,31 @@ impl Api<'_> {
                 info = self.create(subject, settings).await?;
             }
         }
+        self.accepted(info)
+    }
+
+    /// Like [`Self::consumer`], but returns `None` instead of creating it.
+    pub(super) async fn existing_consumer(&self) -> Result<Option<ConsumerInfo>, SubscribeError> {
+        let info = self.info().await?;
+        if info.is_missing() { Ok(None) } else { self.accepted(info).map(Some) }
+    }
+
+    /// Reads the stream's state, or returns `None` if the user may not.
+    pub(super) async fn retention(&self) -> Result<Option<Retention>, SubscribeError> {
+        let subject = format!("$JS.API.STREAM.INFO.{}", self.config.stream);
+        let reply = Box::pin(probe::request(self.session, &subject, Bytes::new(), Instant::now() + self.limit())).await;
+        let payload = match reply.map_err(|error| self.error(error.report()))? {
+            Some(Reply::Raw { payload, .. }) => payload,
+            Some(Reply::PublishDenied(_) | Reply::RepliesDenied(_)) => return Ok(None),
+            _ => return Err(self.unresponsive()),
+        };
+        let info: Value = serde_json::from_slice(&payload).map_err(|_| self.error(INVALID_RESPONSE))?;
+        let problem = info["error"]["description"].as_str().unwrap_or(INVALID_RESPONSE);
+        Retention::of(&info).map(Some).ok_or_else(|| self.error(problem))
+    }
+
+    /// Checks the durable consumer's settings.
+    fn accepted(&self, mut info: ConsumerInfo) -> Result<ConsumerInfo, SubscribeError> {
         self.check_response(&info)?;
         // Until the first acknowledgement, nats-server 2.9 reports a floor of zero wherever the consumer starts.
         let skipped = info.config["opt_start_seq"].as_u64().unwrap_or(0).saturating_sub(1);
@@ -286,13 +326,15 @@ impl Api<'_> {
         Ok(Some(batch))
     }
 
-    /// Reads up to `max` consecutive messages that follow sequence `after` and match the filter of `durable`.
+    /// Reads up to `max` consecutive messages with sequences above `after` and up to `through` that match the filter of
+    /// `durable`. Also returns the sequence up to which none is left.
     pub(super) async fn replay(
         &self,
         durable: &ConsumerInfo,
         after: u64,
+        through: u64,
         max: usize,
-    ) -> Result<Vec<Pulled>, SubscribeError> {
+    ) -> Result<(Vec<Pulled>, u64), SubscribeError> {
         let stream = &self.config.stream;
         let mut settings = json!({
             "deliver_policy": "by_start_sequence",
@@ -314,7 +356,16 @@ impl Api<'_> {
         let _ = self.request(delete.into(), Bytes::new()).await;
         // A reconnect can lose messages in the middle of a pull, so keep only the consecutive prefix.
         let numbered = batch.into_iter().zip(1_u64..);
-        Ok(numbered.take_while(|(pulled, number)| pulled.consumer_seq == *number).map(|(pulled, _)| pulled).collect())
+        let prefix = numbered.take_while(|(pulled, number)| pulled.consumer_seq == *number);
+        let mut batch: Vec<Pulled> = prefix.map(|(pulled, _)| pulled).collect();
+        let last = match batch.last() {
+            Some(last) => last.stream_seq.min(through),
+            // An empty pull alone proves nothing.
+            None if temporary.num_pending == 0 => through,
+            None => after,
+        };
+        batch.retain(|pulled| pulled.stream_seq <= through);
+        Ok((batch, last))
     }
 
     /// Reads up to `max` messages with sequences above `after` and up to `through`, with one request each. That works
@@ -340,7 +391,14 @@ impl Api<'_> {
             after = next.seq;
             let (message, has_valid_headers) = next.decode().ok_or_else(|| self.error(INVALID_RESPONSE))?;
             bytes += message.length;
-            batch.push(Pulled { message, stream_seq: after, consumer_seq: 0, has_valid_headers });
+            batch.push(Pulled {
+                message,
+                stream_seq: after,
+                consumer_seq: 0,
+                is_first_delivery: false,
+                remaining: 0,
+                has_valid_headers,
+            });
         }
     }
 
@@ -360,6 +418,11 @@ impl Api<'_> {
             Ok(StoredResponse { message: Some(message), .. }) if message.seq > after => Ok(Some(message)),
             _ => Err(self.error(INVALID_RESPONSE)),
         }
+    }
+
+    /// Sends a message without waiting for the server.
+    pub(super) async fn send(&self, subject: Subject, body: Bytes) -> Result<(), SubscribeError> {
+        self.bounded(self.session.client().publish(subject, body)).await
     }
 
     /// Sends a request and waits for the response.

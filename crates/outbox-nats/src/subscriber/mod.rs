@@ -1,27 +1,31 @@
 //! Receives events in order from a durable pull consumer.
-//!
-//! An acknowledgement covers all earlier messages, so it is sent only when all of them are stored. Every message up to
-//! the consumer's acknowledgement floor is therefore stored, and a batch that starts there has no gaps.
 
 mod api;
 mod config;
+mod positions;
+mod reader;
+mod retention;
+mod standby;
 mod stored;
 mod stream;
 
 use std::fmt;
 use std::sync::Arc;
 
-use async_nats::{HeaderMap, Subject};
+use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use outbox_core::wire::{Format, Unreadable};
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Headers, Origin, Provision, ProvisionError, SubscribeError,
-    Subscriber,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Headers, Origin, Position, Progress, Provision,
+    ProvisionError, SubscribeError, Subscriber,
 };
 
-use self::api::{Api, ConsumerInfo, Pulled};
+use self::api::{Api, Pulled};
 pub use self::config::NatsSubscriberConfig;
+use self::positions::Positions;
+use self::reader::Reader;
+use self::standby::Standby;
 use crate::connection::{ConnectionManager, Session};
 use crate::provision::Provisioner;
 use crate::receive::{header_value, receive};
@@ -29,15 +33,16 @@ use crate::receive::{header_value, receive};
 /// Receives events from a JetStream durable pull consumer, which several processes may share. Needs nats-server 2.9.
 ///
 /// # Order
-/// JetStream delivers new messages while earlier ones are unacknowledged. After each pull, the subscriber therefore
-/// checks that its batch contains all unacknowledged messages. If not, it reads the stream from the acknowledgement
-/// floor through a temporary consumer. Subscribers never wait for each other, but concurrent ones return many of the
-/// same messages: replicas add availability, not throughput.
+/// JetStream delivers new messages while earlier ones are unacknowledged. Unless a pull continues its previous one, the
+/// subscriber therefore checks that the batch contains all unacknowledged messages. If not, it reads the stream from the
+/// acknowledgement floor through a temporary consumer, as it does to rewind.
+///
+/// A subscriber stands by while another is pulling: replicas add availability, not throughput.
 ///
 /// # Setup
 /// The stream must exist and have limits or interest retention. Work queue retention allows neither cumulative
 /// acknowledgements nor a second consumer. The stream's `max_consumers` and the user's permissions must allow one
-/// temporary consumer for each subscriber.
+/// temporary consumer for each subscriber. Finding deleted messages needs `$JS.API.STREAM.INFO.<stream>`.
 ///
 /// A missing consumer is created. An existing one must be a pull consumer with `ack_policy` `all`, `deliver_policy`
 /// `all` or `by_start_sequence`, an unlimited `max_deliver` and no `headers_only`. Other kinds of client must not use
@@ -50,31 +55,18 @@ use crate::receive::{header_value, receive};
 /// undecodable.
 ///
 /// # Takeover
-/// After a crash, another subscriber takes over with the next new message, or after `ack_wait` at the latest.
+/// A standby takes over within about 2 s of the active subscriber's last pull.
 pub struct NatsSubscriber {
     config: NatsSubscriberConfig,
     connection: ConnectionManager,
     /// The session on which the consumer's settings were accepted. `None` after a failed `receive`.
     session: Option<Arc<Session>>,
-    claim: Option<Claim>,
     /// The consumer's limit on a pull, read once per session.
     max_batch: usize,
-    /// The last pull failed, possibly because of one of its messages.
-    has_pull_failed: bool,
-}
-
-/// The last message of a pull from the durable consumer, and the progress towards acknowledging it.
-struct Claim {
-    ack_subject: Subject,
-    stream_seq: u64,
-    /// The consumer's creation time. Sequence numbers do not apply to a recreated consumer.
-    created: String,
-    /// The stream sequence up to which all messages have been returned, here or by another subscriber.
-    returned: u64,
-    /// Whether the caller has acknowledged the messages up to `returned`.
-    is_stored: bool,
-    /// Whether its messages are fetched one by one, because the client may be unable to parse one.
-    is_suspect: bool,
+    reader: Reader,
+    positions: Positions,
+    /// Set once another subscriber is known to pull. This one first finishes what it has begun.
+    standby: Option<Standby>,
 }
 
 impl NatsSubscriber {
@@ -84,53 +76,99 @@ impl NatsSubscriber {
     /// Returns the first invalid setting.
     pub fn connect(config: NatsSubscriberConfig) -> Result<Self, ConfigError> {
         let connection = ConnectionManager::new(config.check()?);
-        Ok(Self { config, connection, session: None, claim: None, max_batch: usize::MAX, has_pull_failed: false })
+        Ok(Self {
+            config,
+            connection,
+            session: None,
+            max_batch: usize::MAX,
+            reader: Reader::default(),
+            positions: Positions::default(),
+            standby: None,
+        })
+    }
+
+    async fn open_session(&self) -> Result<Arc<Session>, SubscribeError> {
+        let session = Box::pin(self.connection.session(&self.config.connection)).await;
+        session.map_err(|error| SubscribeError::new(error.report()))
+    }
+
+    async fn next_batch(&mut self, session: &Session, is_new: bool, max: usize) -> Result<Vec<Pulled>, SubscribeError> {
+        let api = Api { session, config: &self.config };
+        if is_new {
+            let info = api.attach().await?;
+            self.max_batch = info.max_batch();
+            self.reader.on_new_session();
+            self.positions.reset();
+            self.positions.is_filtered = info.is_filtered();
+            self.standby = (info.num_waiting > 0).then(Standby::new);
+        }
+        if let Some(standby) = self.standby.as_mut().filter(|_| !self.reader.is_busy()) {
+            if !standby.watch(&api).await? {
+                return Ok(Vec::new());
+            }
+            self.standby = None;
+            self.reader.take_over();
+        }
+        let batch = self.reader.next(&api, max.min(self.max_batch)).await?;
+        if batch.has_rival {
+            self.standby = Some(Standby::new());
+        }
+        let covered = self.positions.on_batch(&api, &batch, self.reader.is_rewinding()).await;
+        covered.inspect_err(|_| self.reader.take_over())?;
+        Ok(batch.messages)
     }
 }
 
 #[async_trait]
 impl Subscriber for NatsSubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        self.positions.coverage = Coverage::default();
         if max == 0 {
             return Ok(Vec::new());
         }
-        let (previous, claim) = (self.session.take(), self.claim.take().filter(|claim| claim.is_stored));
-        let session = Box::pin(self.connection.session(&self.config.connection))
-            .await
-            .map_err(|error| SubscribeError::new(error.report()))?;
-        let api = Api { session: &session, config: &self.config };
-        if !previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session)) {
-            self.max_batch = api.attach().await?.max_batch();
-        }
-        // If fetching fails too, for example for lack of permission, the next call pulls again.
-        let claim = if std::mem::take(&mut self.has_pull_failed) { claim_delivered(&api).await? } else { claim };
-        let is_pull = claim.as_ref().is_none_or(|claim| !claim.is_suspect);
-        let next = Box::pin(next_batch(&api, claim, max.min(self.max_batch))).await;
-        let (batch, claim) = next.inspect_err(|_| self.has_pull_failed = is_pull)?;
-        self.claim = claim;
+        let previous = self.session.take();
+        let session = self.open_session().await?;
+        let is_new = !previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session));
+        let batch = Box::pin(self.next_batch(&session, is_new, max)).await?;
         self.session = Some(session);
         Ok(batch.iter().map(|pulled| decode(&self.config.format, pulled)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
-        let (Some(session), Some(claim)) = (&self.session, self.claim.take()) else { return Ok(()) };
-        if claim.returned < claim.stream_seq {
-            // The server's acknowledgement would also cover messages that have not been returned yet.
-            self.claim = Some(Claim { is_stored: true, ..claim });
-            return Ok(());
-        }
-        let api = Api { session, config: &self.config };
-        api.request(claim.ack_subject, Bytes::from_static(b"+ACK")).await.map(drop)
+        let Some(session) = &self.session else { return Ok(()) };
+        self.positions.on_acknowledged();
+        self.reader.acknowledge(&Api { session, config: &self.config }).await
     }
 
     async fn close(&mut self) {
-        if let (Some(session), Some(claim)) = (self.session.take(), self.claim.take()) {
-            // Redelivering the last message makes its next subscriber replay the earlier ones.
-            let api = Api { session: &session, config: &self.config };
-            // If this fails, the server redelivers after `ack_wait`.
-            let _ = api.request(claim.ack_subject, Bytes::from_static(b"-NAK")).await;
+        let reader = std::mem::take(&mut self.reader);
+        if let Some(session) = self.session.take() {
+            reader.close(&Api { session: &session, config: &self.config }).await;
         }
         self.connection.close(&self.config.connection).await;
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.positions.coverage.clone()
+    }
+
+    async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+        if let Some((_, position)) = positions.first() {
+            self.reader.rewind(position.number().saturating_sub(1));
+            self.positions.reset();
+        }
+        Ok(())
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        let session = self.open_session().await?;
+        let api = Api { session: &session, config: &self.config };
+        self.reader.verify_soon();
+        let mut progress = Box::pin(self.positions.progress(&api, self.standby.is_some())).await?;
+        if self.reader.is_rewinding() {
+            progress.coverage = Coverage::default();
+        }
+        Ok(progress)
     }
 
     fn decoding(&self) -> Option<Decoding> {
@@ -138,8 +176,7 @@ impl Subscriber for NatsSubscriber {
     }
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
-        let session = Box::pin(self.connection.session(&self.config.connection)).await;
-        let session = session.map_err(|error| SubscribeError::new(error.report()))?;
+        let session = self.open_session().await?;
         Box::pin(Api { session: &session, config: &self.config }.check()).await
     }
 
@@ -163,75 +200,6 @@ impl fmt::Debug for NatsSubscriber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NatsSubscriber").field("config", &self.config).finish_non_exhaustive()
     }
-}
-
-/// A batch without gaps, and the claim that it advances.
-type Batch = (Vec<Pulled>, Option<Claim>);
-
-/// Claims all messages that have been delivered and not acknowledged, if there are any.
-async fn claim_delivered(api: &Api<'_>) -> Result<Option<Claim>, SubscribeError> {
-    let info = api.consumer().await?;
-    Ok((info.num_ack_pending > 0).then(|| Claim {
-        ack_subject: info.ack_subject(&api.config.stream),
-        stream_seq: info.delivered.stream_seq,
-        created: info.created,
-        returned: 0,
-        is_stored: true,
-        is_suspect: true,
-    }))
-}
-
-/// Continues with an unfinished claim, or else pulls from the durable consumer.
-async fn next_batch(api: &Api<'_>, unfinished: Option<Claim>, max: usize) -> Result<Batch, SubscribeError> {
-    if let Some(claim) = unfinished {
-        let info = api.consumer().await?;
-        if info.created == claim.created && info.ack_floor.stream_seq < claim.stream_seq {
-            return catch_up(api, &info, claim, max).await;
-        }
-    }
-    let mut batch = api.pull(&api.config.consumer, max).await?;
-    batch.sort_by_key(|pulled| pulled.stream_seq);
-    batch.dedup_by_key(|pulled| pulled.stream_seq);
-    let last = batch.last().and_then(|last| Some((last.message.reply.clone()?, last.stream_seq)));
-    let Some((ack_subject, stream_seq)) = last else { return Ok((batch, None)) };
-    // Read the state after the pull; otherwise a delivery to another subscriber in between is missed.
-    let info = api.consumer().await?;
-    let claim = Claim {
-        ack_subject,
-        stream_seq,
-        created: info.created.clone(),
-        returned: 0,
-        is_stored: false,
-        is_suspect: false,
-    };
-    // If every message of the batch is pending and the counts match, no other message is pending. In a cluster, the
-    // reported state can lag behind the deliveries.
-    let is_pending = |pulled: &Pulled| {
-        pulled.stream_seq > info.ack_floor.stream_seq && pulled.consumer_seq <= info.delivered.consumer_seq
-    };
-    if batch.len() == info.num_ack_pending && batch.iter().all(is_pending) {
-        return Ok((batch, Some(Claim { returned: claim.stream_seq, ..claim })));
-    }
-    drop(batch);
-    catch_up(api, &info, claim, max).await
-}
-
-/// Reads the next messages up to the claimed one from the stream.
-async fn catch_up(api: &Api<'_>, info: &ConsumerInfo, claim: Claim, max: usize) -> Result<Batch, SubscribeError> {
-    let stored = claim.returned.max(info.ack_floor.stream_seq);
-    if stored >= claim.stream_seq {
-        return Ok((Vec::new(), None));
-    }
-    let max = max.min(usize::try_from(claim.stream_seq - stored).unwrap_or(max));
-    if claim.is_suspect {
-        let (batch, returned) = api.fetch(info, stored, claim.stream_seq, max).await?;
-        return Ok((batch, Some(Claim { returned, is_stored: false, ..claim })));
-    }
-    let mut batch = api.replay(info, stored, max).await?;
-    // Without a message, give up the claim. The server redelivers the claimed message if it still exists.
-    let claim = batch.last().map(|last| Claim { returned: last.stream_seq, is_stored: false, ..claim });
-    batch.retain(|pulled| claim.as_ref().is_some_and(|claim| pulled.stream_seq <= claim.stream_seq));
-    Ok((batch, claim))
 }
 
 fn decode(format: &Format, pulled: &Pulled) -> Delivery {

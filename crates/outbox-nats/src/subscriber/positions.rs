@@ -1,0 +1,121 @@
+//! Works out what each batch covers, and whether the stream has deleted messages before it.
+
+use std::time::Duration;
+
+use outbox_core::{Coverage, Position, Progress, Span, SubscribeError};
+use tokio::time::Instant;
+
+use super::api::{Api, ConsumerInfo};
+use super::reader::Batch;
+use super::retention::Retention;
+
+/// A consumer that had no message this recently has kept up, whatever other subjects the stream has deleted since.
+const KEPT_UP: Duration = Duration::from_secs(3);
+
+/// How often a refused request for the stream's state is repeated. The server logs each refusal.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(300);
+
+#[derive(Default)]
+pub(super) struct Positions {
+    pub(super) is_filtered: bool,
+    pub(super) coverage: Coverage,
+    /// The stream sequence after the last one that this subscriber has acknowledged.
+    next: Option<u64>,
+    drained_at: Option<Instant>,
+    refused_at: Option<Instant>,
+    /// The stream's last sequence at the previous survey. The consumer counts new messages with a delay.
+    earlier_last_seq: u64,
+}
+
+impl Positions {
+    pub(super) async fn on_batch(
+        &mut self,
+        api: &Api<'_>,
+        batch: &Batch,
+        is_rewind: bool,
+    ) -> Result<(), SubscribeError> {
+        let has_kept_up = batch.is_last && self.has_kept_up();
+        self.drained_at = batch.is_last.then(Instant::now);
+        let Some((after, last)) = batch.range else { return Ok(()) };
+        let first = batch.messages.first().map_or(last + 1, |first| first.stream_seq);
+        let expected = if is_rewind { Some(after + 1) } else { self.next };
+        if !has_kept_up
+            && first > expected.unwrap_or(1)
+            && let Some(stream) = self.stream(api).await?
+        {
+            self.coverage.deletions.extend(if is_rewind {
+                stream.deletion_in_rewind(after + 1, first)
+            } else {
+                stream.deletion(self.is_filtered, self.next, after, first)
+            });
+        }
+        self.coverage.spans.push(Span::new("", Position::new(after + 1), Position::new(last + 1)));
+        Ok(())
+    }
+
+    pub(super) fn on_acknowledged(&mut self) {
+        self.next = self.coverage.spans.first().map(|span| span.until.number()).or(self.next);
+    }
+
+    /// Forgets the position, which does not apply to a recreated stream or after a rewind.
+    pub(super) fn reset(&mut self) {
+        self.next = None;
+        self.drained_at = None;
+        self.earlier_last_seq = 0;
+        self.coverage = Coverage::default();
+    }
+
+    pub(super) async fn progress(&mut self, api: &Api<'_>, is_standby: bool) -> Result<Progress, SubscribeError> {
+        let stream = self.stream(api).await?;
+        let mut progress = Progress::default();
+        progress.is_standby = is_standby;
+        progress.can_rewind = stream.is_none_or(|stream| !stream.is_interest);
+        progress.limitation = self.refused_at.map(|_| {
+            format!(
+                "finding deleted messages needs permission to publish on `$JS.API.STREAM.INFO.{}`",
+                api.config.stream
+            )
+        });
+        let Some(info) = api.existing_consumer().await? else { return Ok(progress) };
+        self.is_filtered = info.is_filtered();
+        progress.lag = Some(info.num_pending + info.num_ack_pending as u64);
+        let floor = info.ack_floor.stream_seq;
+        let mut span = Span::new("", Position::new(floor + 1), Position::new(floor + 1));
+        if let Some(stream) = stream {
+            // The active subscriber knows better whether it has kept up.
+            if !is_standby {
+                let deletion = stream.deletion(self.is_filtered, self.next, floor, u64::MAX);
+                progress.coverage.deletions.extend(deletion.filter(|_| !self.has_kept_up()));
+                span.until = span.until.max(Position::new(stream.first_seq));
+            }
+            span.until = span.until.max(Position::new(self.passed(&info, stream) + 1));
+            span.end = Some(Position::new(stream.last_seq.max(floor) + 1));
+        }
+        progress.coverage.spans.push(span);
+        Ok(progress)
+    }
+
+    /// Returns a sequence up to which the stream has only other subjects beyond the floor, or zero.
+    fn passed(&mut self, info: &ConsumerInfo, stream: Retention) -> u64 {
+        let earlier = std::mem::replace(&mut self.earlier_last_seq, stream.last_seq);
+        if self.is_filtered && info.num_pending == 0 && info.num_ack_pending == 0 {
+            earlier.min(stream.last_seq)
+        } else {
+            0
+        }
+    }
+
+    fn has_kept_up(&self) -> bool {
+        self.is_filtered && self.drained_at.is_some_and(|at| at.elapsed() < KEPT_UP)
+    }
+
+    /// Returns `None` if the user may not read the stream's state.
+    async fn stream(&mut self, api: &Api<'_>) -> Result<Option<Retention>, SubscribeError> {
+        if self.refused_at.is_some_and(|at| at.elapsed() < REFUSAL_INTERVAL) {
+            return Ok(None);
+        }
+        let stream = api.retention().await?;
+        self.refused_at = stream.is_none().then(Instant::now);
+        Ok(stream)
+    }
+}

@@ -1,0 +1,79 @@
+//! Tells from a stream's state whether it may have deleted unread messages. No I/O.
+
+use outbox_core::{Deletion, Position};
+use serde_json::Value;
+
+/// What a stream holds, and how it removes messages.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Retention {
+    pub(super) first_seq: u64,
+    pub(super) last_seq: u64,
+    /// Messages are removed once acknowledged, and at once if no consumer's filter matches.
+    pub(super) is_interest: bool,
+    /// Newer messages replace older ones of their subject.
+    is_compacted: bool,
+    has_limits: bool,
+}
+
+impl Retention {
+    /// Reads the response to `$JS.API.STREAM.INFO`.
+    pub(super) fn of(info: &Value) -> Option<Self> {
+        let settings = &info["config"];
+        let is_set = |key: &str| settings[key].as_i64().is_some_and(|limit| limit > 0);
+        Some(Self {
+            first_seq: info["state"]["first_seq"].as_u64()?,
+            last_seq: info["state"]["last_seq"].as_u64()?,
+            is_interest: settings["retention"] == "interest",
+            is_compacted: is_set("max_msgs_per_subject") || settings["allow_rollup_hdrs"] == true,
+            has_limits: ["max_age", "max_msgs", "max_bytes"].into_iter().any(is_set),
+        })
+    }
+
+    /// Returns the deletion of messages before sequence `before`. `next` follows the last sequence that this subscriber
+    /// has acknowledged, and `floor` is the consumer's acknowledgement floor.
+    ///
+    /// The floor is otherwise no evidence, because the server moves it past deleted messages.
+    pub(super) fn deletion(self, is_filtered: bool, next: Option<u64>, floor: u64, before: u64) -> Option<Deletion> {
+        let is_by_design = (self.is_compacted || self.is_interest) && !self.has_limits;
+        if is_by_design || (self.is_interest && is_filtered) {
+            return None;
+        }
+        let from = if self.is_interest { next.max(Some(floor + 1)) } else { next };
+        let until = self.first_seq.min(before);
+        let is_certain = !is_filtered && !self.is_compacted;
+        (until > from.unwrap_or(1))
+            .then(|| Deletion::new("", from.map(Position::new), Position::new(until), is_certain))
+    }
+
+    /// Returns the deletion of messages from sequence `from` and before `before`, which a rewind wanted to read again.
+    /// The caller may have stored them without recording that.
+    pub(super) fn deletion_in_rewind(self, from: u64, before: u64) -> Option<Deletion> {
+        let until = self.first_seq.min(before);
+        (until > from).then(|| Deletion::new("", Some(Position::new(from)), Position::new(until), false))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_limits_delete_unread_messages_and_only_an_unfiltered_consumer_is_sure() {
+        for (settings, is_filtered, is_certain) in [
+            (json!({ "max_age": 1 }), false, Some(true)),
+            (json!({ "max_age": 1 }), true, Some(false)),
+            (json!({ "max_msgs": -1 }), false, Some(true)), // a purge
+            (json!({ "max_msgs_per_subject": 1, "max_msgs": -1 }), false, None),
+            (json!({ "max_msgs_per_subject": 1, "max_age": 1 }), false, Some(false)),
+            (json!({ "retention": "interest" }), false, None),
+            (json!({ "retention": "interest", "max_age": 1 }), false, Some(true)),
+            (json!({ "retention": "interest", "max_age": 1 }), true, None),
+        ] {
+            let stream = Retention::of(&json!({ "config": settings, "state": { "first_seq": 9, "last_seq": 20 } }));
+            let deletion = stream.unwrap().deletion(is_filtered, Some(4), 3, u64::MAX);
+            assert_eq!(deletion.map(|deletion| deletion.is_certain), is_certain, "{settings} {is_filtered}");
+        }
+    }
+}

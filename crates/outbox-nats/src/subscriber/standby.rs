@@ -1,0 +1,46 @@
+//! Waits while another subscriber pulls from the consumer.
+//!
+//! Concurrent pulls are safe, but each subscriber would have to read the others' messages again.
+
+use std::time::Duration;
+
+use outbox_core::SubscribeError;
+use tokio::time::{Instant, sleep};
+
+use super::api::Api;
+
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The number of looks in one call, which therefore takes a second.
+const LOOKS: u32 = 4;
+
+/// An active subscriber that neither pulls nor acknowledges for this long is replaced.
+const SILENCE: Duration = Duration::from_millis(700);
+
+pub(super) struct Standby {
+    /// The numbers of deliveries and of acknowledged ones at the last look.
+    seen: Option<(u64, u64)>,
+    active_at: Instant,
+}
+
+impl Standby {
+    pub(super) fn new() -> Self {
+        Self { seen: None, active_at: Instant::now() }
+    }
+
+    /// Watches the consumer for up to a second. Returns whether this subscriber must take over.
+    pub(super) async fn watch(&mut self, api: &Api<'_>) -> Result<bool, SubscribeError> {
+        for _ in 0..LOOKS {
+            sleep(LOOK_INTERVAL).await;
+            let info = api.consumer().await?;
+            let counts = (info.delivered.consumer_seq, info.ack_floor.consumer_seq);
+            let has_moved = self.seen.replace(counts).is_some_and(|before| before != counts);
+            if has_moved || info.num_waiting > 0 {
+                self.active_at = Instant::now();
+            } else if self.active_at.elapsed() >= SILENCE {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
