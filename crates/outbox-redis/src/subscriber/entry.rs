@@ -7,12 +7,13 @@ use outbox_core::wire::{Format, Unreadable};
 use outbox_core::{Delivery, Headers};
 use redis::{FromRedisValue, Value};
 
+use super::id::EntryId;
 use crate::decode::decode;
 use crate::encode::PAYLOAD_FIELD;
 
 /// A stream entry that has been delivered to the group.
 pub(super) struct Entry {
-    pub(super) id: String,
+    pub(super) id: EntryId,
     /// Alternating names and values, or `None` if the entry was deleted while it was pending.
     fields: Option<Vec<Vec<u8>>>,
 }
@@ -24,25 +25,32 @@ impl Entry {
             return Some(Vec::new());
         }
         let [stream] = items::<1>(response)?;
-        let [_, Value::Array(entries)] = items::<2>(stream)? else { return None };
+        let [_, entries] = items::<2>(stream)?;
+        Self::parse_list(entries)
+    }
+
+    /// Parses `[[id, fields], ...]`, the response to `XRANGE`.
+    pub(super) fn parse_list(response: Value) -> Option<Vec<Self>> {
+        let Value::Array(entries) = response else { return None };
         entries.into_iter().map(Self::parse).collect()
     }
 
     fn parse(entry: Value) -> Option<Self> {
         let [id, fields] = items::<2>(entry)?;
-        Some(Self { id: String::from_redis_value(id).ok()?, fields: FromRedisValue::from_redis_value(fields).ok()? })
+        let id = EntryId::parse(&String::from_redis_value(id).ok()?)?;
+        Some(Self { id, fields: FromRedisValue::from_redis_value(fields).ok()? })
     }
 
     /// Returns the size of the ID and fields in bytes.
     pub(super) fn size(&self) -> usize {
-        self.id.len() + self.fields.iter().flatten().map(Vec::len).sum::<usize>()
+        size_of::<EntryId>() + self.fields.iter().flatten().map(Vec::len).sum::<usize>()
     }
 
     /// Decodes the entry. A deleted entry is undecodable, so that the loss is recorded.
     pub(super) fn delivery(&self, format: &Format) -> Delivery {
         let Some(fields) = &self.fields else {
             let error = Unreadable::new(format!("the entry {}", self.id), "was trimmed or deleted while pending");
-            let headers = Headers::from([("entry-id".to_owned(), self.id.clone())]);
+            let headers = Headers::from([("entry-id".to_owned(), self.id.to_string())]);
             return Delivery::new(Err(error), || (headers, Bytes::new()));
         };
         let pairs = || fields.chunks_exact(2).map(|pair| (pair[0].as_slice(), pair[1].as_slice()));

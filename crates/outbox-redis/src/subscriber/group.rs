@@ -1,6 +1,7 @@
 //! The subscriber's consumer group commands, each with a timeout.
 
 use std::fmt::Display;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, MAX_RECEIVE_BYTES, SubscribeError, units};
@@ -8,6 +9,8 @@ use redis::{Cmd, FromRedisValue, RedisError, RedisResult, Value};
 
 use super::config::RedisSubscriberConfig;
 use super::entry::Entry;
+use super::id::EntryId;
+use super::info::{Fields, GroupInfo, StreamInfo};
 use crate::connection::Connection;
 use crate::error::command_error;
 
@@ -23,14 +26,84 @@ type Summary = (usize, Option<String>, Value, Option<Vec<Vec<String>>>);
 
 /// Sends commands for one consumer group on one connection.
 pub(super) struct Group<'a> {
-    pub(super) connection: &'a Connection,
-    pub(super) config: &'a RedisSubscriberConfig,
+    connection: &'a Connection,
+    config: &'a RedisSubscriberConfig,
+    /// The server's refusal of a command that only positions need.
+    refusal: OnceLock<String>,
 }
 
-impl Group<'_> {
+impl<'a> Group<'a> {
+    pub(super) const fn new(connection: &'a Connection, config: &'a RedisSubscriberConfig) -> Self {
+        Self { connection, config, refusal: OnceLock::new() }
+    }
+
+    /// Whether the server has allowed every command so far.
+    pub(super) fn is_tracked(&self) -> bool {
+        self.refusal.get().is_none()
+    }
+
+    pub(super) fn limitation(&self) -> Option<String> {
+        let refusal = self.refusal.get()?;
+        Some(format!("tracking the position needs the commands XINFO, XRANGE and XREVRANGE: {refusal}"))
+    }
+
+    pub(super) fn cannot_rewind(&self) -> SubscribeError {
+        self.error(self.limitation().unwrap_or_else(|| "the group is missing".to_owned()))
+    }
+
+    /// Returns `None` if the group does not exist yet.
+    pub(super) async fn info(&self) -> Result<Option<GroupInfo>, SubscribeError> {
+        let groups = self.optional::<Vec<Fields>>(redis::cmd("XINFO").arg("GROUPS").arg(&self.config.stream)).await?;
+        Ok(groups.and_then(|groups| GroupInfo::find(&groups, &self.config.group)))
+    }
+
+    pub(super) async fn stream_info(&self) -> Result<Option<StreamInfo>, SubscribeError> {
+        let stream = self.optional::<Fields>(redis::cmd("XINFO").arg("STREAM").arg(&self.config.stream)).await?;
+        Ok(stream.as_ref().and_then(StreamInfo::of))
+    }
+
+    /// Returns the ID of the last entry that the stream still has before `id`.
+    pub(super) async fn entry_before(&self, id: EntryId) -> Result<Option<EntryId>, SubscribeError> {
+        let mut command = redis::cmd("XREVRANGE");
+        command.arg(&self.config.stream).arg(id.previous().to_string()).arg("-").arg("COUNT").arg(1);
+        Ok(self.entries(&command).await?.first().map(|entry| entry.id))
+    }
+
+    /// Reads one page of the entries from `from` up to `through`, whether or not they are acknowledged.
+    pub(super) async fn read_range(
+        &self,
+        from: EntryId,
+        through: EntryId,
+        max: usize,
+    ) -> Result<Vec<Entry>, SubscribeError> {
+        let mut command = redis::cmd("XRANGE");
+        command.arg(&self.config.stream).arg(from.to_string()).arg(through.to_string()).arg("COUNT").arg(max.min(PAGE));
+        self.entries(&command).await
+    }
+
+    async fn entries(&self, command: &Cmd) -> Result<Vec<Entry>, SubscribeError> {
+        let Some(response) = self.optional(command).await? else { return Ok(Vec::new()) };
+        Entry::parse_list(response).ok_or_else(|| self.error("the response to XRANGE is invalid"))
+    }
+
+    /// Sends a command without which receiving still works. Returns `None` if it is refused or the stream is missing.
+    async fn optional<T: FromRedisValue>(&self, command: &Cmd) -> Result<Option<T>, SubscribeError> {
+        let error = match self.send(command, Duration::ZERO).await? {
+            Ok(response) => return Ok(Some(response)),
+            Err(error) => error,
+        };
+        let detail = error.detail().unwrap_or_default();
+        if error.code() == Some("NOPERM") || detail.starts_with("unknown command") {
+            self.refusal.get_or_init(|| command_error(&error, None, ErrorKind::Unavailable).report());
+        } else if !detail.contains("no such key") {
+            return Err(self.failed(&error));
+        }
+        Ok(None)
+    }
+
     /// Returns the ID of the oldest pending entry and their number, after creating the group if necessary. Fails if
     /// another kind of client has pending entries, because [`Self::read_pending`] would skip them.
-    pub(super) async fn oldest_pending(&self) -> Result<Option<(String, usize)>, SubscribeError> {
+    pub(super) async fn oldest_pending(&self) -> Result<Option<(EntryId, usize)>, SubscribeError> {
         let command = redis::cmd("XPENDING").arg(&self.config.stream).arg(&self.config.group).take();
         let (count, oldest, _, consumers) = match self.send::<Summary>(&command, Duration::ZERO).await? {
             Err(error) if error.code() == Some("NOGROUP") => {
@@ -46,7 +119,8 @@ impl Group<'_> {
                 "consumer `{other}` has pending entries; stop it and XCLAIM them for `{CONSUMER}`, or use another group"
             )));
         }
-        Ok(oldest.map(|id| (id, count)))
+        let parse = |id: String| EntryId::parse(&id).ok_or_else(|| self.error("the response to XPENDING is invalid"));
+        Ok(oldest.map(parse).transpose()?.map(|id| (id, count)))
     }
 
     /// Checks the login's access to the group. The group and its stream need not exist yet.
@@ -87,9 +161,10 @@ impl Group<'_> {
     async fn read(&self, start: &str, max: usize) -> Result<Vec<Entry>, SubscribeError> {
         let (mut batch, mut bytes) = (Vec::<Entry>::new(), 0);
         while batch.len() < max && bytes < MAX_RECEIVE_BYTES {
-            let position = batch.last().filter(|_| start != ">").map_or(start, |last| last.id.as_str());
+            let position =
+                batch.last().filter(|_| start != ">").map_or_else(|| start.to_owned(), |last| last.id.to_string());
             let count = PAGE.min(max - batch.len());
-            let page = self.read_page(position, count, batch.is_empty()).await?;
+            let page = self.read_page(&position, count, batch.is_empty()).await?;
             let is_last = page.len() < count;
             bytes += page.iter().map(Entry::size).sum::<usize>();
             batch.extend(page);
@@ -117,12 +192,18 @@ impl Group<'_> {
     async fn create(&self) -> Result<(), SubscribeError> {
         let mut command = redis::cmd("XGROUP");
         command.arg("CREATE").arg(&self.config.stream).arg(&self.config.group);
-        if self.config.start_from_now {
+        // The number of entries before the group's start later shows whether any were trimmed unread.
+        match (self.stream_info().await?, self.config.start_from_now) {
+            (Some(StreamInfo { last_generated, entries_added: Some(added), .. }), true) => {
+                command.arg(last_generated.to_string()).arg("MKSTREAM").arg("ENTRIESREAD").arg(added)
+            }
             // Waiting for the stream would skip the event that creates it.
-            command.arg("$").arg("MKSTREAM");
-        } else {
-            command.arg(0);
-        }
+            (_, true) => command.arg("$").arg("MKSTREAM"),
+            (stream, false) => match stream.and_then(StreamInfo::removed) {
+                Some(removed) => command.arg(0).arg("ENTRIESREAD").arg(removed),
+                None => command.arg(0),
+            },
+        };
         match self.send::<()>(&command, Duration::ZERO).await? {
             Err(error) if error.detail().is_some_and(|detail| detail.contains("requires the key to exist")) => {
                 Err(self.error("the stream does not exist; check its name, or wait for the first event to create it"))

@@ -1,20 +1,24 @@
 //! Receives events in order from a consumer group.
-//!
-//! The server hands out new entries in stream order and keeps them on the pending list until they are acknowledged.
-//! Every entry before the oldest pending one is therefore stored, and a batch that starts there has no gaps.
 
 mod config;
 mod entry;
 mod group;
+mod id;
+mod info;
+mod reader;
 
 use std::fmt;
 
 use async_trait::async_trait;
-use outbox_core::{ConfigError, Decoding, Delivery, MAX_RECEIVE_BYTES, Origin, SubscribeError, Subscriber};
+use outbox_core::{
+    ConfigError, Coverage, Decoding, Delivery, MAX_RECEIVE_BYTES, Origin, Position, Progress, SubscribeError,
+    Subscriber,
+};
 
 pub use self::config::RedisSubscriberConfig;
 use self::entry::Entry;
 use self::group::Group;
+use self::reader::Reader;
 use crate::connection::{Connection, Endpoint};
 
 /// Receives events from one stream through a consumer group, which several processes may share.
@@ -28,9 +32,10 @@ use crate::connection::{Connection, Endpoint};
 /// `receive` fails until the stream exists, unless it starts from now, which creates it. A missing group is created
 /// at the beginning of the stream, or at its end with [`RedisSubscriberConfig::with_start_from_now`]. The user needs
 /// the commands `PING`, `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`, and `SELECT` for a database other than 0.
+/// Positions and lag also need `XINFO`, `XRANGE` and `XREVRANGE`.
 ///
 /// # Trimming
-/// Acknowledging an entry does not delete it. An entry that is trimmed before it is read is lost without an error. One
+/// Acknowledging an entry does not delete it. An entry that is trimmed before it is read is reported as a deletion. One
 /// that is trimmed while it is pending is returned as [`Delivery::Undecodable`], with its ID in the header `entry-id`.
 ///
 /// # Takeover
@@ -42,6 +47,8 @@ pub struct RedisSubscriber {
     connection: Option<Connection>,
     /// The entry IDs of the last batch.
     unacknowledged: Vec<String>,
+    reader: Reader,
+    coverage: Coverage,
     /// The number of entries that fill a batch, judging by the last one. Any surplus would have to be read again.
     capacity: usize,
 }
@@ -53,7 +60,15 @@ impl RedisSubscriber {
     /// Returns the first invalid setting.
     pub fn connect(config: RedisSubscriberConfig) -> Result<Self, ConfigError> {
         let endpoint = config.check()?;
-        Ok(Self { config, endpoint, connection: None, unacknowledged: Vec::new(), capacity: usize::MAX })
+        Ok(Self {
+            config,
+            endpoint,
+            connection: None,
+            unacknowledged: Vec::new(),
+            reader: Reader::default(),
+            coverage: Coverage::default(),
+            capacity: usize::MAX,
+        })
     }
 
     /// Takes the open connection, or else connects. The caller puts it back if its commands succeed.
@@ -69,42 +84,65 @@ impl RedisSubscriber {
 impl Subscriber for RedisSubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
         self.unacknowledged.clear();
+        self.coverage = Coverage::default();
         // `COUNT 0` would mean no limit.
         if max == 0 {
             return Ok(Vec::new());
         }
         let connection = self.take_connection().await?;
-        let group = Group { connection: &connection, config: &self.config };
-        let mut batch = next_batch(&group, max.min(self.capacity)).await?;
+        let mut batch =
+            Box::pin(self.reader.next(&Group::new(&connection, &self.config), max.min(self.capacity))).await?;
         let (mut count, mut bytes) = (0, 0);
-        while count < batch.len() && bytes < MAX_RECEIVE_BYTES {
-            bytes += batch[count].size();
+        while count < batch.entries.len() && bytes < MAX_RECEIVE_BYTES {
+            bytes += batch.entries[count].size();
             count += 1;
         }
         // The rest stays pending, so the next batch starts with it.
-        batch.truncate(count);
+        batch.entries.truncate(count);
+        self.coverage = batch.coverage();
         if let Some(average) = bytes.checked_div(count) {
             self.capacity = MAX_RECEIVE_BYTES.div_ceil(average.max(1));
         }
         self.connection = Some(connection);
         let decode = |entry: &Entry| {
-            entry.delivery(&self.config.format).with_origin(|| Origin::new(&self.config.stream, &entry.id))
+            entry.delivery(&self.config.format).with_origin(|| Origin::new(&self.config.stream, entry.id.to_string()))
         };
-        let deliveries = batch.iter().map(decode).collect();
-        self.unacknowledged = batch.into_iter().map(|entry| entry.id).collect();
-        Ok(deliveries)
+        if self.reader.rewind.is_none() {
+            self.unacknowledged = batch.entries.iter().map(|entry| entry.id.to_string()).collect();
+        }
+        Ok(batch.entries.iter().map(decode).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        if let (Some(next), Some(span)) = (&mut self.reader.rewind, self.coverage.spans.first()) {
+            *next = span.until.into();
+        }
         let ids = std::mem::take(&mut self.unacknowledged);
         if ids.is_empty() {
             return Ok(());
         }
         let connection = self.take_connection().await?;
-        let group = Group { connection: &connection, config: &self.config };
-        group.acknowledge(&ids).await?;
+        Group::new(&connection, &self.config).acknowledge(&ids).await?;
         self.connection = Some(connection);
         Ok(())
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.coverage.clone()
+    }
+
+    async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+        self.unacknowledged.clear();
+        self.coverage = Coverage::default();
+        self.reader.rewind = positions.first().map(|(_, position)| (*position).into());
+        Ok(())
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        let connection = self.take_connection().await?;
+        let progress = Box::pin(self.reader.progress(&Group::new(&connection, &self.config))).await?;
+        self.connection = Some(connection);
+        Ok(progress)
     }
 
     async fn close(&mut self) {
@@ -118,7 +156,7 @@ impl Subscriber for RedisSubscriber {
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         let connection = self.take_connection().await?;
-        Group { connection: &connection, config: &self.config }.check().await
+        Group::new(&connection, &self.config).check().await
     }
 
     fn subscription(&self) -> Option<String> {
@@ -131,17 +169,4 @@ impl fmt::Debug for RedisSubscriber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RedisSubscriber").field("config", &self.config).finish_non_exhaustive()
     }
-}
-
-/// Returns the oldest unacknowledged entries. Reads new ones only if none is pending, which bounds the pending list.
-async fn next_batch(group: &Group<'_>, max: usize) -> Result<Vec<Entry>, SubscribeError> {
-    if group.oldest_pending().await?.is_none() {
-        let batch = group.read_new(max).await?;
-        let Some(first) = batch.first() else { return Ok(batch) };
-        // Check again after the read; otherwise a delivery to another subscriber before or between its pages is missed.
-        if group.oldest_pending().await?.is_some_and(|(oldest, count)| oldest == first.id && count == batch.len()) {
-            return Ok(batch);
-        }
-    }
-    group.read_pending(max).await
 }

@@ -1,0 +1,155 @@
+//! Parses the responses to `XINFO`, and tells from them whether unread entries were trimmed. No I/O.
+
+use std::collections::HashMap;
+
+use outbox_core::Deletion;
+use redis::{FromRedisValue, Value};
+
+use super::id::EntryId;
+
+pub(super) type Fields = HashMap<String, Value>;
+
+/// The counters are missing before Redis 7, and whenever `XDEL` keeps the server from knowing them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GroupInfo {
+    pub(super) last_delivered: EntryId,
+    pub(super) pending: u64,
+    /// The number of entries that were added up to `last_delivered`.
+    entries_read: Option<u64>,
+    undelivered: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StreamInfo {
+    pub(super) length: u64,
+    pub(super) first: Option<EntryId>,
+    pub(super) last_generated: EntryId,
+    pub(super) entries_added: Option<u64>,
+}
+
+impl GroupInfo {
+    pub(super) fn find(groups: &[Fields], name: &str) -> Option<Self> {
+        let group = groups.iter().find(|group| field::<String>(group, "name").as_deref() == Some(name))?;
+        Some(Self {
+            last_delivered: EntryId::parse(&field::<String>(group, "last-delivered-id")?)?,
+            pending: field(group, "pending")?,
+            entries_read: field(group, "entries-read"),
+            undelivered: field(group, "lag"),
+        })
+    }
+
+    pub(super) fn lag(self, stream: StreamInfo) -> Option<u64> {
+        let undelivered = match stream.first {
+            _ if self.last_delivered >= stream.last_generated => 0,
+            Some(first) if first <= self.last_delivered => self.undelivered?.min(stream.length),
+            _ => stream.length,
+        };
+        Some(undelivered + self.pending)
+    }
+}
+
+impl StreamInfo {
+    pub(super) fn of(stream: &Fields) -> Option<Self> {
+        let first = match stream.get("first-entry")? {
+            Value::Array(entry) => EntryId::parse(&String::from_redis_value_ref(entry.first()?).ok()?),
+            _ => None,
+        };
+        Some(Self {
+            length: field(stream, "length")?,
+            first,
+            last_generated: EntryId::parse(&field::<String>(stream, "last-generated-id")?)?,
+            entries_added: field(stream, "entries-added"),
+        })
+    }
+
+    /// Returns the ID before which every entry is gone.
+    pub(super) fn start(self) -> EntryId {
+        self.first.unwrap_or_else(|| self.last_generated.next())
+    }
+
+    pub(super) fn removed(self) -> Option<u64> {
+        Some(self.entries_added?.saturating_sub(self.length))
+    }
+}
+
+/// Compares the number of entries that a stream has removed with the number that its group has read.
+#[derive(Debug, Default)]
+pub(super) struct Trimming {
+    /// By how much the group's counter is too low. Redis 7.0 never counts the entries that the group has missed.
+    drift: u64,
+    /// The number of removed entries at the last report.
+    reported: u64,
+}
+
+impl Trimming {
+    /// Returns the deletion of entries after `group`'s position. `batch` has been delivered since. `has_kept_up` is
+    /// whether the group had no entry a moment ago, which decides if the server has no counters.
+    pub(super) fn deletion(
+        &mut self,
+        group: GroupInfo,
+        stream: StreamInfo,
+        batch: &[EntryId],
+        has_kept_up: bool,
+    ) -> Option<Deletion> {
+        if group.last_delivered >= stream.last_generated {
+            self.drift = stream.entries_added?.saturating_sub(group.entries_read?);
+            return None;
+        }
+        let from = group.last_delivered.next();
+        let until = batch.first().map_or(stream.start(), |first| stream.start().min(*first));
+        if until <= from || stream.removed() == Some(0) {
+            return None;
+        }
+        let is_certain = match (stream.removed(), group.entries_read) {
+            (Some(removed), Some(read)) => {
+                let delivered = batch.iter().filter(|id| **id < stream.start()).count() as u64;
+                if removed <= read + self.drift + delivered || removed == self.reported {
+                    return None;
+                }
+                self.reported = removed;
+                true
+            }
+            _ if has_kept_up || group.last_delivered == EntryId::default() => return None,
+            _ => false,
+        };
+        Some(Deletion::new("", Some(from.into()), until.into(), is_certain))
+    }
+}
+
+fn field<T: FromRedisValue>(fields: &Fields, name: &str) -> Option<T> {
+    T::from_redis_value_ref(fields.get(name).filter(|value| **value != Value::Nil)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(time: u64) -> EntryId {
+        EntryId::parse(&format!("{time}-0")).unwrap()
+    }
+
+    /// Entries 1 to 10 were added, and the group has read three.
+    fn certainty(first: u64, has_counters: bool, batch: &[EntryId], has_kept_up: bool) -> Option<bool> {
+        let entries_read = has_counters.then_some(3);
+        let group = GroupInfo { last_delivered: id(3), pending: 0, entries_read, undelivered: None };
+        let entries_added = has_counters.then_some(10);
+        let stream = StreamInfo { length: 11 - first, first: Some(id(first)), last_generated: id(10), entries_added };
+        Trimming::default().deletion(group, stream, batch, has_kept_up).map(|deletion| deletion.is_certain)
+    }
+
+    #[test]
+    fn only_entries_that_were_not_delivered_are_lost() {
+        assert_eq!(certainty(3, true, &[], false), None);
+        assert_eq!(certainty(4, true, &[], false), None);
+        assert_eq!(certainty(5, true, &[], true), Some(true));
+        assert_eq!(certainty(6, true, &[id(4), id(5), id(6)], false), None);
+        assert_eq!(certainty(6, true, &[id(5), id(6)], false), Some(true));
+    }
+
+    #[test]
+    fn server_without_counters_can_only_suspect_a_loss() {
+        assert_eq!(certainty(3, false, &[], false), None);
+        assert_eq!(certainty(4, false, &[], false), Some(false));
+        assert_eq!(certainty(4, false, &[], true), None);
+    }
+}
