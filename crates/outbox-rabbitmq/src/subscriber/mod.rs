@@ -13,8 +13,8 @@ use bytes::Bytes;
 use lapin::types::ShortString;
 use outbox_core::wire::Format;
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Headers, Origin, Provision, ProvisionError, SubscribeError,
-    Subscriber,
+    BrokerObject, ConfigError, Decoding, Delivery, Headers, Origin, Progress, Provision, ProvisionError,
+    SubscribeError, Subscriber,
 };
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -114,6 +114,14 @@ impl Subscriber for RabbitMqSubscriber {
         if let Some(session) = self.session.take() {
             Box::pin(session.close(self.config.connection.connect_timeout)).await;
         }
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        let session = if let Some(session) = self.session.take() { session } else { self.open().await? };
+        let progress =
+            within(self.config.connection.connect_timeout, &self.config.queue, Box::pin(session.progress())).await?;
+        self.session = Some(session);
+        Ok(progress)
     }
 
     fn decoding(&self) -> Option<Decoding> {

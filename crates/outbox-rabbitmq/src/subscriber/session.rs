@@ -6,8 +6,8 @@ use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{Channel, Connection, Consumer};
-use outbox_core::MAX_RECEIVE_BYTES;
+use lapin::{Channel, Connection, Consumer, Queue};
+use outbox_core::{MAX_RECEIVE_BYTES, Progress};
 use tokio::time::{sleep, timeout};
 
 use crate::connection::socket::SocketGuard;
@@ -64,7 +64,7 @@ impl Session {
         prefetch: u16,
     ) -> Result<Self, SessionError> {
         let mut channel = open_channel(&connection, prefetch).await?;
-        let can_declare = match consumer_count(&channel, &queue).await {
+        let can_declare = match describe(&channel, &queue).await {
             Ok(_) => true,
             Err(error) if matches!(Fault::of(&error), Fault::Closed(ACCESS_REFUSED, _)) => false,
             Err(error) => return Err(error.into()),
@@ -181,10 +181,20 @@ impl Session {
         Ok(())
     }
 
+    /// Reads the queue's depth, which omits the messages that the consumer has prefetched.
+    pub(super) async fn progress(&self) -> Result<Progress, SessionError> {
+        let mut progress = Progress::default();
+        progress.is_standby = self.consumer.is_none();
+        if self.can_declare {
+            progress.lag = Some(describe(&self.channel, &self.queue).await?.message_count().into());
+        }
+        Ok(progress)
+    }
+
     /// Makes a round trip on the channel. Returns the number of consumers, or zero if the broker does not reveal it.
     async fn consumer_count(&self) -> lapin::Result<u32> {
         if self.can_declare {
-            return consumer_count(&self.channel, &self.queue).await;
+            return Ok(describe(&self.channel, &self.queue).await?.consumer_count());
         }
         self.channel.basic_qos(self.prefetch, BasicQosOptions::default()).await.map(|()| 0)
     }
@@ -212,9 +222,8 @@ fn delivery_count(message: &Delivery) -> Option<i64> {
 }
 
 /// Fails if the queue is missing.
-async fn consumer_count(channel: &Channel, queue: &ShortString) -> lapin::Result<u32> {
-    let passive = QueueDeclareOptions::default().passive();
-    Ok(channel.queue_declare(queue.clone(), passive, FieldTable::default()).await?.consumer_count())
+async fn describe(channel: &Channel, queue: &ShortString) -> lapin::Result<Queue> {
+    channel.queue_declare(queue.clone(), QueueDeclareOptions::default().passive(), FieldTable::default()).await
 }
 
 /// A missing permission has the same reply code, so only the text identifies this refusal.

@@ -13,14 +13,14 @@ use aws_sdk_sqs::config::{Builder, ProvideCredentials};
 use aws_sdk_sqs::error::{BuildError, ProvideErrorMetadata, SdkError};
 use aws_sdk_sqs::types::{
     BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry, Message,
-    MessageSystemAttributeName,
+    MessageSystemAttributeName, QueueAttributeName,
 };
 use bytes::Bytes;
 use outbox_aws::error::{Fault, chain, fault_of, server_message};
 use outbox_core::wire::Unreadable;
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Errors, Headers, Origin, Provision, ProvisionError, SubscribeError,
-    Subscriber,
+    BrokerObject, ConfigError, Decoding, Delivery, Errors, Headers, Origin, Progress, Provision, ProvisionError,
+    SubscribeError, Subscriber,
 };
 use tokio::time::timeout;
 
@@ -59,7 +59,7 @@ const WAIT_SECONDS: u8 = 1;
 ///
 /// # Permissions
 /// Requires `sqs:ReceiveMessage`, `sqs:DeleteMessage` and `sqs:ChangeMessageVisibility`, and `kms:Decrypt` if the queue
-/// uses a KMS key.
+/// uses a KMS key. Reporting the lag requires `sqs:GetQueueAttributes`.
 pub struct SqsSubscriber {
     config: SqsSubscriberConfig,
     client: Client,
@@ -225,6 +225,21 @@ impl Subscriber for SqsSubscriber {
         if let Err(error) = self.release(receipts).await {
             tracing::warn!(%error, "messages not released; sqs redelivers them after the visibility timeout");
         }
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        let counts = [
+            QueueAttributeName::ApproximateNumberOfMessages,
+            QueueAttributeName::ApproximateNumberOfMessagesNotVisible,
+        ];
+        let request = self.client.get_queue_attributes().queue_url(&self.config.queue.queue_url);
+        let request = request.set_attribute_names(Some(counts.to_vec()));
+        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let attributes =
+            self.response(sent, &self.context("count the messages of")).await?.attributes.unwrap_or_default();
+        let mut progress = Progress::default();
+        progress.lag = counts.iter().map(|name| attributes.get(name)?.parse::<u64>().ok()).sum();
+        Ok(progress)
     }
 
     fn decoding(&self) -> Option<Decoding> {
