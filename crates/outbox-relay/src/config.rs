@@ -80,6 +80,9 @@ pub struct RouteConfig {
     pub shutdown_grace: Duration,
     /// The topics whose limit on concurrent requests replaces the publisher's `max_requests_per_topic`.
     pub(crate) topic_concurrency: BTreeMap<String, usize>,
+    /// Whether a failure holds publishing until a read has ruled out a failover. A consumer's handlers may write to the
+    /// same database, and would otherwise get the successors of events whose effects the failover has lost.
+    pub(crate) reads_after_failure: bool,
 }
 
 /// Defines a chainable setter for each field.
@@ -134,6 +137,7 @@ impl RouteConfig {
             full_sweep_interval: Duration::from_secs(60),
             shutdown_grace: Duration::from_secs(20),
             topic_concurrency: BTreeMap::new(),
+            reads_after_failure: false,
         }
     }
 

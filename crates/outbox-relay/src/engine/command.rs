@@ -56,6 +56,22 @@ pub(super) enum Response {
     WroteBack(Vec<Write>, StoreResult<Vec<WriteBackStatus>>),
 }
 
+impl Response {
+    /// Whether a database failover could be the cause.
+    pub(super) fn is_failure(&self) -> bool {
+        match self {
+            Self::Published(_, _, Published::Outcomes(outcomes)) => {
+                outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|error| !error.is_deferred()))
+            }
+            Self::Probed(result) => result.is_err(),
+            Self::Renewed { result, .. } => result.is_err(),
+            Self::Read(_, _, result) => result.is_err(),
+            Self::Settled(_, _, result) => result.is_err(),
+            _ => false,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) enum Published {
     Outcomes(Vec<Outcome>),

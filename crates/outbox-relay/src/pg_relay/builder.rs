@@ -326,6 +326,7 @@ impl PgRelayBuilder {
                 Some(source) => source.guard(publisher),
                 None => publisher,
             };
+            let config = RouteConfig { reads_after_failure: self.options.schema_claimed.is_some(), ..config };
             // A consumer has spans of its own.
             let publisher = if self.calls_handlers { publisher } else { with_spans(publisher, &config.name) };
             relay = match &doorbell {

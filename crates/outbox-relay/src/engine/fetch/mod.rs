@@ -31,6 +31,14 @@ const SWEEP_RETRY: Duration = Duration::from_secs(5);
 /// A sweep is followed by a pause of 50 times its duration, up to this limit.
 const MAX_SWEEP_PAUSE: Duration = Duration::from_secs(15 * 60);
 
+/// Whether the queued events may come from a server that has been replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Doubt {
+    None,
+    NeedsRead,
+    Reading,
+}
+
 #[derive(Debug)]
 pub(super) struct Fetch {
     /// `None` while a read or sweep is in flight.
@@ -55,6 +63,7 @@ pub(super) struct Fetch {
     next_sweep: Instant,
     sweep_after: i64,
     sweep_started: Option<Instant>,
+    doubt: Doubt,
 }
 
 impl Fetch {
@@ -76,6 +85,7 @@ impl Fetch {
             next_sweep: cx.now + cx.config.full_sweep_interval,
             sweep_after: 0,
             sweep_started: None,
+            doubt: Doubt::None,
         }
     }
 
@@ -109,6 +119,16 @@ impl Fetch {
         self.next_read.get_or_insert(now);
     }
 
+    /// Asks for a read, which would detect a failover.
+    pub(super) const fn doubt_server(&mut self) {
+        self.doubt = Doubt::NeedsRead;
+    }
+
+    /// Whether that read has yet to succeed.
+    pub(super) fn doubts_server(&self) -> bool {
+        self.doubt != Doubt::None
+    }
+
     pub(super) fn gain(&mut self, buckets: Buckets) {
         self.gained = self.gained.union(buckets);
     }
@@ -134,6 +154,17 @@ impl Fetch {
         if !std::mem::replace(&mut self.was_full, is_full) && is_full {
             let (route, aggregates) = (&cx.config.name, cx.queue.spilled_keys());
             tracing::warn!(route, aggregates, "too many waiting aggregates; pausing reads until some are published");
+        }
+        if self.doubt == Doubt::NeedsRead && is_full {
+            // Only publishing can make room for a read.
+            self.doubt = Doubt::None;
+        } else if self.doubt == Doubt::NeedsRead {
+            self.doubt = Doubt::Reading;
+            self.swept_last = false;
+            self.read_started = cx.now;
+            // The queue may have no room for more.
+            let request = ReadRequest { max_events: 1, ..self.request(cx, None) };
+            return Some(Command::Read(self.lane.take()?, request, None));
         }
         if self.stall.take_if(|stall| stall.must_spill(cx.queue.active().events, cx.now)).is_some() {
             cx.queue.spill_prefetch();
@@ -203,6 +234,9 @@ impl Fetch {
             }
         };
         cx.store_succeeded(call);
+        if self.doubt == Doubt::Reading {
+            self.doubt = Doubt::None;
+        }
         Counters::add(&cx.reporter.counters.late_look_back, late);
         let found = events.len();
         tracing::debug!(route = cx.config.name, events = found, late, complete, "read");

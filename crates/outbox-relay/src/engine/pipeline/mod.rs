@@ -96,7 +96,8 @@ impl<'a> Pipeline<'a> {
         if stop.is_none() {
             cx.queue.advance(now);
             dispatch.poll_probe(now, yielding.needs_checks(), lease.relays() > 1 || cx.reporter.is_one_of_many);
-            dispatch.poll(cx, grant, completion.is_settled());
+            let may_publish = grant.may_publish && !fetch.doubts_server();
+            dispatch.poll(cx, Grant { may_publish, ..grant }, completion.is_settled());
             dispatch.records().for_each(|(flight, record)| completion.record(cx, flight, record));
         }
         if is_store_ready {
@@ -160,6 +161,9 @@ impl<'a> Pipeline<'a> {
     fn deliver(&mut self, response: Response) -> Result<(), Stop> {
         let mut grant = self.grant();
         let Self { cx, lease, fetch, refresh, dispatch, completion, .. } = self;
+        if cx.config.reads_after_failure && response.is_failure() {
+            fetch.doubt_server();
+        }
         match response {
             Response::Renewed { sent, paused, peers, result } => {
                 let is_renewed = result.is_ok();
