@@ -89,7 +89,8 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         loop {
             let (tx, host) = self.pool.begin_limited(2 * chain.timeout).await.map_err(unavailable)?;
             let statements = if host.is_pooled() { &self.unnamed } else { &self.named };
-            let error = match self.call(chain, event, tx, statements).await {
+            let call = Box::pin(self.call(chain, event, tx, statements));
+            let error = match host.unless_replaced(call).await.map_err(unavailable)? {
                 Ok(receipt) => return Ok(receipt),
                 Err(error) => error,
             };

@@ -4,9 +4,10 @@
 //! new connection does, so the owner of each long-lived connection opens one periodically and compares the servers. If
 //! that attempt fails, it keeps the connection that it has.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::{Connection as _, Executor as _, PgConnection, Row as _};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -17,6 +18,9 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The timeout for one check, which opens up to two connections.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A [`FailoverWatch`] looks for another primary when a call has run for this long, and then at this interval.
+const SLOW_CALL: Duration = Duration::from_secs(2);
 
 /// Identifies a database during one run of its server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,6 +76,59 @@ pub(crate) async fn moved(connector: &Connector, from: ServerId) {
         sleep(CHECK_INTERVAL).await;
         if has_moved(connector, from).await {
             return;
+        }
+    }
+}
+
+/// Lets the calls on one server give up once another is the primary. A frozen server would hold them until their timeouts.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct FailoverWatch {
+    connector: Arc<Connector>,
+    server: ServerId,
+    /// Locked during a check, so that concurrent calls share it.
+    state: tokio::sync::Mutex<Watched>,
+}
+
+#[derive(Debug)]
+enum Watched {
+    CheckedAt(Instant),
+    Replaced,
+}
+
+impl FailoverWatch {
+    pub(crate) fn new(connector: &Arc<Connector>, server: ServerId) -> Self {
+        Self { connector: Arc::clone(connector), server, state: Watched::CheckedAt(Instant::now()).into() }
+    }
+
+    /// Runs a call, and gives it up once a new connection reaches another primary.
+    ///
+    /// # Errors
+    /// Fails in that case.
+    pub async fn unless_replaced<T>(&self, call: impl Future<Output = T>) -> Result<T, StoreError> {
+        tokio::select! {
+            biased;
+            output = call => Ok(output),
+            () = self.replaced() => {
+                Err(StoreError::new(StoreErrorKind::Unavailable, "no response, and the database has failed over"))
+            }
+        }
+    }
+
+    async fn replaced(&self) {
+        loop {
+            sleep(SLOW_CALL).await;
+            let mut state = self.state.lock().await;
+            if matches!(*state, Watched::CheckedAt(at) if at.elapsed() >= SLOW_CALL) {
+                // Unlike `locate`, this tries every host, because the current one may not respond.
+                let check = async { visit(self.connector.connect().await.ok()?).await };
+                let peer = timeout(CHECK_TIMEOUT, Box::pin(check)).await.ok().flatten();
+                let is_replaced = peer.is_some_and(|peer| !peer.is_replica && peer.id != self.server);
+                *state = if is_replaced { Watched::Replaced } else { Watched::CheckedAt(Instant::now()) };
+            }
+            if matches!(*state, Watched::Replaced) {
+                return;
+            }
         }
     }
 }

@@ -19,8 +19,10 @@
 //! # }
 //! ```
 
+mod gap;
 mod handled;
 mod pool;
+mod positions;
 mod queue;
 mod replicas;
 mod undecodable;
@@ -32,11 +34,14 @@ use outbox_core::{EventId, MAX_NAME_BYTES};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
 use thiserror::Error;
 
+pub use self::gap::Gap;
 pub use self::handled::{HandledType, HandledTypes};
 pub use self::pool::{HandlerHost, HandlerPool};
+pub use self::positions::{Advance, Positions, SubscriptionKey, has_asynchronous_standby};
 pub use self::queue::LocalQueue;
 pub use self::replicas::{Replicas, SchemaClaim};
 use crate::SchemaName;
+pub use crate::db::primary::FailoverWatch;
 use crate::db::sqlstate;
 
 /// The minimum retention for [`Inbox::purge`]: two weeks.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use crate::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
-use crate::db::primary::{self, CheckTimer, ServerId};
+use crate::db::primary::{self, CheckTimer, FailoverWatch, ServerId};
 use crate::db::schema::filled;
 use crate::db::{dedicated, session};
 
@@ -52,6 +52,8 @@ pub struct HandlerPool {
 pub struct HandlerHost {
     pool: PgPool,
     server: ServerId,
+    /// `None` for the application's pool, which the application moves.
+    watch: Option<FailoverWatch>,
     /// The role's `statement_timeout` in milliseconds.
     own_timeout: Option<i64>,
     applies_remotely: bool,
@@ -69,6 +71,17 @@ impl HandlerHost {
     /// Makes the next transaction select a host again.
     pub fn report_outage(&self) {
         self.has_failed.store(true, Relaxed);
+    }
+
+    /// Runs a call on this server, and gives it up if another server becomes the primary.
+    ///
+    /// # Errors
+    /// Fails in that case.
+    #[doc(hidden)]
+    pub async fn unless_replaced<T>(&self, call: impl Future<Output = T>) -> Result<T, StoreError> {
+        let Some(watch) = &self.watch else { return Ok(call.await) };
+        let result = watch.unless_replaced(call).await;
+        result.inspect_err(|_| self.report_outage())
     }
 
     fn begin_sql(&self, limit: Duration) -> AssertSqlSafe<String> {
@@ -133,6 +146,16 @@ impl HandlerPool {
         }
     }
 
+    /// Returns a watch on the server of a connection from [`Self::connect`].
+    ///
+    /// # Errors
+    /// Returns the connection's error.
+    #[doc(hidden)]
+    pub async fn watch(&self, connection: &mut PgConnection) -> Result<FailoverWatch, StoreError> {
+        let peer = primary::identify(connection).await.map_err(|error| store_error("identifying the server", error))?;
+        Ok(FailoverWatch::new(&self.connector, peer.id))
+    }
+
     /// Whether a connection from [`Self::connect`] bypasses any transaction pooler.
     ///
     /// # Errors
@@ -180,7 +203,7 @@ impl HandlerPool {
     ) -> Result<(PgTransaction<'static>, Arc<HandlerHost>), StoreError> {
         let first = self.host().await?;
         *last_host = Some(Arc::clone(&first));
-        if let Ok(tx) = first.pool.begin_with(first.begin_sql(limit)).await {
+        if let Ok(Ok(tx)) = first.unless_replaced(first.pool.begin_with(first.begin_sql(limit))).await {
             self.close_surplus(&first.pool);
             return Ok((tx, first));
         }
@@ -262,7 +285,16 @@ impl HandlerPool {
             // The role may have no connection to spare. Unnamed statements work everywhere.
             Err(_) => true,
         };
-        Ok(HandlerHost { pool, server, own_timeout, applies_remotely, is_pooled, has_failed: AtomicBool::new(false) })
+        let watch = self.given.is_none().then(|| FailoverWatch::new(&self.connector, server));
+        Ok(HandlerHost {
+            pool,
+            server,
+            watch,
+            own_timeout,
+            applies_remotely,
+            is_pooled,
+            has_failed: AtomicBool::new(false),
+        })
     }
 }
 

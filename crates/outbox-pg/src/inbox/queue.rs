@@ -4,12 +4,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use outbox_core::wire::Received;
-use outbox_core::{Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, StoreError, Undecodable};
+use outbox_core::{Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, Position, Span, StoreError, Undecodable};
 use serde_json::{Value, json};
-use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction, Row as _};
 use uuid::Uuid;
 
-use super::{Inbox, undecodable};
+use super::{Advance, Inbox, Positions, undecodable};
 use crate::SchemaName;
 use crate::admin::operator::micros;
 use crate::db::error::store_error;
@@ -26,7 +26,9 @@ const UNKNOWN: &str = "undecodable";
 pub struct LocalQueue {
     consumer: String,
     schema: SchemaName,
+    inbox: SchemaName,
     store: Arc<str>,
+    store_and_advance: Arc<str>,
     count: Arc<str>,
     complete: Arc<str>,
     by_key: Arc<str>,
@@ -34,6 +36,13 @@ pub struct LocalQueue {
     record: Arc<str>,
     named: bool,
     is_direct: bool,
+}
+
+/// What a batch of messages is, besides its rows.
+#[derive(Clone, Copy)]
+enum Intent<'a> {
+    Received(Option<Advance<'a>>),
+    Redriven,
 }
 
 /// An event as the columns of `events`.
@@ -51,19 +60,23 @@ impl LocalQueue {
     pub fn new(inbox: &Inbox, consumer: &str, schema: SchemaName) -> Self {
         let lock = schema.sql(include_str!("sql/queue_lock.sql"));
         let parts = [("{inbox}", inbox.schema.quoted()), ("{lock}", &*lock)];
-        let store = filled(&schema.sql(include_str!("sql/queue_store.sql")), &parts);
+        let store = |advance: &str| {
+            filled(&schema.sql(include_str!("sql/queue_store.sql")), &[parts[0], parts[1], ("{advance}", advance)])
+        };
         let by_key = filled(&schema.sql(include_str!("sql/queue_by_key.sql")), &parts);
         let (count, complete) = (include_str!("sql/queue_count.sql"), include_str!("sql/queue_complete.sql"));
         let (count, complete) = (schema.sql(count), schema.sql(complete));
         Self {
             consumer: consumer.to_owned(),
-            store: store.into(),
+            store: store(&schema.sql(include_str!("sql/positions_unused.sql"))).into(),
+            store_and_advance: store(&Advance::sql(&schema, 13)).into(),
             count,
             complete,
             by_key: by_key.into(),
             known: filled(&schema.sql(include_str!("sql/queue_known.sql")), &parts).into(),
             record: filled(&schema.sql(include_str!("sql/queue_record.sql")), &parts).into(),
             schema,
+            inbox: inbox.schema.clone(),
             named: true,
             is_direct: false,
         }
@@ -89,16 +102,36 @@ impl LocalQueue {
     /// # Errors
     /// Returns the database error. A prefix of the messages may have been stored, so call again with the same ones.
     pub async fn store(&self, conn: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
-        self.store_all(conn, deliveries, false).await
+        self.store_at(conn, deliveries, None).await.map(Option::unwrap_or_default)
     }
 
-    /// Stores all messages if their IDs are new and distinct and the table accepts them. Otherwise stores none, and
-    /// returns `false`.
+    /// Like [`store`](Self::store), and advances the broker's positions in the same statement. Returns `None`, and stores
+    /// nothing, if the database may lack earlier messages.
+    ///
+    /// # Errors
+    /// As for [`store`](Self::store).
+    #[doc(hidden)]
+    pub async fn store_at(
+        &self,
+        conn: &mut PgConnection,
+        deliveries: &[Delivery],
+        advance: Option<Advance<'_>>,
+    ) -> Result<Option<u64>, StoreError> {
+        self.store_all(conn, deliveries, Intent::Received(advance)).await
+    }
+
+    /// Stores all messages if [`store_at`](Self::store_at) would, their IDs are new and distinct and the table accepts
+    /// them. Otherwise stores none, and returns `false`.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
-    pub async fn store_if_new(&self, conn: &mut PgConnection, deliveries: &[Delivery]) -> Result<bool, StoreError> {
+    pub async fn store_if_new(
+        &self,
+        conn: &mut PgConnection,
+        deliveries: &[Delivery],
+        advance: Option<Advance<'_>>,
+    ) -> Result<bool, StoreError> {
         let failed = |error| store_error("storing received events", error);
         let rows: Vec<Row<'_>> = deliveries.iter().map(Row::of).collect();
         let mut seen = HashSet::new();
@@ -107,12 +140,33 @@ impl LocalQueue {
         }
         let begun = if self.is_direct { session::begin_query(conn).await } else { lock(conn, &self.schema).await };
         let mut tx = begun.map_err(failed)?;
-        let is_complete = match self.execute_store(&mut tx, &rows, false, self.is_direct).await {
+        let is_complete = match self.execute_store(&mut tx, &rows, Intent::Received(advance), self.is_direct).await {
             Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => false,
-            stored => stored.map_err(failed)? == rows.len() as u64,
+            stored => stored.map_err(failed)? == Some(rows.len() as u64),
         };
         let ended = if is_complete { tx.commit().await } else { tx.rollback().await };
         ended.map(|()| is_complete).map_err(failed)
+    }
+
+    /// Returns the record of the broker's positions.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn positions(&self) -> Positions {
+        Positions::new(self.schema.clone())
+    }
+
+    /// Advances the positions over spans that hold nothing to store. If the database may lack earlier messages, it
+    /// instead returns the positions from which to receive again.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn advance(
+        &self,
+        conn: &mut PgConnection,
+        advance: Advance<'_>,
+    ) -> Result<Vec<(String, Position)>, StoreError> {
+        self.positions().advance(conn, advance, &self.inbox, &self.consumer).await
     }
 
     /// Begins a transaction that excludes the other replicas' changes.
@@ -233,36 +287,55 @@ impl LocalQueue {
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn store_redriven(&self, tx: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
-        self.store_all(tx, deliveries, true).await
+        self.store_all(tx, deliveries, Intent::Redriven).await.map(Option::unwrap_or_default)
     }
 
     async fn store_all(
         &self,
         conn: &mut PgConnection,
         deliveries: &[Delivery],
-        is_redriven: bool,
-    ) -> Result<u64, StoreError> {
+        intent: Intent<'_>,
+    ) -> Result<Option<u64>, StoreError> {
         if deliveries.is_empty() {
-            return Ok(0);
+            return Ok(Some(0));
         }
-        let failed = |error| store_error("storing received events", error);
         let mut seen = HashSet::new();
         let rows: Vec<Row<'_>> = deliveries.iter().map(Row::of).filter(|row| seen.insert(row.event_id)).collect();
-        match self.insert(conn, &rows, is_redriven).await {
-            Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => {}
-            stored => return stored.map_err(failed),
-        }
-        let mut stored = 0;
-        for row in rows {
-            stored += match self.insert(conn, std::slice::from_ref(&row), is_redriven).await {
+        let stored = match self.insert(conn, &rows, intent).await {
+            Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => self.insert_each(conn, &rows, intent).await,
+            stored => stored,
+        };
+        stored.map_err(|error| store_error("storing received events", error))
+    }
+
+    /// Finds the rows that the table rejects. The positions advance only with the last row.
+    async fn insert_each(
+        &self,
+        conn: &mut PgConnection,
+        rows: &[Row<'_>],
+        intent: Intent<'_>,
+    ) -> sqlx::Result<Option<u64>> {
+        let starts: Vec<Span>;
+        let unfinished = match intent {
+            Intent::Received(Some(advance)) => {
+                starts = advance.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
+                Intent::Received(Some(Advance { spans: &starts, ..advance }))
+            }
+            other => other,
+        };
+        let mut total = 0;
+        for (index, row) in rows.iter().enumerate() {
+            let intent = if index + 1 == rows.len() { intent } else { unfinished };
+            let stored = match self.insert(conn, std::slice::from_ref(row), intent).await {
                 Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => {
-                    self.insert(conn, &[row.rejected(&error)], is_redriven).await
+                    self.insert(conn, &[row.rejected(&error)], intent).await
                 }
                 stored => stored,
-            }
-            .map_err(failed)?;
+            };
+            let Some(stored) = stored? else { return Ok(None) };
+            total += stored;
         }
-        Ok(stored)
+        Ok(Some(total))
     }
 
     /// Counts the events in the queue, up to `limit`.
@@ -287,12 +360,12 @@ impl LocalQueue {
         Ok(tx.execute(query.persistent(self.named)).await?.rows_affected() > 0)
     }
 
-    async fn insert(&self, conn: &mut PgConnection, rows: &[Row<'_>], is_redriven: bool) -> Result<u64, sqlx::Error> {
+    async fn insert(&self, conn: &mut PgConnection, rows: &[Row<'_>], intent: Intent<'_>) -> sqlx::Result<Option<u64>> {
         if self.is_direct && !conn.is_in_transaction() {
-            return self.execute_store(conn, rows, is_redriven, true).await;
+            return self.execute_store(conn, rows, intent, true).await;
         }
         let mut tx = lock(conn, &self.schema).await?;
-        let stored = self.execute_store(&mut tx, rows, is_redriven, false).await?;
+        let stored = self.execute_store(&mut tx, rows, intent, false).await?;
         tx.commit().await?;
         Ok(stored)
     }
@@ -301,11 +374,16 @@ impl LocalQueue {
         &self,
         conn: &mut PgConnection,
         rows: &[Row<'_>],
-        is_redriven: bool,
+        intent: Intent<'_>,
         is_named: bool,
-    ) -> Result<u64, sqlx::Error> {
+    ) -> sqlx::Result<Option<u64>> {
+        let advance = match intent {
+            Intent::Received(advance) => advance,
+            Intent::Redriven => None,
+        };
+        let sql = if advance.is_some() { &self.store_and_advance } else { &self.store };
         let text = |name: &str| -> Vec<Option<&str>> { rows.iter().map(|row| row.fields[name].as_str()).collect() };
-        let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.store)))
+        let mut query = sqlx::query(AssertSqlSafe(Arc::clone(sql)))
             .persistent(is_named)
             .bind(self.schema.as_str())
             .bind(rows.iter().map(|row| row.event_id).collect::<Vec<_>>())
@@ -317,9 +395,14 @@ impl LocalQueue {
             .bind(rows.iter().map(|row| row.fields["created_at"].as_i64()).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.is_json).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.payload).collect::<Vec<_>>())
-            .bind(is_redriven)
+            .bind(matches!(intent, Intent::Redriven))
             .bind(&self.consumer);
-        Ok(conn.execute(query).await?.rows_affected())
+        if let Some(advance) = advance {
+            query = advance.bind(query);
+        }
+        // Read to the end of the response, because the commit can still fail after the row has arrived.
+        let row = conn.fetch_all(query).await?.pop().ok_or(sqlx::Error::RowNotFound)?;
+        Ok(row.try_get::<Option<i64>, _>(0)?.map(i64::unsigned_abs))
     }
 }
 

@@ -16,6 +16,7 @@ mod request;
 pub(crate) mod response;
 pub(crate) mod routes;
 mod service;
+pub(crate) mod subscription;
 pub(crate) mod token;
 
 #[cfg(feature = "cli")]

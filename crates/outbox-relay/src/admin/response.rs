@@ -1,6 +1,5 @@
 //! Results of admin operations. Their JSON is the output of both the API and `--output json`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -11,6 +10,7 @@ use outbox_pg::{SchemaName, audit, blocked, dead_letters, retries, scheduled, st
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::subscription::Subscription;
 use crate::problems::rules::{self, Stored};
 use crate::problems::{Problem, ProblemJson};
 
@@ -153,9 +153,9 @@ pub(crate) struct Status {
     /// The subscriptions from which running relays fill the outbox. Absent if there is none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) sources: Vec<String>,
-    /// The problem of each source from which no relay receives.
-    #[serde(skip)]
-    source_problems: BTreeMap<String, Option<String>>,
+    /// The state of each of the `sources`. Absent if there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) subscriptions: Vec<Subscription>,
     /// The most urgent first. Empty if the outbox is healthy.
     #[schema(value_type = Vec<ProblemJson>)]
     pub(crate) problems: Vec<Problem>,
@@ -302,11 +302,6 @@ impl From<audit::Entry> for AuditEntry {
 }
 
 impl Status {
-    /// Returns why no relay receives from this one of the `sources`.
-    pub(crate) fn source_problem(&self, source: &str) -> Option<&str> {
-        self.source_problems.get(source)?.as_deref()
-    }
-
     pub(super) fn new(
         schema: &SchemaName,
         status: status::Status,
@@ -321,12 +316,8 @@ impl Status {
             let member = routing.members.iter().find(|member| member.id == id)?;
             rules::of_member(&routing, member).into_iter().next()
         };
-        let mut source_problems = BTreeMap::new();
-        for source in routing.members.iter().flat_map(|member| &member.report).flat_map(RouteReport::all_sources) {
-            if source.problem.is_none() || !source_problems.contains_key(&source.description) {
-                source_problems.insert(source.description, source.problem);
-            }
-        }
+        let reports = routing.members.iter().flat_map(|member| &member.report);
+        let subscriptions = Subscription::combine(reports.flat_map(RouteReport::all_sources));
         let owner = |owner: status::RouteOwner| Owner {
             route: owner.route,
             relay: owner.name,
@@ -351,8 +342,8 @@ impl Status {
             dead_letters: count(status.dead_letters),
             unrouted,
             paused_routes,
-            sources: source_problems.keys().cloned().collect(),
-            source_problems,
+            sources: subscriptions.iter().map(|subscription| subscription.description.clone()).collect(),
+            subscriptions,
             problems,
             capture,
             owners: status.owners.into_iter().map(owner).collect(),

@@ -11,6 +11,7 @@ use super::blocked::BlockedCommand;
 use super::dead_letters::DeadLettersCommand;
 use super::enqueue::EnqueueArgs;
 use super::events::EventsCommand;
+use super::gaps::GapsCommand;
 use super::generate::{Generate, version};
 use super::handlers::HandlersCommand;
 use super::history::{PurgeArgs, ReplayArgs};
@@ -222,6 +223,10 @@ pub(crate) enum Command {
     /// List a Rust consumer's handlers, or stop waiting for one after a rollback
     #[command(subcommand, after_help = super::handlers::EXAMPLES)]
     Handlers(HandlersCommand),
+
+    /// List or acknowledge messages that a broker deleted before a consumer received them
+    #[command(subcommand, after_help = super::gaps::EXAMPLES)]
+    Gaps(GapsCommand),
 
     /// Write events to the outbox in one transaction
     #[command(after_help = super::enqueue::EXAMPLES)]

@@ -8,8 +8,8 @@ use super::output::Output;
 use super::routes::RoutesCommand;
 use super::selection::Selection;
 use super::{
-    adopt, all_outboxes, audit, blocked, check, daemon, dead_letters, enqueue, events, generate, handlers, history,
-    inbox, init, logging, migrate, provision, retries, routes, scheduled, status, wal,
+    adopt, all_outboxes, audit, blocked, check, daemon, dead_letters, enqueue, events, gaps, generate, handlers,
+    history, inbox, init, logging, migrate, provision, retries, routes, scheduled, status, wal,
 };
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::Transforms;
@@ -122,6 +122,7 @@ async fn run(
         Command::Inbox(command) => inbox::run(&selection.configured()[0], command, output).await,
         Command::Events(command) => events::run(admin()?, selection, command, output).await,
         Command::Handlers(command) => handlers::run(selection.one()?, command, output).await,
+        Command::Gaps(command) => gaps::run(selection, command, output).await,
         Command::Routes(command) => routes::run(admin()?, selection, command, output).await,
         Command::Audit(command) => audit::run(admin()?, command, output).await,
         Command::DeadLetters(command) => dead_letters::run(admin()?, selection, command, output).await,

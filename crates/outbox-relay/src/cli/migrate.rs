@@ -168,7 +168,7 @@ pub(super) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> 
         let sql = script(outbox.schema(), args)?;
         Ok(match &outbox.kind {
             OutboxKind::Queue(queue) => format!("{sql}\n{}", queue.setup_sql()),
-            OutboxKind::Consumer(_) => format!("{sql}\n{}", source::tables_sql()),
+            OutboxKind::Consumer(_) => format!("{sql}\n{}", source::tables_sql(outbox.schema())),
             _ => sql,
         })
     };

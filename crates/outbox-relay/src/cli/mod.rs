@@ -24,6 +24,7 @@ mod filter;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod gaps;
 mod generate;
 mod handlers;
 mod help;

@@ -101,7 +101,7 @@ impl ProblemSource for Components {
         report.problems = self.problems().into_iter().map(reported).collect();
         let sources: Vec<SourceReport> = self.all.iter().flat_map(|component| component.sources()).collect();
         report.source = sources.first().map(|source| source.description.clone());
-        report.sources = if sources.len() > 1 { sources } else { Vec::new() };
+        report.sources = sources;
     }
 }
 

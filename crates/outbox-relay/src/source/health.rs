@@ -35,6 +35,21 @@ impl IntakeHealth {
         }
     }
 
+    /// Returns the oldest gap that any subscription has seen and no operator has acknowledged.
+    fn gap(&self) -> Option<Problem> {
+        let all = self.subscriptions.iter().map(|subscription| subscription.standing().gaps);
+        let gaps = all.max_by_key(Vec::len)?;
+        let (first, others) = gaps.split_first()?;
+        let more = if others.is_empty() { String::new() } else { format!(", and {} more gaps", others.len()) };
+        Some(Problem::new(Code::MessagesLost, format!("{first}{more}")).starting(Some(first.found_at)))
+    }
+
+    fn untracked(&self) -> Option<Problem> {
+        let of =
+            |subscription: &Arc<Subscription>| Some(self.cause_of(subscription, subscription.standing().untracked()?));
+        Some(Problem::new(Code::PositionsUntracked, self.subscriptions.iter().find_map(of)?))
+    }
+
     pub(crate) fn received(&self) -> u64 {
         self.total(|subscription| &subscription.received)
     }
@@ -59,7 +74,14 @@ impl Component for IntakeHealth {
                 }
             }
         }
+        problems.extend(self.gap());
+        problems.extend(self.untracked());
         problems
+    }
+
+    /// A gap needs an operator, but receiving continues.
+    fn not_ready(&self) -> Option<Problem> {
+        self.problems().into_iter().find(|problem| problem.is_error() && problem.code != Code::MessagesLost)
     }
 
     fn sources(&self) -> Vec<SourceReport> {
@@ -68,6 +90,9 @@ impl Component for IntakeHealth {
             report.description =
                 format!("{}, from {}", self.name, subscription.name.as_deref().unwrap_or("its subscriber"));
             report.problem = subscription.problem();
+            let standing = subscription.standing();
+            report.lag = standing.lag;
+            report.is_standby = standing.is_standby;
             report
         };
         self.subscriptions.iter().map(report).collect()
@@ -87,6 +112,10 @@ impl Component for IntakeHealth {
         family("unhandled_total", "counter", "Events skipped because no handler has their type.", skipped);
         let is_receiving = self.problem().is_none();
         family("receiving", "gauge", "1 while the consumer can receive and store events.", is_receiving.into());
+        let lags = self.subscriptions.iter().filter_map(|subscription| subscription.standing().lag);
+        if let Some(lag) = lags.reduce(u64::saturating_add) {
+            family("lag_messages", "gauge", "Messages at the broker that no replica has acknowledged.", lag);
+        }
         text
     }
 }

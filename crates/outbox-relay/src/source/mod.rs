@@ -16,6 +16,7 @@ mod redriven;
 mod store;
 mod subscription;
 mod tables;
+mod tracker;
 mod upkeep;
 
 use std::fmt;
@@ -25,7 +26,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use outbox_core::{ConfigError, Publisher, Subscriber, TypeNames};
 use outbox_pg::PgConfig;
-use outbox_pg::inbox::{DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION, Replicas, SchemaClaim};
+use outbox_pg::inbox::{
+    DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION, Replicas, SchemaClaim, SubscriptionKey,
+};
 use tokio_util::sync::CancellationToken;
 
 use self::admission::Gate;
@@ -38,6 +41,8 @@ use self::intake::Intake;
 use self::redriven::Redecoder;
 use self::store::Store;
 use self::subscription::Subscription;
+#[cfg(feature = "cli")]
+pub(crate) use self::subscription::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE};
 pub(crate) use self::tables::Tables;
 use self::upkeep::Upkeep;
 
@@ -149,8 +154,10 @@ impl Source {
             let subscription = Arc::new(Subscription::new(&config.name, subscriber.subscription()));
             let decoder = Decoder::new(subscriber.subscription(), subscriber.decoding(), config.mapping.clone());
             let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
+            let name = subscriber.subscription().unwrap_or_else(|| format!("subscriber {}", intakes.len() + 1));
+            let key = SubscriptionKey { id: derived_id("subscription", &name).as_uuid(), name };
             // A pool of its own, because the pool times the checks of one connection.
-            let store = Store::new(Arc::new(HandlerPool::for_intake(database)?), queue.clone());
+            let store = Store::new(Arc::new(HandlerPool::for_intake(database)?), queue.clone(), key);
             intakes.push(Intake::new(
                 subscriber,
                 Arc::clone(&gate),

@@ -3,10 +3,41 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use outbox_core::{Position, Progress, SubscribeError};
+use outbox_pg::inbox::Gap;
 use tokio::sync::watch;
 
 use super::admission::Counts;
 use super::misfits::Misfits;
+
+pub(crate) const POSITIONS_UNUSABLE: &str = "the table `positions` of the consumer's schema is missing or not writable for \
+                                             this role; run `outbox-relay migrate up`, and apply the SQL from \
+                                             `outbox-relay migrate roles`";
+
+pub(crate) const FAILOVER_CAN_LOSE: &str = "a database failover can lose received events, because the standby is \
+                                            asynchronous and this subscription cannot rewind; set \
+                                            `synchronous_standby_names`, or keep the producers' history for `replay`";
+
+/// What the last survey and checkpoint have shown.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Standing {
+    pub(super) lag: Option<u64>,
+    pub(super) is_standby: bool,
+    /// What keeps the subscriber from reporting positions.
+    limitation: Option<String>,
+    lacks_table: bool,
+    /// Those of all the consumer's subscriptions, including former ones.
+    pub(super) gaps: Vec<Gap>,
+    has_progress: bool,
+    has_failed: bool,
+}
+
+impl Standing {
+    /// Returns why a failover or a gap could go unnoticed.
+    pub(super) fn untracked(&self) -> Option<String> {
+        self.limitation.clone().or_else(|| self.lacks_table.then(|| POSITIONS_UNUSABLE.to_owned()))
+    }
+}
 
 #[derive(Debug)]
 enum State {
@@ -27,6 +58,7 @@ pub(super) struct Subscription {
     /// The number of times that the broker had no message.
     empty_batches: watch::Sender<u64>,
     state: Mutex<State>,
+    standing: Mutex<Standing>,
     /// Set while another consumer has the subscription or the schema.
     conflict: Mutex<Option<String>>,
 }
@@ -42,6 +74,7 @@ impl Subscription {
             skipped: AtomicU64::new(0),
             empty_batches: watch::Sender::default(),
             state: Mutex::new(State::Starting),
+            standing: Mutex::default(),
             conflict: Mutex::default(),
         }
     }
@@ -77,11 +110,79 @@ impl Subscription {
         tracing::error!(consumer = self.consumer, source = self.name, error, "not receiving or handling events");
     }
 
-    pub(super) fn count(&self, counts: Counts) {
+    pub(super) fn standing(&self) -> Standing {
+        lock(&self.standing).clone()
+    }
+
+    /// Records a survey. Returns whether it is the first to show that a known broker cannot rewind.
+    pub(super) fn on_progress(&self, progress: Result<Progress, SubscribeError>) -> bool {
+        let Self { consumer, name: source, .. } = self;
+        let mut standing = lock(&self.standing);
+        let had_failed = std::mem::replace(&mut standing.has_failed, progress.is_err());
+        let progress = match progress {
+            Ok(progress) => progress,
+            Err(error) => {
+                // During an outage, receiving reports the same error.
+                if !had_failed && self.problem().is_none() {
+                    tracing::info!(consumer, source, %error, "the lag at the broker is unknown");
+                }
+                standing.lag = None;
+                return false;
+            }
+        };
+        if let (None, Some(error)) = (&standing.limitation, &progress.limitation) {
+            tracing::warn!(consumer, source, error, "a database failover or a gap could go unnoticed");
+        }
+        standing.lag = progress.lag;
+        standing.is_standby = progress.is_standby;
+        standing.limitation = progress.limitation;
+        let is_first = !std::mem::replace(&mut standing.has_progress, true);
+        is_first && !progress.can_rewind && progress.lag.is_some()
+    }
+
+    pub(super) fn forget_lag(&self) {
+        lock(&self.standing).lag = None;
+    }
+
+    pub(super) fn warn_of_failover(&self) {
+        tracing::warn!(consumer = self.consumer, source = self.name, "{FAILOVER_CAN_LOSE}");
+    }
+
+    /// Records the gaps that are not acknowledged, or `None` if positions cannot be stored.
+    pub(super) fn on_checkpoint(&self, gaps: Option<Vec<Gap>>) {
+        let Self { consumer, name: source, .. } = self;
+        let mut standing = lock(&self.standing);
+        if gaps.is_none() && !standing.lacks_table {
+            let error = POSITIONS_UNUSABLE;
+            tracing::warn!(consumer, source, error, "a database failover or a gap could go unnoticed");
+        }
+        standing.lacks_table = gaps.is_none();
+        let gaps = gaps.unwrap_or_default();
+        let is_new = |gap: &&Gap| standing.gaps.iter().all(|known| known.found_at != gap.found_at);
+        for gap in gaps.iter().filter(|gap| source.as_ref() == Some(&gap.subscription)).filter(is_new) {
+            tracing::error!(consumer, %gap, "messages were lost; receiving continues");
+        }
+        standing.gaps = gaps;
+    }
+
+    pub(super) fn on_rewind(&self, positions: &[(String, Position)]) {
+        for (partition, position) in positions {
+            tracing::warn!(
+                consumer = self.consumer,
+                source = self.name,
+                partition = (!partition.is_empty()).then_some(partition),
+                %position,
+                "the database has restarted or failed over, and may lack acknowledged messages; receiving them again"
+            );
+        }
+    }
+
+    /// `is_drained` is whether the batch shows that the subscription has no message left.
+    pub(super) fn count(&self, counts: Counts, is_drained: bool) {
         self.duplicates.fetch_add(counts.duplicates, Relaxed);
         self.skipped.fetch_add(counts.skipped, Relaxed);
         self.received.fetch_add(counts.received, Relaxed);
-        if counts.received == 0 {
+        if is_drained {
             self.empty_batches.send_modify(|count| *count += 1);
         }
     }
@@ -103,6 +204,6 @@ impl Subscription {
 }
 
 fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each update is one assignment, so poisoning can be ignored.
+    // Any combination of the fields is valid, so poisoning can be ignored.
     value.lock().unwrap_or_else(PoisonError::into_inner)
 }

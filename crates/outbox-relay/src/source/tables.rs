@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use outbox_pg::inbox::{HandledTypes, Inbox, Replicas};
+use outbox_pg::inbox::{HandledTypes, Inbox, Positions, Replicas};
 use outbox_pg::{SchemaName, migrate};
 use sqlx::PgConnection;
 
@@ -19,6 +19,7 @@ impl Tables {
         migrate::ensure(connection, &self.schema).await?;
         self.inbox.create(connection).await?;
         Replicas::new(&self.inbox).create(connection).await?;
+        Positions::new(self.schema.clone()).create(connection).await?;
         if self.records_types {
             HandledTypes::new(self.schema.clone(), Duration::ZERO).create(connection).await?;
         }

@@ -1,21 +1,26 @@
 -- Called by: LocalQueue::store. Records the event IDs in the inbox, and queues the events that were not there yet.
 -- $1 as in queue_lock.sql; $2 to $10 one array per column, without repeated event IDs. ORDER BY assigns row IDs in input order.
 -- $11 whether the messages were redriven. One that is still undecodable is then queued although its ID is recorded.
--- $12 the consumer. Both inserts read from `locked`, so neither writes a row or allocates an ID before the lock is held.
+-- $12 the consumer. Every insert reads from `locked`, so none writes a row or allocates an ID before the lock is held.
+-- Returns the number of queued events, or NULL if positions_advance.sql has refused the batch.
 -- Index: the inbox's primary key. Locks: that of queue_lock.sql, then the new rows.
-WITH locked AS MATERIALIZED ({lock}), first AS (
-  INSERT INTO {inbox}.processed_events (consumer, event_id) SELECT $12, unnest($2::uuid[]) FROM locked
+WITH locked AS MATERIALIZED ({lock}), {advance}, first AS (
+  INSERT INTO {inbox}.processed_events (consumer, event_id)
+  SELECT $12, unnest($2::uuid[]) FROM locked WHERE NOT EXISTS (SELECT FROM behind)
       ON CONFLICT DO NOTHING
   RETURNING event_id
+), queued AS (
+  INSERT INTO {schema}.events
+         (event_id, aggregate_type, aggregate_id, event_type, content_type, headers, created_at, payload, payload_bytes)
+  SELECT n.event_id, n.aggregate_type, n.aggregate_id, n.event_type, CASE WHEN NOT n.is_json THEN n.content_type END,
+         n.headers::json, coalesce('epoch'::timestamptz + n.created_at * interval '1 microsecond', now()),
+         CASE WHEN n.is_json THEN convert_from(n.payload, 'UTF8')::json END, CASE WHEN NOT n.is_json THEN n.payload END
+    FROM locked,
+         unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::boolean[], $10::bytea[])
+         WITH ORDINALITY
+         AS n (event_id, aggregate_type, aggregate_id, event_type, content_type, headers, created_at, is_json, payload, place)
+   WHERE n.event_id IN (SELECT event_id FROM first) OR ($11 AND n.aggregate_type = 'undecodable')
+   ORDER BY n.place
+  RETURNING true
 )
-INSERT INTO {schema}.events
-       (event_id, aggregate_type, aggregate_id, event_type, content_type, headers, created_at, payload, payload_bytes)
-SELECT n.event_id, n.aggregate_type, n.aggregate_id, n.event_type, CASE WHEN NOT n.is_json THEN n.content_type END,
-       n.headers::json, coalesce('epoch'::timestamptz + n.created_at * interval '1 microsecond', now()),
-       CASE WHEN n.is_json THEN convert_from(n.payload, 'UTF8')::json END, CASE WHEN NOT n.is_json THEN n.payload END
-  FROM locked,
-       unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::boolean[], $10::bytea[])
-       WITH ORDINALITY
-       AS n (event_id, aggregate_type, aggregate_id, event_type, content_type, headers, created_at, is_json, payload, place)
- WHERE n.event_id IN (SELECT event_id FROM first) OR ($11 AND n.aggregate_type = 'undecodable')
- ORDER BY n.place
+SELECT CASE WHEN NOT EXISTS (SELECT FROM behind) THEN count(*) END FROM queued

@@ -50,11 +50,12 @@ pub(super) async fn run(
     }
     if connect {
         report.findings.extend(Box::pin(database::check(selection)).await?);
-        for source in selection.configured().iter().filter_map(Outbox::consumer).flat_map(|consumer| &consumer.sources)
-        {
-            report.findings.push(source::check(source).await?);
-            let warnings = object_warnings(source::provision(source, Provision::Inspect).await?);
-            report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", "warning", text)));
+        for outbox in selection.configured() {
+            for source in outbox.consumer().into_iter().flat_map(|consumer| &consumer.sources) {
+                report.findings.extend(Box::pin(source::check(source, outbox.pg()?)).await?);
+                let warnings = object_warnings(source::provision(source, Provision::Inspect).await?);
+                report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", "warning", text)));
+            }
         }
         for (destination, publisher) in destinations().zip(&publishers) {
             if destination.broker.discards() {

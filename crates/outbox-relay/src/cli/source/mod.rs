@@ -2,15 +2,15 @@
 
 mod reloading;
 
-use outbox_core::{BrokerObject, Mapped, Provision, ProvisionError, Subscriber};
-use outbox_pg::inbox::{Inbox, Replicas};
+use outbox_core::{BrokerObject, Mapped, Progress, Provision, ProvisionError, Subscriber};
+use outbox_pg::inbox::{Inbox, Positions, Replicas, has_asynchronous_standby};
 use outbox_pg::{PgConfig, Role, SchemaName};
 
 use self::reloading::Reloading;
 use crate::admin::check::Finding;
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::{self, InvalidInput, RouteSettings};
-use crate::source::{Source, SourceConfig, derived_id};
+use crate::source::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE, Source, SourceConfig, derived_id};
 
 fn subscriber(settings: &settings::Source) -> Result<Reloading, CommandError> {
     Reloading::new(settings.url.clone()).map_err(|errors| {
@@ -60,24 +60,26 @@ pub(super) fn build(
     Source::new(database, config).map_err(|error| CommandError::failed(&error))
 }
 
-/// Creates the inbox's tables if they are missing.
+/// Creates the inbox's tables and that of the positions if they are missing.
 pub(super) async fn migrate(database: &PgConfig) -> Result<(), CommandError> {
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
     let inbox = Inbox::default();
     inbox.create(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
-    Replicas::new(&inbox).create(&mut connection).await.map_err(|error| CommandError::failed(&error))
+    Replicas::new(&inbox).create(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
+    Positions::new(database.schema.clone()).create(&mut connection).await.map_err(|error| CommandError::failed(&error))
 }
 
-/// Returns the SQL that creates the inbox's tables if they are missing.
-pub(super) fn tables_sql() -> String {
-    Replicas::new(&Inbox::default()).sql_with_inbox()
+/// Returns the SQL of [`migrate`].
+pub(super) fn tables_sql(schema: &SchemaName) -> String {
+    Replicas::new(&Inbox::default()).sql_with_inbox() + &Positions::new(schema.clone()).sql()
 }
 
 /// Returns the SQL that lets the relays of the outbox in `schema` use the inbox, and its console look up events.
 pub(super) fn roles_sql(schema: &SchemaName) -> String {
     let replicas = Replicas::new(&Inbox::default());
     let readers = format!("{}, {}", Role::Reader.of(schema), Role::Operator.of(schema));
-    tables_sql() + &replicas.grants_sql(&Role::Relay.of(schema)) + &replicas.read_grants_sql(&readers)
+    let inbox = replicas.grants_sql(&Role::Relay.of(schema)) + &replicas.read_grants_sql(&readers);
+    tables_sql(schema) + &inbox + &Positions::new(schema.clone()).grants_sql()
 }
 
 /// Provisions the subscription. The outer error is an invalid URL.
@@ -106,16 +108,38 @@ pub(super) async fn check_database(
     Ok(findings)
 }
 
-/// Checks the subscription.
-pub(super) async fn check(settings: &settings::Source) -> Result<Finding, CommandError> {
+/// Checks the subscription, and whether a failover of `database` or a gap would be noticed.
+pub(super) async fn check(settings: &settings::Source, database: &PgConfig) -> Result<Vec<Finding>, CommandError> {
     let mut subscriber = subscriber(settings)?;
     let subscription = &settings.subscription;
-    let finding = match subscriber.check_subscription().await {
-        Ok(()) => Finding::new("source", "ok", format!("{subscription} is reachable")),
-        Err(error) => Finding::new("source", "error", format!("{subscription}: {error}")),
+    let checked = match subscriber.check_subscription().await {
+        Ok(()) => Ok(subscriber.progress().await),
+        Err(error) => Err(error),
     };
     subscriber.close().await;
-    Ok(finding)
+    let progress = match checked {
+        Ok(progress) => progress,
+        Err(error) => return Ok(vec![Finding::new("source", "error", format!("{subscription}: {error}"))]),
+    };
+    let mut findings = vec![Finding::new("source", "ok", format!("{subscription} is reachable"))];
+    let warnings = match progress {
+        // The database checks report a failure to connect.
+        Ok(progress) => risks(&progress, database).await.unwrap_or_default(),
+        Err(error) => vec![format!("the lag is unknown: {error}")],
+    };
+    findings.extend(warnings.iter().map(|text| Finding::new("source", "warning", format!("{subscription}: {text}"))));
+    Ok(findings)
+}
+
+async fn risks(progress: &Progress, database: &PgConfig) -> Option<Vec<String>> {
+    let mut connection = database.connect().await.ok()?;
+    let mut risks = Vec::from_iter(progress.limitation.clone());
+    if !progress.can_rewind {
+        risks.extend(has_asynchronous_standby(&mut connection).await.ok()?.then(|| FAILOVER_CAN_LOSE.to_owned()));
+    } else if Positions::new(database.schema.clone()).is_unusable(&mut connection).await.ok()? {
+        risks.push(POSITIONS_UNUSABLE.to_owned());
+    }
+    Some(risks)
 }
 
 async fn check_inbox(database: &PgConfig) -> Result<(), String> {

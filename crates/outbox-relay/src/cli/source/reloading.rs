@@ -4,8 +4,8 @@ use std::fmt;
 
 use async_trait::async_trait;
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Errors, Provision, ProvisionError, SecretSource, SubscribeError,
-    Subscriber,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Errors, Position, Progress, Provision, ProvisionError,
+    SecretSource, SubscribeError, Subscriber,
 };
 
 use crate::url;
@@ -74,6 +74,18 @@ impl Subscriber for Reloading {
 
     async fn close(&mut self) {
         self.inner.close().await;
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.inner.coverage()
+    }
+
+    async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+        self.inner.rewind(positions).await
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        self.inner.progress().await
     }
 
     fn decoding(&self) -> Option<Decoding> {

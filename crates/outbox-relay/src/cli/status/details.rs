@@ -5,6 +5,7 @@ use outbox_core::{BreakerState, Condition, rfc3339_micros};
 use super::report::Report;
 use crate::admin::escape::one_line;
 use crate::admin::response::{Count, Owner};
+use crate::admin::subscription::SubscriptionState;
 use crate::problems::Code;
 
 pub(super) fn text(report: &Report, takes_turns: bool) -> String {
@@ -28,9 +29,16 @@ pub(super) fn text(report: &Report, takes_turns: bool) -> String {
         line("fan-out", destinations.clone());
     }
     let cause_of = |codes: &[Code]| Some(&status.problems.iter().find(|problem| codes.contains(&problem.code))?.cause);
-    for source in &status.sources {
-        let state = if status.source_problem(source).is_none() { "receiving" } else { "not receiving" };
-        line("source", format!("{source}: {state}"));
+    for subscription in &status.subscriptions {
+        let state = match subscription.state {
+            SubscriptionState::Receiving => "receiving",
+            SubscriptionState::StandingBy => "standing by",
+            SubscriptionState::NotReceiving => "not receiving",
+        };
+        line("source", format!("{}: {state}", subscription.description));
+        if let Some(lag) = subscription.lag {
+            line("  lag", format!("{lag} at the broker"));
+        }
     }
     if let Some(capture) = &status.capture {
         let running = || format!("running, {} bytes behind", capture.lag_bytes.unwrap_or_default());

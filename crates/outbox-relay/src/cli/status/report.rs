@@ -38,6 +38,7 @@ pub(super) async fn read(
     if let Some(refusal) = Box::pin(refusal(outbox)).await {
         // These are the schema's owners, which the problem does not concern.
         status.sources.clear();
+        status.subscriptions.clear();
         status.problems.insert(0, Problem::new(Code::IntakeFailing, refusal));
     }
     let mut fan_outs = Vec::new();

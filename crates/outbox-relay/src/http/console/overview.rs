@@ -15,6 +15,7 @@ use super::session::User;
 use super::widgets::{Tone, badge, card, heading, message, table, text};
 use super::{format, outboxes, problems, routes};
 use crate::admin::response::{Count, Owner, Status};
+use crate::admin::subscription::{Subscription, SubscriptionState};
 use crate::http::api::Call;
 use crate::http::survey::{Survey, scoped_problems};
 use crate::problems::{Code, Problem, rules};
@@ -110,7 +111,7 @@ fn details(problem: &Problem) -> Option<String> {
         Code::Stalled | Code::Lagging => "events?state=pending",
         Code::DeadLetters => "dead-letters",
         Code::CaptureHalted | Code::CaptureStopped => "#capture",
-        Code::IntakeFailing => "#source",
+        Code::IntakeFailing | Code::MessagesLost | Code::PositionsUntracked => "#source",
         Code::NoRoute => "routes",
         _ => return Some(Params::of("route", problem.scope.route.as_ref()?).url("route")),
     };
@@ -118,15 +119,22 @@ fn details(problem: &Problem) -> Option<String> {
 }
 
 fn source_card(status: &Status) -> Markup {
-    let row = |source: &String| [message(source), source_state(status.source_problem(source))];
-    html! { #source { (card("Source", "", table(["Subscription", "State"], status.sources.iter().map(row)))) } }
+    let row = |source: &Subscription| [message(&source.description), source_state(source), source_lag(source)];
+    let columns = ["Subscription", "State", "At the broker"];
+    html! { #source { (card("Source", "", table(columns, status.subscriptions.iter().map(row)))) } }
 }
 
-pub(super) fn source_state(problem: Option<&str>) -> Markup {
-    match problem {
-        Some(cause) => html! { (badge(Tone::Bad, "Not receiving")) small { (message(cause)) } },
-        None => badge(Tone::Good, "Receiving"),
-    }
+pub(super) fn source_state(source: &Subscription) -> Markup {
+    let state = match source.state {
+        SubscriptionState::Receiving => badge(Tone::Good, "Receiving"),
+        SubscriptionState::StandingBy => badge(Tone::Warn, "Standing by"),
+        SubscriptionState::NotReceiving => badge(Tone::Bad, "Not receiving"),
+    };
+    html! { (state) @if let Some(cause) = &source.problem { small { (message(cause)) } } }
+}
+
+pub(super) fn source_lag(source: &Subscription) -> Markup {
+    text(&source.lag.map_or_else(|| "–".to_owned(), |lag| format::rounded(lag as f64)))
 }
 
 pub(super) fn capture_state(problems: &[Problem]) -> Markup {

@@ -8,6 +8,7 @@ use super::params::Params;
 use super::widgets::{Tone, badge, branch, card, heading, linked, message, table, text};
 use super::{format, outboxes, overview, problems, routes};
 use crate::admin::routes::Route;
+use crate::admin::subscription::Subscription;
 use crate::http::api::ServiceCall;
 use crate::http::directory::{Directory, PartKind};
 use crate::http::survey::{PartState, Survey, scoped_problems};
@@ -135,20 +136,20 @@ fn source_rows(directory: &Directory, state: &PartState) -> Vec<Row> {
         let part = html! { "Source" small { (message(description)) } };
         Row { part, state, ..Row::default() }
     };
+    let subscription_row = |source: &Subscription| Row {
+        backlog: overview::source_lag(source),
+        ..row(&source.description, overview::source_state(source))
+    };
     let mut rows = Vec::new();
     if let Some(status) = state.status() {
-        for source in &status.sources {
-            rows.push(row(source, overview::source_state(status.source_problem(source))));
-        }
+        rows.extend(status.subscriptions.iter().map(subscription_row));
         if status.capture.is_some() {
             rows.push(row("Capture from the write-ahead log", overview::capture_state(&status.problems)));
         }
     }
     // A consumer that cannot start has stored no report.
     if let Some(member) = directory.member(&state.part).filter(|_| rows.is_empty()) {
-        for source in member.sources() {
-            rows.push(row(&source.description, overview::source_state(source.problem.as_deref())));
-        }
+        rows.extend(Subscription::combine(member.sources()).iter().map(subscription_row));
     }
     rows
 }

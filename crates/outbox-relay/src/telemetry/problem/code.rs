@@ -88,6 +88,8 @@ codes! {
         "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker unless another replica receives them.";
     MessagesUndecodable(29) = "messages_undecodable", Error, "Messages cannot be decoded",
         "Correct the source's `format` or `mapping`, restart it, and redrive the dead letters. `dead-letters show` shows a message.";
+    MessagesLost(31) = "messages_lost", Error, "The broker deleted unread messages",
+        "Have the producer send them again, for example with `outbox-relay replay`, and raise the broker's retention. Then run `outbox-relay gaps acknowledge`.";
     QueueStuck(25) = "queue_stuck", Error, "A former queue cannot be delivered",
         "Fix the cause, or restore the destination with `queue = true`. To give up the events, run `events discard --all` with the queue's name as `--outbox`.";
     Stalled(8) = "stalled", Error, "Delivery has stalled",
@@ -108,6 +110,8 @@ codes! {
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
     IdsShared(30) = "ids_shared", Warning, "Different events share an ID",
         "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or to the position.";
+    PositionsUntracked(32) = "positions_untracked", Warning, "A source's position is not tracked",
+        "Fix the cause. Until then, events that a database failover loses or that the broker deletes can go unnoticed.";
     QueueDraining(26) = "queue_draining", Warning, "A former queue is being emptied",
         "`retries list --outbox NAME` shows failing events in the queue. If it never catches up, pause the route for a moment.";
     RoutePaused(14) = "route_paused", Warning, "Route paused",

@@ -1,0 +1,3 @@
+-- Called by: queue_store.sql, as {advance}, if no positions are stored.
+-- Index: none. Locks: none.
+behind AS (SELECT WHERE false)
