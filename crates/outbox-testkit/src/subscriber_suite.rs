@@ -1,11 +1,14 @@
 //! The conformance suite for [`Subscriber`]s. Implement [`Subscription`], then run each check on a new, empty one.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Delivery, Envelope, EventId, MAX_RECEIVE_BYTES, NewEvent, Payload, Subscriber, Undecodable};
+use outbox_core::{
+    Coverage, Delivery, Envelope, EventId, MAX_RECEIVE_BYTES, NewEvent, Payload, Position, Progress, Subscriber,
+    Undecodable,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::history::History;
@@ -30,6 +33,12 @@ pub trait Subscription: Send + Sync {
     async fn publish_odd(&self) -> usize {
         self.publish_raw("odd").await;
         1
+    }
+
+    /// Deletes every message, as the broker's retention would. Returns `false`, the default, if the subscriber cannot
+    /// notice that.
+    async fn delete_all(&self) -> bool {
+        false
     }
 
     /// Returns another subscriber, with a short takeover time.
@@ -274,4 +283,114 @@ pub async fn batches_are_bounded_by_bytes(subscription: &dyn Subscription) {
         assert!(batch.len() <= limit, "{} messages in one batch", batch.len());
         numbers.extend(batch.iter().map(|message| message.body[..2].to_vec()));
     }
+}
+
+/// What a consumer would know about a subscription's positions.
+#[derive(Debug, Default)]
+struct Stored {
+    positions: BTreeMap<String, Position>,
+    /// The partitions in which unread messages were deleted.
+    gaps: HashSet<String>,
+    /// Whether each span must start within the stored positions.
+    is_strict: bool,
+}
+
+impl Stored {
+    fn add(&mut self, coverage: Coverage) {
+        for deletion in coverage.deletions {
+            if deletion.first_lost(self.positions.get(&deletion.partition).copied()).is_some() {
+                self.gaps.insert(deletion.partition);
+            }
+        }
+        for span in coverage.spans {
+            let stored = self.positions.entry(span.partition.clone()).or_insert(span.from);
+            assert!(!self.is_strict || span.from <= *stored, "{span:?} does not continue from {stored}");
+            *stored = span.until.max(*stored);
+        }
+    }
+
+    /// Receives and acknowledges until `count` distinct events have arrived, and returns them in order.
+    async fn consume(&mut self, subscriber: &mut dyn Subscriber, count: usize) -> Vec<EventId> {
+        let mut events = Vec::new();
+        while events.len() < count {
+            for delivery in self.step(subscriber).await {
+                let Delivery::Event(event) = delivery else { panic!("{delivery:?}") };
+                if !events.contains(&event.event_id) {
+                    events.push(event.event_id);
+                }
+            }
+        }
+        events
+    }
+
+    async fn step(&mut self, subscriber: &mut dyn Subscriber) -> Vec<Delivery> {
+        let batch = subscriber.receive(3).await.expect("the broker is healthy");
+        self.add(subscriber.coverage());
+        subscriber.acknowledge().await.expect("the broker is healthy");
+        batch
+    }
+
+    /// Waits until the lag is unknown or `expected`. The broker may count with a delay.
+    async fn expect_lag(&mut self, subscriber: &mut dyn Subscriber, expected: u64) -> Progress {
+        loop {
+            let progress = subscriber.progress().await.expect("the broker is healthy");
+            self.add(progress.coverage.clone());
+            if progress.lag.is_none_or(|lag| lag == expected) {
+                return progress;
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+/// The lag counts unacknowledged messages. A subscriber that can rewind reports consecutive spans, returns acknowledged
+/// messages again in order, and reports a deletion only if it affects unread messages.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn progress_and_rewind_agree_with_the_messages(subscription: &dyn Subscription) {
+    judged(async |ledger| {
+        let store = |events: Vec<EventId>| ledger.lock().expect("no check has panicked").stored.extend(events);
+        let (mut subscriber, mut stored) = (subscription.subscriber(), Stored::default());
+        let count = publish(subscription, ledger, 1).await.len();
+        store(stored.consume(&mut *subscriber, count).await);
+        stored.step(&mut *subscriber).await;
+        let can_rewind = stored.expect_lag(&mut *subscriber, 0).await.can_rewind;
+        let backup = stored.positions.clone();
+        subscriber.close().await;
+
+        let count = publish(subscription, ledger, 3).await.len();
+        subscriber = subscription.subscriber();
+        stored.expect_lag(&mut *subscriber, count as u64).await;
+        let lost = stored.consume(&mut *subscriber, count).await;
+        if !can_rewind {
+            return store(lost);
+        }
+
+        // The caller loses those events, and notices that with the next batch.
+        let later = publish(subscription, ledger, 1).await.len();
+        next_batch(&mut *subscriber, 3).await;
+        let positions: Vec<_> = backup.clone().into_iter().collect();
+        subscriber.rewind(&positions).await.expect("the broker is healthy");
+        stored = Stored { positions: backup, is_strict: true, ..stored };
+        store(stored.consume(&mut *subscriber, count + later).await);
+        stored.expect_lag(&mut *subscriber, 0).await;
+        stored.is_strict = false;
+
+        if subscription.delete_all().await {
+            let count = publish(subscription, ledger, 1).await.len();
+            store(stored.consume(&mut *subscriber, count).await);
+            stored.expect_lag(&mut *subscriber, 0).await;
+            assert_eq!(stored.gaps, HashSet::new(), "only acknowledged messages were deleted");
+            // The deletion happens between two batches, and no survey sees it first.
+            for _ in 0..3 {
+                subscription.publish_raw("unread").await;
+            }
+            subscription.delete_all().await;
+            let count = publish(subscription, ledger, 1).await.len();
+            store(stored.consume(&mut *subscriber, count).await);
+            assert_eq!(stored.gaps.len(), 1, "{stored:?}");
+        }
+    })
+    .await;
 }

@@ -20,6 +20,7 @@ macro_rules! conformance {
             conformance!(@ $subscription, concurrent_subscribers_keep_each_aggregates_order);
             conformance!(@ $subscription, equal_foreign_messages_have_different_origins);
             conformance!(@ $subscription, batches_are_bounded_by_bytes);
+            conformance!(@ $subscription, progress_and_rewind_agree_with_the_messages);
         }
     };
     (@ $subscription:expr, $check:ident) => {

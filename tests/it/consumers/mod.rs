@@ -3,8 +3,10 @@
 mod chaos;
 mod conformance;
 mod deploys;
+mod failover;
 mod handlers;
 mod moving;
+mod positions;
 mod redis;
 mod source;
 mod subscriptions;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krafka::Record;
+use krafka::consumer::TopicPartition;
 use outbox_core::{Provision, Publisher, Subscriber};
 use outbox_kafka::{KafkaConfig, KafkaPublisher, KafkaSubscriber, KafkaSubscriberConfig};
 use uuid::Uuid;
@@ -49,6 +50,16 @@ pub(super) async fn send_odd(url: &str, name: &str) -> usize {
         let _stored = Box::pin(producer.send(record)).await.unwrap();
     }
     count
+}
+
+pub(super) async fn delete_all(url: &str, name: &str) {
+    // The offset -1 stands for the partition's end.
+    let ends = (0..PARTITIONS).map(|index| (TopicPartition::new(name, index.into()), -1));
+    for deleted in
+        client(brokers(url)).await.admin().delete_records(ends, Default::default()).await.unwrap().into_values()
+    {
+        deleted.unwrap();
+    }
 }
 
 fn brokers(url: &str) -> &str {

@@ -119,6 +119,17 @@ impl outbox_testkit::subscriber_suite::Subscription for Connected {
         on_broker!(&*self.0.broker, send_odd(&self.0.url, &self.0.name).await)
     }
 
+    async fn delete_all(&self) -> bool {
+        let Subscription { broker, url, name } = &self.0;
+        match &**broker {
+            "kafka" => Box::pin(kafka::delete_all(url, name)).await,
+            "nats" => Box::pin(nats::delete_all(url, name)).await,
+            "redis" => redis::delete_all(url, name).await,
+            _ => return false,
+        }
+        true
+    }
+
     fn subscriber(&self) -> Box<dyn Subscriber> {
         self.0.subscriber()
     }

@@ -63,6 +63,10 @@ pub(super) async fn send_odd(url: &str, name: &str) -> usize {
     stored
 }
 
+pub(super) async fn delete_all(url: &str, name: &str) {
+    context(url).await.get_stream(name).await.unwrap().purge().await.unwrap();
+}
+
 async fn context(url: &str) -> jetstream::Context {
     jetstream::new(Box::pin(async_nats::connect(url)).await.unwrap())
 }

@@ -35,3 +35,7 @@ pub(super) async fn send_odd(url: &str, name: &str) -> usize {
     }
     odd.len()
 }
+
+pub(super) async fn delete_all(url: &str, name: &str) {
+    command::<u64>(url, &["XTRIM", name, "MAXLEN", "0"]).await;
+}

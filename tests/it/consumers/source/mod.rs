@@ -2,6 +2,7 @@
 
 mod chaos;
 mod commands;
+mod gaps;
 mod handlers;
 mod mappings;
 mod one_file;

@@ -1,0 +1,134 @@
+//! The consumers' database goes back in time, while the broker still has the acknowledged messages.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{Envelope, NewEvent, Payload};
+use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_testkit::proxy::FaultProxy;
+use outbox_testkit::services::postgres::Mode;
+use outbox_testkit::subscriber_suite::Subscription as _;
+use tokio::process::{Child, Command};
+use tokio::task::block_in_place;
+
+use super::chaos::MISPLACED;
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{pass, seconds, until};
+
+const ACCOUNTS: i64 = 7;
+const HANDLED: &str = "SELECT count(*) FROM ledger";
+const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
+
+struct Producer {
+    broker: Connected,
+    sent: AtomicI64,
+}
+
+impl Producer {
+    /// Gives each account its next version.
+    async fn send_round(&self) {
+        let version = self.sent.fetch_add(ACCOUNTS, SeqCst) / ACCOUNTS + 1;
+        let event = |account: i64| {
+            let payload = Payload::raw_json(format!(r#"{{"account": {account}, "version": {version}}}"#));
+            let event = NewEvent::new("account", account.to_string(), "changed", payload);
+            Envelope::new(version, uuid::Uuid::now_v7().into(), event).with_created_at(SystemTime::now())
+        };
+        self.broker.publish(&(0..ACCOUNTS).map(event).collect::<Vec<_>>()).await;
+    }
+
+    async fn expect_exact_ledger(&self, db: &Database) {
+        let sent = self.sent.load(SeqCst);
+        until(seconds(120), "every event is handled", async || db.number(HANDLED).await >= sent).await;
+        assert_eq!((db.number(HANDLED).await, db.number(MISPLACED).await), (sent, 0));
+        assert_eq!(db.number("SELECT count(gap_from) FROM consumer_ledger.positions").await, 0);
+    }
+}
+
+fn start_consumers(database_url: &str, Subscription { broker, url, name }: &Subscription) -> [Child; 2] {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
+    command.args([database_url, broker, url, name]).kill_on_drop(true);
+    [command.spawn().unwrap(), command.spawn().unwrap()]
+}
+
+async fn handle_more(db: &Database, events: i64) {
+    let target = db.number(HANDLED).await + events;
+    until(seconds(90), "events are handled", async || db.number(HANDLED).await >= target).await;
+}
+
+async fn ledger_is_exact(broker: &str) {
+    let subscription = Subscription::provision(broker).await;
+    let producer = Producer { broker: Connected(subscription.clone(), subscription.publisher()), sent: 0.into() };
+    let mut db = Database::own().await;
+    db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
+    let primary = db.authority();
+    let replication = FaultProxy::start(&primary).await.unwrap();
+    let standby = block_in_place(|| db.server().start_standby(&replication.addr().to_string()).unwrap());
+    let url = db.url().replace(&primary, &format!("{primary},127.0.0.1:{}", standby.port()));
+    let consumers = start_consumers(&url, &subscription);
+
+    // A lagging standby is promoted under traffic.
+    let is_done = AtomicBool::new(false);
+    let produce = async {
+        while !is_done.load(SeqCst) {
+            producer.send_round().await;
+            pass(Duration::from_millis(50)).await;
+        }
+    };
+    let fail_over = async {
+        handle_more(&db, 50).await;
+        let has_ledger = async || block_in_place(|| standby.psql(HANDLED)).is_ok_and(|count| count != "0");
+        until(seconds(60), "the standby has events", has_ledger).await;
+        replication.hold_replies();
+        let replicated = db.number(RECEIVED).await;
+        until(seconds(90), "the standby is behind", async || db.number(HANDLED).await > replicated + 50).await;
+        let lost =
+            db.number(RECEIVED).await - block_in_place(|| standby.psql(RECEIVED)).unwrap().parse::<i64>().unwrap();
+        assert!(lost > 0);
+        block_in_place(|| db.server().stop(Mode::Immediate)).unwrap();
+        replication.cut();
+        block_in_place(|| standby.promote()).unwrap();
+        drop(db.replace_server(standby));
+        handle_more(&db, lost + 50).await;
+        is_done.store(true, SeqCst);
+    };
+    tokio::join!(produce, fail_over);
+    producer.expect_exact_ledger(&db).await;
+
+    // A backup is restored, and no later message arrives to reveal that.
+    let promoted = db.authority();
+    replication.set_upstream(&promoted);
+    replication.release_replies();
+    let mut backup = block_in_place(|| db.server().start_standby(&replication.addr().to_string()).unwrap());
+    block_in_place(|| backup.stop(Mode::Fast)).unwrap();
+    for _ in 0..3 {
+        producer.send_round().await;
+    }
+    producer.expect_exact_ledger(&db).await;
+    for mut consumer in consumers {
+        consumer.kill().await.unwrap();
+    }
+    block_in_place(|| {
+        db.server().stop(Mode::Immediate).unwrap();
+        backup.start_again().unwrap();
+        backup.promote().unwrap();
+    });
+    drop(db.replace_server(backup));
+    assert_eq!(db.number(HANDLED).await, producer.sent.load(SeqCst) - 3 * ACCOUNTS);
+    let _consumers = start_consumers(&db.url(), &subscription);
+    producer.expect_exact_ledger(&db).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_kafka() {
+    Box::pin(ledger_is_exact("kafka")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_nats() {
+    Box::pin(ledger_is_exact("nats")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_redis() {
+    Box::pin(ledger_is_exact("redis")).await;
+}

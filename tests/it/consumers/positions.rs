@@ -1,0 +1,131 @@
+//! Replicas that share a subscription, and holes in a stream that are not gaps.
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::{FutureExt as _, StreamExt as _};
+use outbox_consumer::{Consumer, ConsumerHealth, Context, HandlerResult, PgConfig};
+use outbox_core::{Envelope, NewEvent, Payload, Subscriber};
+use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_relay::url;
+use outbox_testkit::subscriber_suite::Subscription as _;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{pass, seconds, until};
+
+const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
+
+#[derive(serde::Deserialize, outbox_core::Event)]
+#[event(aggregate_type = "account", event_type = "changed")]
+struct Changed(#[event(aggregate_id)] i32);
+
+struct Replica {
+    health: ConsumerHealth,
+    stop: CancellationToken,
+    task: AbortOnDropHandle<()>,
+}
+
+impl Replica {
+    async fn start(db: &Database, subscriber: Box<dyn Subscriber>) -> Self {
+        let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscriber);
+        let consumer = builder.handle(async |_: Changed, _: &mut Context| HandlerResult::Ok(())).build().unwrap();
+        let (health, stop) = (consumer.health(), CancellationToken::new());
+        let task = tokio::spawn(consumer.run(stop.clone().cancelled_owned()).map(Result::unwrap));
+        until(seconds(60), "the replica is ready", async || health.is_ready()).await;
+        Self { health, stop, task: AbortOnDropHandle::new(task) }
+    }
+
+    async fn stop(self) {
+        self.stop.cancel();
+        self.task.await.unwrap();
+    }
+}
+
+async fn send(broker: &Connected, event_type: &str) {
+    let event = NewEvent::new("account", "1", event_type, Payload::raw_json("1"));
+    broker.publish(&[Envelope::new(1, uuid::Uuid::now_v7().into(), event).with_created_at(SystemTime::now())]).await;
+}
+
+async fn connected(broker: &str) -> Connected {
+    let subscription = Subscription::provision(broker).await;
+    Connected(subscription.clone(), subscription.publisher())
+}
+
+async fn wait_received(db: &Database, count: i64) {
+    until(seconds(60), "the events are stored", async || db.number(RECEIVED).await == count).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_nats_replicas_need_few_temporary_consumers() {
+    let (broker, db) = (connected("nats").await, Database::shared("churn").await);
+    let client = Box::pin(async_nats::connect(&broker.0.url)).await.unwrap();
+    let mut created =
+        client.subscribe(format!("$JS.EVENT.ADVISORY.CONSUMER.CREATED.{}.*", broker.0.name)).await.unwrap();
+    let mut replicas = Vec::new();
+    for _ in 0..3 {
+        replicas.push(Replica::start(&db, broker.0.subscriber()).await);
+    }
+    for _ in 0..300 {
+        send(&broker, "changed").await;
+        pass(Duration::from_millis(2)).await;
+    }
+    wait_received(&db, 300).await;
+    // A replica that stalls on a busy machine is replaced, which takes a few. Concurrent pulls would take over 100.
+    let count = std::iter::from_fn(|| created.next().now_or_never()).count();
+    assert!((1..20).contains(&count), "{count} consumers were created");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn graceful_stop_leaves_no_sqs_poll_that_takes_messages() {
+    let (broker, db) = (connected("sqs").await, Database::shared("sqs_stop").await);
+    let url = broker.0.urls()[1].replace("visibility_timeout=6s", "visibility_timeout=10m");
+    let subscriber = || url::subscriber(&format!("{url}&access_key_id=demo&secret_access_key=demo")).unwrap();
+    let replica = Replica::start(&db, subscriber()).await;
+    replica.stop.cancel();
+    pass(Duration::from_millis(100)).await;
+    send(&broker, "changed").await;
+    replica.stop().await;
+    let _successor = Replica::start(&db, subscriber()).await;
+    wait_received(&db, 1).await;
+}
+
+/// Starts a consumer on a stream that has lost its first messages, and restarts it after all have been deleted.
+async fn deletion_of_nothing_unread_is_no_gap(broker: &str, option: &str) {
+    let (broker, db) = (connected(broker).await, Database::shared("no_gap").await);
+    let url = format!("{}{}", broker.0.urls()[1], option.replace("NAME", &broker.0.name));
+    let subscriber = || url::subscriber(&url).unwrap();
+    send(&broker, "other").await;
+    broker.delete_all().await;
+    send(&broker, "other").await;
+    for received in 1..=2 {
+        let replica = Replica::start(&db, subscriber()).await;
+        send(&broker, "other").await;
+        send(&broker, "changed").await;
+        wait_received(&db, received).await;
+        assert!(!replica.health.metrics().contains(r#"code="messages_lost",severity="error"} 1"#));
+        replica.stop().await;
+        broker.delete_all().await;
+    }
+    assert_eq!(db.psql("SELECT count(*) > 0, count(gap_until) FROM consumer_ledger.positions"), "t|0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_kafka_group_has_no_gap() {
+    Box::pin(deletion_of_nothing_unread_is_no_gap("kafka", "&start_from_now=true")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn filtered_nats_consumer_has_no_gap() {
+    Box::pin(deletion_of_nothing_unread_is_no_gap("nats", "&filter_subject=NAME.*.changed")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_nats_consumer_has_no_gap() {
+    Box::pin(deletion_of_nothing_unread_is_no_gap("nats", "&start_from_now=true")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_redis_group_has_no_gap() {
+    Box::pin(deletion_of_nothing_unread_is_no_gap("redis", "&start_from_now=true")).await;
+}

@@ -1,0 +1,142 @@
+//! What operators see of a source's position: gaps, lag, and the risk of a failover.
+
+use outbox_core::Envelope;
+use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_testkit::subscriber_suite::Subscription as _;
+use tokio::task::block_in_place;
+
+use super::{call, placed, publish, source, wait_for};
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
+const POSITIONS: &str = "SELECT count(*) > 0 FROM consumer_billing.positions";
+const GAP: &str = r#"code="messages_lost""#;
+
+fn printing(db: &Database, subscription: &Subscription) -> RelayConfig {
+    source(db, subscription).with("route.0.stdout", "{}").with_short_lease()
+}
+
+fn orders(numbers: std::ops::Range<i64>) -> Vec<Envelope> {
+    numbers.map(|order| placed(1, order)).collect()
+}
+
+async fn wait_for_status(config: &RelayConfig, text: &str) -> String {
+    until(seconds(60), text, async || call(config, &["status"], 0).contains(text)).await;
+    call(config, &["status"], 0)
+}
+
+async fn pages_for_gap(relay: &Relay) -> bool {
+    relay.scrape().await.lines().any(|line| line.contains(GAP) && line.ends_with(" 1"))
+}
+
+async fn gap_is_reported_until_acknowledged(broker: &str, range: &str) {
+    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("gaps").await);
+    let config = printing(&db, &subscription);
+    let relay = config.start_with(&[]).await;
+    publish(&subscription, &orders(0..3)).await;
+    wait_for(&db, RECEIVED, "3").await;
+    assert_eq!(relay.stop().await, Some(0));
+
+    publish(&subscription, &orders(3..8)).await;
+    assert!(Connected(subscription.clone(), subscription.publisher()).delete_all().await);
+    publish(&subscription, &orders(8..10)).await;
+    let relay = config.start_with(&[]).await;
+    wait_for(&db, RECEIVED, "5").await;
+    let status = wait_for_status(&config, "messages_lost").await;
+    assert!(status.contains(&format!("the broker deleted unread messages {range}")), "{status}");
+    assert_eq!(relay.stop().await, Some(0));
+
+    let relay = config.start_with(&[]).await;
+    until(seconds(60), "the problem survives a restart", async || pages_for_gap(&relay).await).await;
+    until(seconds(60), "the replica is ready", async || relay.probe("/readyz").await.0 == 200).await;
+    assert!(call(&config, &["gaps", "list"], 0).contains(range));
+    assert!(call(&config, &["gaps", "acknowledge", "--reason", "sent again"], 0).contains("gaps acknowledged: 1"));
+    assert!(call(&config, &["audit", "list"], 0).contains("sent again"));
+    until(seconds(60), "the problem ends", async || !pages_for_gap(&relay).await).await;
+    assert!(call(&config, &["gaps", "acknowledge"], 0).contains("gaps acknowledged: 0"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_kafka() {
+    Box::pin(gap_is_reported_until_acknowledged("kafka", "3 to 7 in partition")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_nats() {
+    Box::pin(gap_is_reported_until_acknowledged("nats", "4 to 8")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_redis() {
+    Box::pin(gap_is_reported_until_acknowledged("redis", "from 1")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lag_on_redis_is_shown_and_a_position_that_an_operator_has_moved_is_kept() {
+    let (subscription, db) = (Subscription::provision("redis").await, Database::shared("lag").await);
+    let config = printing(&db, &subscription);
+    // Nothing listens on port 1, so the local queue stays full.
+    let stuck = source(&db, &subscription).with("source.max_backlog", "2").with_short_lease();
+    let stuck = stuck.with("route.0.webhook.url", "http://127.0.0.1:1/").with("route.0.webhook.signing", "none");
+    publish(&subscription, &orders(0..7)).await;
+    let relay = stuck.start_with(&[]).await;
+    wait_for_status(&stuck, "5 at the broker").await;
+    assert!(relay.scrape().await.contains(r#"outbox_consumer_lag_messages{route="billing"} 5"#));
+    assert_eq!(relay.stop().await, Some(0));
+
+    let skip = ["XGROUP", "SETID", &subscription.name, "example", "$"];
+    outbox_fixtures::redis::command::<()>(&subscription.url, &skip).await;
+    publish(&subscription, &orders(7..8)).await;
+    let _relay = config.start_with(&[]).await;
+    wait_for_status(&config, "0 at the broker").await;
+    wait_for(&db, RECEIVED, "3").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn source_on_nats_works_without_the_table_and_says_so() {
+    let (subscription, db) = (Subscription::provision("nats").await, Database::shared("no_positions").await);
+    let config = printing(&db, &subscription);
+    db.psql("DROP TABLE consumer_billing.positions");
+    assert!(call(&config, &["check", "--connect"], 0).contains("the table `positions`"));
+    let relay = config.start_with(&[]).await;
+    publish(&subscription, &orders(0..2)).await;
+    wait_for(&db, RECEIVED, "2").await;
+    wait_for_status(&config, "positions_untracked").await;
+    assert_eq!(relay.probe("/readyz").await.0, 200);
+
+    call(&config, &["migrate", "up"], 0);
+    wait_for(&db, POSITIONS, "t").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_warns_of_an_asynchronous_standby_with_rabbitmq() {
+    const WARNING: &str = "a database failover can lose received events";
+    let (subscription, mut db) = (Subscription::provision("rabbitmq").await, Database::own().await);
+    let config = printing(&db, &subscription);
+    let warns = || call(&config, &["check", "--connect"], 0).contains(WARNING);
+    assert!(!warns());
+    let primary = db.authority();
+    let _standby = block_in_place(|| db.server().start_standby(&primary).unwrap());
+    assert!(warns());
+    db.psql("ALTER SYSTEM SET synchronous_standby_names = '*'");
+    db.psql("SELECT pg_reload_conf()");
+    until(seconds(60), "a synchronous standby is safe", async || !warns()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn source_stands_by_with_growing_lag_while_rabbitmq_waits_for_another_consumer() {
+    let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("standby").await);
+    let config = printing(&db, &subscription);
+    let url = format!("{}&prefetch=1", subscription.urls()[1]);
+    let mut frozen = outbox_relay::url::subscriber(&url).unwrap();
+    frozen.receive(1).await.unwrap();
+    let _relay = config.start_with(&[]).await;
+    publish(&subscription, &orders(0..4)).await;
+    wait_for_status(&config, ": standing by").await;
+    wait_for_status(&config, "3 at the broker").await;
+    frozen.close().await;
+    wait_for(&db, RECEIVED, "4").await;
+    wait_for_status(&config, ": receiving").await;
+}
