@@ -191,6 +191,26 @@ groups:
           summary: A consumer cannot decode its messages
           description: They become dead letters. `outbox-relay status` on the consumer's schema names the setting to change.
 
+      - alert: OutboxMessagesLost
+        # The gap is stored, so a restart must not end the alert and page again.
+        expr: |
+          max by (job, outbox) (max_over_time(outbox_problems{code="messages_lost"}[5m])) > 0
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxMessagesLost.md
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The broker deleted messages before a consumer received them"
+          description: Receiving continues. `outbox-relay gaps list` gives the range, and `gaps acknowledge` ends the alert.
+
+      - alert: OutboxPositionsUntracked
+        expr: |
+          max by (job, outbox) (outbox_problems{code="positions_untracked"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxPositionsUntracked.md
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer cannot track its position at the broker"
+          description: Lost events can go unnoticed. `outbox-relay status` names the missing table or permission.
+
       - alert: OutboxQueueStuck
         expr: |
           max by (job, outbox) (outbox_problems{code="queue_stuck"}) > 0

@@ -186,6 +186,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="OutboxUndecodable",job="unmapped"}', value: 1 }
 
+  - name: a gap pages once for all replicas and through a restart, and untracked positions warn
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="gap",instance="a",route="*",code="messages_lost",severity="error"}', values: '1x70 stale _x8 1x20' }
+      - { series: 'outbox_problems{job="gap",instance="b",route="*",code="messages_lost",severity="error"}', values: '1x70 stale _x8 1x20' }
+      - { series: 'outbox_problems{job="acknowledged",instance="a",route="*",code="messages_lost",severity="error"}', values: '1x20 0x80' }
+      - { series: 'outbox_problems{job="acl",instance="a",route="*",code="positions_untracked",severity="warning"}', values: '1x100' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{alertname="OutboxMessagesLost",job="gap"}', value: 1 }
+          - { labels: '{alertname="OutboxPositionsUntracked",job="acl"}', value: 1 }
+
   - name: a relay that has yielded warns, unless the destination is down for all
     interval: 15s
     input_series:
