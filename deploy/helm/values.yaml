@@ -2,8 +2,15 @@
 # The chart sets admin.listen to 0.0.0.0:9464 for the probes, unless the file uses [::]:9464.
 # One release runs the file's routes and every [[consumer]], which `outbox-relay init --source NAME` adds. A consumer's
 # handler is a Service, so set the webhook's url to that Service, and plain_http = "anywhere" unless it has TLS.
-# If empty, first create a ConfigMap that has the release's name and an outbox.toml that sets admin.listen.
+# If empty, first create a ConfigMap that has the Deployment's name and an outbox.toml that sets admin.listen.
 config: ""
+
+# Objects are named after the release. In a parent chart whose name is part of the release's, they are named
+# RELEASE-outbox-relay. Changing either value below renames them.
+# Replaces `outbox-relay` in the label app.kubernetes.io/name, and names the objects RELEASE-NAME.
+nameOverride: ""
+# Replaces the whole name.
+fullnameOverride: ""
 
 # Name of a Secret whose entries are mounted in /run/secrets/outbox, for `url_file` and other `*_file` keys.
 secret: outbox-relay

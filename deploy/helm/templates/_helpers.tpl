@@ -1,10 +1,3 @@
-{{- /* Selector labels for relays. Migrations are a separate component. */}}
-{{- define "outbox-relay.labels" -}}
-app.kubernetes.io/name: outbox-relay
-app.kubernetes.io/instance: {{ .Release.Name }}
-app.kubernetes.io/component: relay
-{{- end }}
-
 {{- /* Pod settings shared by relays and migrations. */}}
 {{- define "outbox-relay.pod" -}}
 automountServiceAccountToken: false
@@ -26,9 +19,4 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: { drop: [ALL] }
-{{- end }}
-
-{{- /* The name includes a hash of the content, so a change triggers a rolling restart. */}}
-{{- define "outbox-relay.configMap" -}}
-{{ .Release.Name }}{{ with .Values.config }}-{{ sha256sum . | trunc 10 }}{{ end }}
 {{- end }}

@@ -7,9 +7,7 @@ kind: ConfigMap
 metadata:
   name: {{ include "outbox-relay.configMap" . }}-copy
   labels:
-    app.kubernetes.io/name: outbox-relay
-    app.kubernetes.io/instance: {{ .Release.Name }}
-    app.kubernetes.io/component: config-copy
+    {{- include "outbox-relay.componentLabels" (list . "config-copy") | nindent 4 }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade,pre-rollback
     helm.sh/hook-delete-policy: before-hook-creation

@@ -1,7 +1,7 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "outbox-relay.fullname" . }}
   labels:
     {{- include "outbox-relay.labels" . | nindent 4 }}
 spec:
@@ -19,7 +19,7 @@ spec:
       labels:
         {{- include "outbox-relay.labels" . | nindent 8 }}
     spec:
-      serviceAccountName: {{ .Release.Name }}
+      serviceAccountName: {{ include "outbox-relay.fullname" . }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       {{- include "outbox-relay.pod" . | nindent 6 }}
       topologySpreadConstraints:
@@ -47,7 +47,7 @@ spec:
             {{- $_ := set $defaults "OUTBOX__ADMIN__LISTEN" "0.0.0.0:9464" }}
             {{- end }}
             {{- /* The last value of an attribute wins. */}}
-            {{- $attributes := list (print "service.name=" .Release.Name) (get $env "OTEL_RESOURCE_ATTRIBUTES") "service.instance.id=$(POD_NAME)" }}
+            {{- $attributes := list (print "service.name=" (include "outbox-relay.fullname" .)) (get $env "OTEL_RESOURCE_ATTRIBUTES") "service.instance.id=$(POD_NAME)" }}
             {{- $traces := dict "OTEL_RESOURCE_ATTRIBUTES" (compact $attributes | join ",") }}
             {{- range $name, $value := omit (merge $traces $env $defaults) "POD_NAME" }}
             - { name: {{ $name }}, value: {{ quote $value }} }

@@ -3,11 +3,9 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-migrate
+  name: {{ include "outbox-relay.fullname" . }}-migrate
   labels:
-    app.kubernetes.io/name: outbox-relay
-    app.kubernetes.io/instance: {{ .Release.Name }}
-    app.kubernetes.io/component: migrate
+    {{- include "outbox-relay.componentLabels" (list . "migrate") | nindent 4 }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
     helm.sh/hook-weight: "-1"

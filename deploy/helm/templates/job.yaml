@@ -4,11 +4,9 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # Jobs are immutable, so the name includes the version.
-  name: {{ .Release.Name }}-migrate-{{ .Chart.AppVersion }}
+  name: {{ include "outbox-relay.fullname" . }}-migrate-{{ .Chart.AppVersion }}
   labels: &labels
-    app.kubernetes.io/name: outbox-relay
-    app.kubernetes.io/instance: {{ .Release.Name }}
-    app.kubernetes.io/component: migrate
+    {{- include "outbox-relay.componentLabels" (list . "migrate") | nindent 4 }}
   # Helm runs this job before installing or upgrading, and replaces the previous one.
   annotations: { helm.sh/hook: "pre-install,pre-upgrade" }
 spec:
@@ -19,7 +17,7 @@ spec:
       labels: *labels
     spec:
       restartPolicy: Never
-      serviceAccountName: {{ .Release.Name }}-migrate
+      serviceAccountName: {{ include "outbox-relay.fullname" . }}-migrate
       {{- include "outbox-relay.pod" . | nindent 6 }}
       containers:
         - name: migrate
@@ -39,9 +37,9 @@ spec:
       volumes:
         - name: config
           {{- if .Values.config }}
-          configMap: { name: {{ .Release.Name }}-migrate }
+          configMap: { name: {{ include "outbox-relay.fullname" . }}-migrate }
           {{- else }}
-          configMap: { name: {{ .Release.Name }}, optional: true }
+          configMap: { name: {{ include "outbox-relay.fullname" . }}, optional: true }
           {{- end }}
         # The configuration refers to the relays' secrets. The last source wins, so database_url is the migrator's.
         - name: secrets

@@ -1,7 +1,7 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "outbox-relay.fullname" . }}
   labels:
     {{- include "outbox-relay.labels" . | nindent 4 }}
 spec:

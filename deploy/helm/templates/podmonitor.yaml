@@ -3,7 +3,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "outbox-relay.fullname" . }}
   labels:
     {{- include "outbox-relay.labels" . | nindent 4 }}
     {{- with .Values.podMonitor.labels }}

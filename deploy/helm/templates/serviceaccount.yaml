@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "outbox-relay.fullname" . }}
   labels:
     {{- include "outbox-relay.labels" . | nindent 4 }}
   {{- with .Values.serviceAccount.annotations }}
