@@ -13,6 +13,7 @@ nameOverride: ""
 fullnameOverride: ""
 
 # Name of a Secret whose entries are mounted in /run/secrets/outbox, for `url_file` and other `*_file` keys.
+# Set it to "" if the relays get their secrets from `env` or `envFrom`.
 secret: outbox-relay
 
 # Runs `outbox-relay migrate up` before each install and upgrade. Existing relays keep running.
@@ -22,23 +23,38 @@ migrate:
   enabled: true
   # Name of a Secret whose database_url entry is a login with the outbox_migrator role. Relays do not need that role.
   secret: outbox-migrate
-  # The job runs as RELEASE-migrate, which does not inherit the relays' annotations.
+  # The job does not use the relays' account, which Helm creates later.
   serviceAccount:
+    # An existing account. If empty, the chart creates one, with the suffix -migrate.
+    name: ""
     # For RDS IAM authentication on EKS, set an IAM role that trusts this account: eks.amazonaws.com/role-arn
     annotations: {}
+  # These override the entries that all pods get. A job never ends while an injected sidecar keeps running.
+  podAnnotations: {}
+  podLabels: {}
 
 image:
   # No image is published. Build one with deploy/docker/Dockerfile.
   repository: outbox-relay
   # Defaults to the chart's appVersion.
   tag: ""
+  pullPolicy: ""
+imagePullSecrets: []
 
-# Replicas share each route and take over from a failed replica.
+# Replicas share each route and take over from a failed replica. `replicaCount` overrides this value.
 replicas: 2
 
-# Environment variables for relays and migrations. OUTBOX__ variables override the configuration file:
-# OUTBOX__DATABASE__SCHEMA: orders
-env: {}
+# Environment variables for relays and jobs, as a map or as a Kubernetes list. OUTBOX__ variables override the
+# configuration file.
+# env:
+#   OUTBOX__DATABASE__SCHEMA: orders
+#   OUTBOX__DATABASE__URL:
+#     valueFrom: { secretKeyRef: { name: orders-database, key: uri } }
+envFrom: []
+
+# More volumes for relays and jobs. The chart's own are named `config` and `secrets`.
+volumes: []
+volumeMounts: []
 
 resources:
   requests: { cpu: 100m, memory: 128Mi }
@@ -48,10 +64,34 @@ resources:
 # Must be at least `relay.shutdown_grace` (20 s) plus 12 s.
 terminationGracePeriodSeconds: 35
 
-# Additional pod settings: affinity, imagePullSecrets, nodeSelector, priorityClassName, tolerations.
+# For the pods of relays and jobs. The selector's labels cannot be replaced.
+podAnnotations: {}
+podLabels: {}
+
+# Each key replaces one default, and null removes it. The defaults are runAsNonRoot, the RuntimeDefault seccompProfile,
+# and 65532 for runAsUser, runAsGroup and fsGroup.
+podSecurityContext: {}
+# The same for containers. The defaults are readOnlyRootFilesystem, no privilege escalation and no capabilities.
+securityContext: {}
+
+# Scheduling of relays and jobs.
+affinity: {}
+nodeSelector: {}
+priorityClassName: ""
+tolerations: []
+# For relays only. Replaces the default, which prefers different nodes.
+topologySpreadConstraints: []
+
+# Also accepts affinity, imagePullSecrets, nodeSelector, priorityClassName and tolerations. The values above win.
 pod: {}
 
 serviceAccount:
+  # To use an existing account, set this to false and give its name.
+  create: true
+  # Defaults to the Deployment's name.
+  name: ""
+  # Mounts a Kubernetes API token in every pod. The relay does not need one.
+  automount: false
   # For SQS or SNS on EKS, set the IAM role: eks.amazonaws.com/role-arn
   annotations: {}
 

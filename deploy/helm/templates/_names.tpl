@@ -54,3 +54,8 @@ app.kubernetes.io/component: {{ last . }}
 {{- define "outbox-relay.configMap" -}}
 {{ include "outbox-relay.fullname" . }}{{ with .Values.config }}-{{ sha256sum . | trunc 10 }}{{ end }}
 {{- end }}
+
+{{- define "outbox-relay.serviceAccountName" -}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- $account.name | default (ternary (include "outbox-relay.fullname" .) "default" (dig "create" true $account)) }}
+{{- end }}

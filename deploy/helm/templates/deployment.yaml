@@ -5,7 +5,7 @@ metadata:
   labels:
     {{- include "outbox-relay.labels" . | nindent 4 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ kindIs "invalid" .Values.replicaCount | ternary .Values.replicas .Values.replicaCount }}
   selector:
     matchLabels:
       {{- include "outbox-relay.labels" . | nindent 6 }}
@@ -16,42 +16,28 @@ spec:
     rollingUpdate: { maxUnavailable: 0, maxSurge: 1 }
   template:
     metadata:
-      labels:
-        {{- include "outbox-relay.labels" . | nindent 8 }}
+      {{- include "outbox-relay.podMetadata" (list . "relay" dict) | nindent 6 }}
     spec:
-      serviceAccountName: {{ include "outbox-relay.fullname" . }}
+      serviceAccountName: {{ include "outbox-relay.serviceAccountName" . }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       {{- include "outbox-relay.pod" . | nindent 6 }}
       topologySpreadConstraints:
+        {{- with .Values.topologySpreadConstraints }}
+        {{- toYaml . | nindent 8 }}
+        {{- else }}
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
               {{- include "outbox-relay.labels" . | nindent 14 }}
+        {{- end }}
       containers:
         - name: relay
           {{- include "outbox-relay.container" . | nindent 10 }}
           args: [run]
           env:
-            - name: POD_NAME
-              valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            {{- $env := .Values.env | default dict }}
-            {{- if not (hasKey $env "OUTBOX__RELAY__NAME") }}
-            - name: OUTBOX__RELAY__NAME
-              valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            {{- end }}
-            {{- $defaults := dict }}
-            {{- /* Probes cannot reach the default loopback address. A file that listens on IPv6 keeps its setting. */}}
-            {{- if and .Values.config (not (contains "[::]:9464" .Values.config)) }}
-            {{- $_ := set $defaults "OUTBOX__ADMIN__LISTEN" "0.0.0.0:9464" }}
-            {{- end }}
-            {{- /* The last value of an attribute wins. */}}
-            {{- $attributes := list (print "service.name=" (include "outbox-relay.fullname" .)) (get $env "OTEL_RESOURCE_ATTRIBUTES") "service.instance.id=$(POD_NAME)" }}
-            {{- $traces := dict "OTEL_RESOURCE_ATTRIBUTES" (compact $attributes | join ",") }}
-            {{- range $name, $value := omit (merge $traces $env $defaults) "POD_NAME" }}
-            - { name: {{ $name }}, value: {{ quote $value }} }
-            {{- end }}
+            {{- include "outbox-relay.relayEnv" . | nindent 12 }}
           ports:
             - { name: admin, containerPort: 9464 }
           # An unready relay recovers automatically. Only a stalled relay is restarted.
@@ -67,7 +53,12 @@ spec:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - { name: config, mountPath: /etc/outbox-relay, readOnly: true }
+            {{- if .Values.secret }}
             - { name: secrets, mountPath: /run/secrets/outbox, readOnly: true }
+            {{- end }}
+            {{- with .Values.volumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           {{- if .Values.config }}
@@ -79,5 +70,10 @@ spec:
           {{- else }}
           configMap: { name: {{ include "outbox-relay.configMap" . }} }
           {{- end }}
+        {{- with .Values.secret }}
         - name: secrets
-          secret: { secretName: {{ .Values.secret }}, defaultMode: 0440 }
+          secret: { secretName: {{ . }}, defaultMode: 0440 }
+        {{- end }}
+        {{- with .Values.volumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}

@@ -4,7 +4,7 @@ kind: Job
 metadata:
   # Jobs are immutable, so the name includes the version.
   name: outbox-relay-migrate-0.1.5
-  labels: &labels
+  labels:
     app.kubernetes.io/name: outbox-relay
     app.kubernetes.io/instance: outbox-relay
     app.kubernetes.io/component: migrate
@@ -15,24 +15,30 @@ spec:
   ttlSecondsAfterFinished: 86400
   template:
     metadata:
-      labels: *labels
+      labels:
+        app.kubernetes.io/name: outbox-relay
+        app.kubernetes.io/instance: outbox-relay
+        app.kubernetes.io/component: migrate
     spec:
       restartPolicy: Never
       serviceAccountName: outbox-relay-migrate
       automountServiceAccountToken: false
       securityContext:
+        fsGroup: 65532
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: { type: RuntimeDefault }
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: migrate
           image: "outbox-relay:0.1.5"
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
           args: [migrate, up]
           env:
             - { name: OUTBOX__DATABASE__URL_FILE, value: /run/secrets/outbox/database_url }
@@ -45,7 +51,7 @@ spec:
       volumes:
         - name: config
           configMap: { name: outbox-relay, optional: true }
-        # The configuration refers to the relays' secrets. The last source wins, so database_url is the migrator's.
+        # The configuration refers to the relays' secrets. The last source wins, so the job's own entries replace them.
         - name: secrets
           projected:
             defaultMode: 0440

@@ -1,0 +1,55 @@
+{{- /* Converts an `env` value, which is a map or a list, to a JSON list of Kubernetes variables. */}}
+{{- define "outbox-relay.variables" -}}
+{{- $variables := list }}
+{{- if kindIs "slice" . }}
+{{- $variables = . }}
+{{- else }}
+{{- /* References come first, so that the other values can use them as $(NAME). */}}
+{{- range $name, $value := . }}
+{{- if kindIs "map" $value }}{{ $variables = append $variables (merge (dict "name" $name) $value) }}{{ end }}
+{{- end }}
+{{- range $name, $value := . }}
+{{- if kindIs "string" $value }}{{ $variables = append $variables (dict "name" $name "value" $value) }}{{ end }}
+{{- end }}
+{{- end }}
+{{- toJson $variables }}
+{{- end }}
+
+{{- /* One item of a container's env. */}}
+{{- define "outbox-relay.variable" -}}
+{{- if .valueFrom -}}
+- { name: {{ .name }}, valueFrom: {{ toJson .valueFrom }} }
+{{- else -}}
+- { name: {{ .name }}, value: {{ .value | default "" | quote }} }
+{{- end }}
+{{- end }}
+
+{{- /* The relays' env: the user's variables and the chart's, without duplicates. */}}
+{{- define "outbox-relay.relayEnv" -}}
+{{- $variables := include "outbox-relay.variables" .Values.env | fromJsonArray }}
+{{- $byName := dict }}
+{{- range $variables }}{{ $_ := set $byName .name . }}{{ end -}}
+- name: POD_NAME
+  valueFrom: { fieldRef: { fieldPath: metadata.name } }
+{{- if not $byName.OUTBOX__RELAY__NAME }}
+- name: OUTBOX__RELAY__NAME
+  valueFrom: { fieldRef: { fieldPath: metadata.name } }
+{{- end }}
+{{- /* Probes cannot reach the default loopback address. A file that listens on IPv6 keeps its setting. */}}
+{{- if and .Values.config (not (contains "[::]:9464" .Values.config)) (not $byName.OUTBOX__ADMIN__LISTEN) }}
+- { name: OUTBOX__ADMIN__LISTEN, value: "0.0.0.0:9464" }
+{{- end }}
+{{- range $variables }}
+{{- if not (has .name (list "POD_NAME" "OTEL_RESOURCE_ATTRIBUTES")) }}
+{{ include "outbox-relay.variable" . }}
+{{- end }}
+{{- end }}
+{{- $traces := $byName.OTEL_RESOURCE_ATTRIBUTES | default dict }}
+{{- if not $traces.valueFrom }}
+{{- /* The last value of an attribute wins. */}}
+{{- $service := print "service.name=" (include "outbox-relay.fullname" .) }}
+{{- $attributes := list $service $traces.value "service.instance.id=$(POD_NAME)" | compact | join "," }}
+{{- $traces = dict "name" "OTEL_RESOURCE_ATTRIBUTES" "value" $attributes }}
+{{- end }}
+{{ include "outbox-relay.variable" $traces }}
+{{- end }}
