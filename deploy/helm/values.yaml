@@ -33,6 +33,20 @@ migrate:
   podAnnotations: {}
   podLabels: {}
 
+# Runs `outbox-relay provision --apply` before each install and upgrade, after the migration. It creates the exchanges,
+# queues, streams and topics that are missing. The release fails if the broker is unreachable.
+provision:
+  enabled: false
+  # Name of a Secret whose entries replace those of `secret`, such as an amqp_url with the right to create queues.
+  secret: ""
+  # `provision.env` replaces variables of `env` in the same way.
+  # The other values are as for `migrate`. For SQS on EKS, this account needs its own IAM role.
+  serviceAccount:
+    name: ""
+    annotations: {}
+  podAnnotations: {}
+  podLabels: {}
+
 image:
   # No image is published. Build one with deploy/docker/Dockerfile.
   repository: outbox-relay
