@@ -82,7 +82,7 @@ terminationGracePeriodSeconds: 35
 podAnnotations: {}
 podLabels: {}
 
-# Each key replaces one default, and null removes it. The defaults are runAsNonRoot, the RuntimeDefault seccompProfile,
+# Each key replaces one default, and "" removes it. The defaults are runAsNonRoot, the RuntimeDefault seccompProfile,
 # and 65532 for runAsUser, runAsGroup and fsGroup.
 podSecurityContext: {}
 # The same for containers. The defaults are readOnlyRootFilesystem, no privilege escalation and no capabilities.

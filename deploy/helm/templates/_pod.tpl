@@ -16,6 +16,16 @@ The defaults of values that 0.1.4 lacks are here, because `helm upgrade --reuse-
 {{- toYaml $merged }}
 {{- end }}
 
+{{- /* Like overlay, but "" also removes a key, because Helm 4 drops a null in a parent chart's values.yaml. */}}
+{{- define "outbox-relay.securityContext" -}}
+{{- $merged := include "outbox-relay.overlay" . | fromYaml }}
+{{- range $key, $value := $merged }}
+{{- if eq (toString $value) "" }}{{ $_ := unset $merged $key }}{{ end }}
+{{- end -}}
+securityContext:
+  {{- toYaml $merged | nindent 2 }}
+{{- end }}
+
 {{- /* A pod's metadata. Takes the root context, the component's name and its own values. */}}
 {{- define "outbox-relay.podMetadata" -}}
 {{- $ := first . }}
@@ -39,8 +49,7 @@ annotations:
 {{- $security := dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 }}
 {{- $_ := set $security "seccompProfile" (dict "type" "RuntimeDefault") -}}
 automountServiceAccountToken: {{ (.Values.serviceAccount).automount | default false }}
-securityContext:
-  {{- include "outbox-relay.overlay" (list $security .Values.podSecurityContext) | nindent 2 }}
+{{ include "outbox-relay.securityContext" (list $security .Values.podSecurityContext) }}
 {{- range $key := list "affinity" "imagePullSecrets" "nodeSelector" "priorityClassName" "tolerations" }}
 {{- with get $.Values $key | default (get ($.Values.pod | default dict) $key) }}
 {{ toYaml (dict $key .) }}
@@ -56,8 +65,7 @@ image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.App
 {{- with .Values.image.pullPolicy }}
 imagePullPolicy: {{ . }}
 {{- end }}
-securityContext:
-  {{- include "outbox-relay.overlay" (list $security .Values.securityContext) | nindent 2 }}
+{{ include "outbox-relay.securityContext" (list $security .Values.securityContext) }}
 {{- with .Values.envFrom }}
 envFrom:
   {{- toYaml . | nindent 2 }}
