@@ -5,6 +5,7 @@ mod bench;
 mod brokers;
 mod cargo;
 mod chaos;
+mod chart;
 mod ci;
 mod compat;
 mod conformance;

@@ -18,6 +18,7 @@ pub mod drivers;
 pub mod install;
 mod java;
 pub mod kafka;
+pub mod kubernetes;
 mod ledger;
 pub mod nats;
 pub mod orms;

@@ -8,7 +8,7 @@ use outbox_services::orms;
 use super::features;
 use crate::cargo::{bin_dir, build_binaries, cargo, cargo_tool, clippy, execute, root, share_lock};
 use crate::{
-    Outcome, brokers, chaos, compat, demo, dist, drivers, error_text, fuzz, progress, scripts, test, tidy, words,
+    Outcome, brokers, chaos, chart, compat, demo, dist, drivers, error_text, fuzz, progress, scripts, test, tidy, words,
 };
 
 /// A name and the checks that it stands for.
@@ -53,6 +53,7 @@ pub(super) static FULL: &[Part] = &[
     ("go-producer", scripts::compile_go_producer),
     ("compat-api", || compat::run(&words("api"))),
     ("compat-data", || compat::run(&words("data"))),
+    ("chart", chart::check),
     ("deny", || execute(&mut cargo_tool("deny", &["check", "licenses", "bans", "sources"])?)),
     ("fuzz", || fuzz::run(&words("--minutes 1"))),
 ];

@@ -81,6 +81,14 @@ pub fn kubernetes_tools(progress: &dyn Fn(&str)) -> Result<[PathBuf; 2]> {
     tools("kubernetes", ["helm", "kubectl"], &["kubernetes-helm=4", "kubernetes-client=1"], progress)
 }
 
+/// Returns the paths of `kube-apiserver` and `etcd`. Downloads them from conda-forge unless both are on the `PATH`.
+///
+/// # Errors
+/// As for [`kubernetes_tools`].
+pub fn kubernetes_server(progress: &dyn Fn(&str)) -> Result<[PathBuf; 2]> {
+    tools("kubernetes-server", ["kube-apiserver", "etcd"], &["kubernetes-server=1.34", "etcd=3"], progress)
+}
+
 /// Returns the path of `docker-compose`, which validates Compose files without a Docker daemon. Downloads it from
 /// conda-forge unless it is on the `PATH`.
 ///
