@@ -2,10 +2,9 @@
 name: outbox
 
 x-relay: &relay
-  build:
-    context: ../..
-    dockerfile: deploy/docker/Dockerfile
+  # Only the service `relay` builds the image, because concurrent builds of one tag collide. No registry has it.
   image: outbox-relay
+  pull_policy: never
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -56,6 +55,9 @@ services:
   # The relay can start before the broker.
   relay:
     <<: *relay
+    build:
+      context: ../..
+      dockerfile: deploy/docker/Dockerfile
     restart: unless-stopped
     # At least relay.shutdown_grace (20 s) plus 12 s.
     stop_grace_period: 35s
