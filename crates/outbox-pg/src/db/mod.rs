@@ -9,6 +9,7 @@ pub(crate) mod digest;
 pub(crate) mod error;
 pub(crate) mod lock_wait;
 pub(crate) mod password;
+pub(crate) mod prepared;
 pub(crate) mod preparing;
 pub(crate) mod primary;
 pub(crate) mod row;

@@ -15,12 +15,13 @@ use async_trait::async_trait;
 use outbox_core::{
     Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, StoreError, StoreErrorKind,
 };
-use sqlx::{AssertSqlSafe, Executor as _, FromRow as _, PgConnection};
+use sqlx::{Executor as _, FromRow as _, PgConnection};
 use uuid::Uuid;
 
 use super::queue::Queue;
 use crate::db::lock_wait::LockWait;
-use crate::db::schema::{array_literal, filled};
+use crate::db::prepared::{self, Prepared};
+use crate::db::schema::array_literal;
 use crate::db::session::{Begin, CallError, Pool, Session, Sessions};
 
 /// The timeout for one call, including the wait for a connection.
@@ -63,8 +64,8 @@ pub(super) struct Copier {
     queue: Queue,
     sessions: Arc<Sessions>,
     begin: String,
-    lock: String,
-    copy: String,
+    lock: Prepared,
+    copy: Prepared,
     /// Another relay may close the queue without knowing that a failover has lost this relay's copies.
     is_former: bool,
     recent: Mutex<Recent>,
@@ -77,8 +78,8 @@ impl Copier {
         Self {
             sessions: Sessions::of_route(pool),
             begin: Begin::new(queue.schema(), LockWait::Unlimited).sql(DEADLINE),
-            lock: queue.sql(include_str!("sql/copy_lock.sql")),
-            copy: queue.sql(include_str!("sql/copy.sql")),
+            lock: Prepared::new(queue.sql(include_str!("sql/copy_lock.sql"))),
+            copy: Prepared::new(queue.sql(include_str!("sql/copy.sql"))),
             queue,
             is_former: false,
             recent: Mutex::default(),
@@ -164,13 +165,10 @@ impl Copier {
         even_if_inactive: bool,
     ) -> Result<(bool, i64), CallError> {
         let (ids, event_ids): (Vec<i64>, Vec<Uuid>) = rows.iter().copied().unzip();
-        let (ids, event_ids, server) = (array_literal(&ids), array_literal(&event_ids), server.to_string());
-        let copy = filled(
-            &self.copy,
-            &[("$1", &ids), ("$2", &event_ids), ("$3", &server), ("$4", &even_if_inactive.to_string())],
-        );
-        let message = format!("{};\n{};\n{copy};\nCOMMIT", self.begin, self.lock);
-        let results = session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await?;
+        let arguments =
+            [array_literal(&ids), array_literal(&event_ids), server.to_string(), even_if_inactive.to_string()];
+        let results =
+            prepared::transaction(session, &self.begin, &[(&self.lock, &[]), (&self.copy, &arguments)]).await?;
         Ok(<(bool, i64)>::from_row(results.last().ok_or(sqlx::Error::RowNotFound)?)?)
     }
 

@@ -1,11 +1,5 @@
 //! The statements that run most often: the quick read and the sample. Planning either costs several times as much as
 //! executing it, so they are prepared.
-//!
-//! They are created with SQL `PREPARE` and named by a hash of their text. The driver would number them instead, and
-//! behind a transaction pooler a number can refer to another client's statement. A hashed name refers to the same
-//! statement or to none, and is prepared on whichever backend turns out to lack it.
-
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use outbox_core::Buckets;
 use sqlx::postgres::PgRow;
@@ -13,8 +7,9 @@ use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use tokio::time::Instant;
 
 use crate::db::lock_wait::LockWait;
+use crate::db::prepared::{Prepared, recorded};
 use crate::db::preparing::Mode;
-use crate::db::schema::{SchemaName, array_literal, filled, text_literal};
+use crate::db::schema::{SchemaName, array_literal, filled};
 use crate::db::session::Session;
 use crate::db::sqlstate;
 use crate::reader::cursor::QuickBounds;
@@ -27,49 +22,17 @@ const BEGIN_SAMPLE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY;
 SET LOCAL statement_timeout = '20s';
 SET LOCAL bytea_output = 'hex'";
 
-/// The name and text of a prepared statement.
-#[derive(Debug)]
-struct Named {
-    name: String,
-    text: String,
-}
-
-impl Named {
-    fn new(text: String) -> Self {
-        let mut hasher = DefaultHasher::new();
-        text.hash(&mut hasher);
-        Self { name: format!("outbox_{:016x}", hasher.finish()), text }
-    }
-
-    fn prepare(&self) -> String {
-        format!("PREPARE {} AS {}", self.name, self.text)
-    }
-
-    fn prepare_if_missing(&self) -> String {
-        let values = [("{name}", text_literal(&self.name)), ("{prepare}", text_literal(&self.prepare()))];
-        let values = values.each_ref().map(|(placeholder, value)| (*placeholder, value.as_str()));
-        format!("DO {}", text_literal(&filled(include_str!("sql/prepare_if_missing.sql"), &values)))
-    }
-
-    fn execute(&self, arguments: &[String]) -> String {
-        match arguments {
-            [] => format!("EXECUTE {}", self.name),
-            _ => format!("EXECUTE {} ({})", self.name, arguments.join(", ")),
-        }
-    }
-}
-
 #[derive(Debug)]
 struct Statement {
     /// Lists the server's processes, which reveals a crash.
-    checking: Named,
+    checking: Prepared,
     /// Omits that list, so it is only for a backend that is known not to follow a crash.
-    trusting: Named,
+    trusting: Prepared,
 }
 
 impl Statement {
     fn new(text: &str, processes: &str) -> Self {
-        let named = |list| Named::new(filled(text, &[("{processes}", list)]));
+        let named = |list| Prepared::new(filled(text, &[("{processes}", list)]));
         Self { checking: named(processes), trusting: named("'{}'::int[]") }
     }
 }
@@ -87,12 +50,7 @@ impl Part<'_> {
     fn plain(self) -> String {
         match self {
             Self::Text(text) => text.to_owned(),
-            Self::Call(statement, arguments) => {
-                // `$10` must be tried before `$1`.
-                let numbered = arguments.iter().enumerate().rev();
-                let values: Vec<_> = numbered.map(|(at, value)| (format!("${}", at + 1), value.as_str())).collect();
-                filled(&statement.checking.text, &values)
-            }
+            Self::Call(statement, arguments) => statement.checking.plain(arguments),
         }
     }
 
@@ -100,10 +58,7 @@ impl Part<'_> {
     fn direct(self, session: &mut Session<'_>) -> String {
         match self {
             Self::Text(text) => text.to_owned(),
-            Self::Call(Statement { trusting, .. }, arguments) if session.prepares(&trusting.name) => {
-                format!("{};\n{}", trusting.prepare(), trusting.execute(arguments))
-            }
-            Self::Call(Statement { trusting, .. }, arguments) => trusting.execute(arguments),
+            Self::Call(statement, arguments) => statement.trusting.direct(session, arguments),
         }
     }
 
@@ -111,10 +66,7 @@ impl Part<'_> {
     fn pooled(self, may_be_missing: bool) -> String {
         match self {
             Self::Text(text) => text.to_owned(),
-            Self::Call(Statement { checking, .. }, arguments) if may_be_missing => {
-                format!("{};\n{}", checking.prepare_if_missing(), checking.execute(arguments))
-            }
-            Self::Call(Statement { checking, .. }, arguments) => checking.execute(arguments),
+            Self::Call(statement, arguments) => statement.checking.pooled(may_be_missing, arguments),
         }
     }
 }
@@ -228,15 +180,6 @@ async fn send(
     let again = parts.iter().map(|part| part.pooled(true));
     let result = run(session, rollback.into_iter().chain(again).collect(), ignored).await;
     recorded(session, result)
-}
-
-/// Records the outcome of a prepared read, and passes it through.
-fn recorded(session: &Session<'_>, result: Result<Vec<PgRow>, sqlx::Error>) -> Result<Vec<PgRow>, sqlx::Error> {
-    match &result {
-        Ok(_) => session.preparing().hit(),
-        Err(_) => session.preparing().failed(Instant::now()),
-    }
-    result
 }
 
 async fn run(session: &mut Session<'_>, message: Vec<String>, ignored: usize) -> Result<Vec<PgRow>, sqlx::Error> {
