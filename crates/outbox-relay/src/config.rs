@@ -80,6 +80,8 @@ pub struct RouteConfig {
     pub shutdown_grace: Duration,
     /// The topics whose limit on concurrent requests replaces the publisher's `max_requests_per_topic`.
     pub(crate) topic_concurrency: BTreeMap<String, usize>,
+    /// How many events may share a request, if the publisher has `max_requests` and can batch them in order.
+    pub(crate) group_size: usize,
     /// Whether a failure holds publishing until a read has ruled out a failover. A consumer's handlers may write to the
     /// same database, and would otherwise get the successors of events whose effects the failover has lost.
     pub(crate) reads_after_failure: bool,
@@ -137,6 +139,7 @@ impl RouteConfig {
             full_sweep_interval: Duration::from_secs(60),
             shutdown_grace: Duration::from_secs(20),
             topic_concurrency: BTreeMap::new(),
+            group_size: 1,
             reads_after_failure: false,
         }
     }
@@ -153,6 +156,14 @@ impl RouteConfig {
     #[must_use]
     pub fn with_filter(mut self, filter: Filter) -> Self {
         self.filter = filter;
+        self
+    }
+
+    /// Lets up to this many events share a request, as a consumer does for its groups. The publisher may defer any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_group_size(mut self, events: usize) -> Self {
+        self.group_size = events.max(1);
         self
     }
 

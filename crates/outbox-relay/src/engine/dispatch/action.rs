@@ -10,7 +10,8 @@ use crate::engine::event::{Event, MAX_CRASHES};
 #[derive(Debug)]
 pub(super) enum Action {
     Ack(Receipt),
-    /// Send the event again without using an attempt, because an earlier event of its aggregate failed in this batch.
+    /// Send the event again without using an attempt, because an earlier event of its aggregate failed in this batch or
+    /// its group did not commit it.
     Requeue,
     /// Send the event in a later batch, because the publisher could not guarantee its order within this one.
     Defer,
@@ -31,17 +32,19 @@ pub(super) enum Remedy {
     Compare,
 }
 
-/// Classifies the outcomes of one batch, each given with its ordering key.
+/// Classifies the outcomes of one batch, each given with its ordering key. A group may defer any event.
 pub(super) fn classify(
     outcomes: impl Iterator<Item = (u64, Outcome)>,
     purpose: &Purpose,
     topics_are_handlers: bool,
+    has_groups: bool,
 ) -> Vec<Action> {
     let (mut failed, mut previous) = (BTreeSet::new(), None);
     let action = |(key, outcome): (u64, Outcome)| {
         let has_predecessor = previous.replace(key) == Some(key);
         match outcome {
             Ok(receipt) => Action::Ack(receipt),
+            Err(error) if error.is_deferred() && has_groups => Action::Requeue,
             Err(error) if error.is_deferred() && has_predecessor => {
                 failed.insert(key);
                 Action::Defer

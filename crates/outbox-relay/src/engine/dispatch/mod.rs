@@ -7,6 +7,7 @@
 //! | [`destination`], [`breaker`] | Whether the destination is available, and when to check it |
 //! | [`topics`] | Which topics are paused, and when to probe them |
 //! | [`slots`] | How many requests each topic may have in flight |
+//! | [`groups`] | Which events share a request |
 //! | [`capacity`] | How many requests a destination or topic accepts before it refuses some |
 //! | [`streak`] | Whether failures could be the fault of this relay |
 //! | [`isolation`] | When an event is published alone, because it may break the connection or crash the relay |
@@ -16,6 +17,7 @@ mod breaker;
 mod capacity;
 mod destination;
 mod evidence;
+mod groups;
 mod isolation;
 mod slots;
 mod streak;
@@ -39,6 +41,7 @@ use self::capacity::{Capacity, Refusal};
 pub(super) use self::destination::Destination;
 use self::destination::SILENCE;
 use self::evidence::{Evidence, Verdict};
+use self::groups::Leader;
 use self::isolation::{Candidate, Isolation, Step};
 use self::slots::{Reply, Slots};
 use self::topics::Topics;
@@ -58,6 +61,9 @@ const MAX_PUBLISHES: usize = 16;
 /// A batch may be split so that the relay prepares one half while the broker handles the other. A split leaves at least
 /// this many aggregates in the first half; fewer are not worth an extra call.
 const MIN_SPLIT_BATCH: usize = 8;
+
+/// The size at which a group ends. Its handlers hold the payloads and their decoded forms.
+const MAX_GROUP_BYTES: usize = 1024 * 1024;
 
 /// One call that probes paused topics takes at most an eighth of the window. At most four such calls can hang on
 /// unresponsive topics, so half of the window stays free.
@@ -252,7 +258,9 @@ impl<'a> Dispatch<'a> {
                 bytes: cx.window.free_bytes().min(cx.config.max_batch_bytes),
                 first_may_exceed: cx.window.unlocked() == 0,
             };
-            let batch = cx.queue.take(room, cx.now, |head| self.hold(head), |head| self.takes_run(head));
+            let batch = self.take_group(cx, room).unwrap_or_else(|| {
+                cx.queue.take(room, cx.now, |head| self.hold(head), |head| self.takes_run(head), |_| true)
+            });
             if batch.is_empty() {
                 // The key that was offered a free request slot may have been set aside for a paused topic. Try again,
                 // so that the slot goes to the next key.
@@ -263,6 +271,22 @@ impl<'a> Dispatch<'a> {
             self.publish(cx, grant, batch, Purpose::Ordinary);
         }
         true
+    }
+
+    /// Takes several events for one request, if the route has groups and the next event may start one. The ready keys are
+    /// divided among the free requests.
+    fn take_group(&self, cx: &mut Context<'_>, room: Room) -> Option<Vec<Pending>> {
+        let size = Some(cx.config.group_size).filter(|size| *size > 1)?;
+        let free = self.capabilities.max_requests?.saturating_sub(self.publishing).max(1);
+        let leader = Leader::of(cx.queue.peek(cx.now, |head| self.hold(head))?, self.publisher, cx.config)?;
+        let keys = cx.queue.ready_keys().div_ceil(free);
+        // Keys that wait for this topic have no other free request.
+        let keys = if cx.queue.awaits_slot(&leader.topic) { size } else { keys };
+        cx.queue.share_slot(&leader.topic, size, cx.now);
+        let room =
+            Room { events: cx.window.free_events().min(size), keys, bytes: room.bytes.min(MAX_GROUP_BYTES), ..room };
+        let admits = |event: &Event| leader.admits(event) && self.paused_topic(event).is_none();
+        Some(cx.queue.take(room, cx.now, |head| self.hold(head), |_| true, admits)).filter(|batch| !batch.is_empty())
     }
 
     fn call_size(&self, cx: &Context<'_>, max: usize) -> usize {
@@ -287,9 +311,9 @@ impl<'a> Dispatch<'a> {
         may_offer_more
     }
 
-    fn release_slot(&mut self, cx: &mut Context<'_>, topic: &Arc<str>, reply: Reply) {
+    fn release_slot(&mut self, cx: &mut Context<'_>, topic: &Arc<str>, reply: Reply, events: u32) {
         let Some(slots) = &mut self.slots else { return };
-        let was_stalled = slots.release(topic, reply, cx.queue.awaits_slot(topic), cx.now);
+        let was_stalled = slots.release(topic, reply, events, cx.queue.awaits_slot(topic), cx.now);
         if was_stalled && self.topics.paused(topic).is_none() {
             cx.queue.unpark(topic, cx.now);
         }
@@ -351,11 +375,11 @@ impl<'a> Dispatch<'a> {
 
     fn send(&mut self, cx: &Context<'_>, grant: Grant, mut batch: Vec<InFlight>, purpose: Purpose) {
         let call = self.evidence.begin_call();
-        for InFlight { event, .. } in &mut batch {
+        for (index, InFlight { event, .. }) in batch.iter_mut().enumerate() {
             event.envelope.attempt = event.attempts.saturating_add(1);
             event.call.number = call;
             event.call.may_blame = self.evidence.may_blame(event.id(), cx.now);
-            if let Some(slots) = &mut self.slots {
+            if let Some(slots) = self.slots.as_mut().filter(|_| index == 0) {
                 event.call.slot =
                     topic_of(self.publisher, &event.envelope).ok().map(|topic| slots.take(&topic, cx.now));
             }
@@ -421,6 +445,7 @@ impl<'a> Dispatch<'a> {
         self.publishing -= 1;
         let slot = batch.first_mut().and_then(|flight| flight.event.call.slot.take());
         let reply = Reply::of(&result);
+        let events = slots::events_served(&result);
         if batch.iter().any(|flight| flight.event.marked) {
             self.isolation.survived(cx, !matches!(result, Published::LeaseExpired));
         }
@@ -433,7 +458,7 @@ impl<'a> Dispatch<'a> {
             capacity.acknowledged(cx.now);
         }
         if let Some(topic) = slot {
-            self.release_slot(cx, &topic, reply);
+            self.release_slot(cx, &topic, reply, events);
         }
         self.batch_ended(cx, purpose);
     }
@@ -444,7 +469,8 @@ impl<'a> Dispatch<'a> {
         // so group the outcomes by aggregate.
         let by_aggregate = self.capabilities.keeps_order_in_batch;
         let keys = batch.iter().map(|InFlight { event, .. }| if by_aggregate { event.store_key } else { event.key });
-        let actions = classify(keys.zip(outcomes), purpose, self.capabilities.topics_are_handlers);
+        let actions =
+            classify(keys.zip(outcomes), purpose, self.capabilities.topics_are_handlers, cx.config.group_size > 1);
         let mut acks = Vec::with_capacity(batch.len());
         let mut ambiguous = Vec::new();
         let mut failed_topics = HashSet::new();

@@ -41,7 +41,7 @@ pub(super) enum Reply {
 }
 
 impl Reply {
-    /// Classifies a publish call of one event.
+    /// Classifies a request by its first event.
     pub(super) fn of(result: &Published) -> Self {
         let Published::Outcomes(outcomes) = result else { return Self::Missing };
         match outcomes.first() {
@@ -50,6 +50,15 @@ impl Reply {
             _ => Self::Missing,
         }
     }
+}
+
+/// Returns the number of events among which a request's duration is divided.
+pub(super) fn events_served(result: &Published) -> u32 {
+    let Published::Outcomes(outcomes) = result else { return 1 };
+    let served = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+    // A group that has rolled back says little about any of its events.
+    let events = if served == 0 { outcomes.len() } else { served };
+    u32::try_from(events).unwrap_or(u32::MAX).max(1)
 }
 
 #[derive(Debug)]
@@ -176,10 +185,10 @@ impl Slots {
     }
 
     /// Frees a request slot and adjusts the topic's limit. Returns whether the topic's requests had been hanging.
-    pub(super) fn release(&mut self, name: &str, reply: Reply, is_awaited: bool, now: Instant) -> bool {
+    pub(super) fn release(&mut self, name: &str, reply: Reply, events: u32, is_awaited: bool, now: Instant) -> bool {
         let Some((name, mut topic)) = self.busy.remove_entry(name) else { return false };
         let was_stalled = std::mem::take(&mut topic.is_stalled);
-        let took = now - topic.in_flight.pop_front().unwrap_or(now);
+        let took = (now - topic.in_flight.pop_front().unwrap_or(now)) / events;
         topic.average_duration = Some((topic.average_duration.unwrap_or(took) * (SMOOTHING - 1) + took) / SMOOTHING);
         topic.progressed = now;
         if reply == Reply::Acknowledged {
@@ -236,7 +245,7 @@ mod tests {
         let (mut slots, now) = (Slots::new(LIMITS, &RouteConfig::new("r")).unwrap(), Instant::now());
         for expected in [2, 4, 6, 6] {
             assert_eq!(fill(&mut slots, "a", now), expected);
-            (0..expected).for_each(|_| assert!(!slots.release("a", Reply::Acknowledged, true, now)));
+            (0..expected).for_each(|_| assert!(!slots.release("a", Reply::Acknowledged, 1, true, now)));
         }
         assert_eq!(fill(&mut slots, "a", now), 6);
         slots.detect_stall("a", now);
@@ -244,7 +253,7 @@ mod tests {
         assert_eq!(slots.next_stall(now), Some(now + STALL));
         slots.detect_stall("a", now + STALL);
         assert!(matches!(slots.hold("a"), Some(Hold::Park(_))));
-        assert_eq!((0..6).filter(|_| slots.release("a", Reply::Missing, false, now + STALL)).count(), 1);
+        assert_eq!((0..6).filter(|_| slots.release("a", Reply::Missing, 1, false, now + STALL)).count(), 1);
         assert_eq!(fill(&mut slots, "a", now), 2);
     }
 
@@ -254,7 +263,7 @@ mod tests {
         let now = Instant::now();
         assert_eq!(["a", "b"].map(|topic| fill(&mut slots, topic, now)), [6, 1]);
         for expected in [[0, 1], [0, 1], [0, 0], [1, 0]] {
-            slots.release("a", Reply::Acknowledged, true, now + SLOW);
+            slots.release("a", Reply::Acknowledged, 1, true, now + SLOW);
             assert_eq!(["a", "b"].map(|topic| fill(&mut slots, topic, now + SLOW)), expected);
         }
         assert!(matches!(slots.hold("a"), Some(Hold::Backlog(_))));

@@ -275,13 +275,14 @@ impl Queue {
     }
 
     /// Takes a batch from the ready keys, round robin. If `takes_run` holds for a key's first event, the key contributes a
-    /// *run* of several events.
+    /// *run* of several events. The batch or a run ends at an event that `admits` refuses.
     pub(super) fn take(
         &mut self,
         room: Room,
         now: Instant,
         hold: impl Fn(&Event) -> Option<Hold>,
         takes_run: impl Fn(&Event) -> bool,
+        admits: impl Fn(&Event) -> bool,
     ) -> Vec<Pending> {
         let (mut batch, mut bytes, mut keys) = (Vec::new(), 0, 0);
         // Taking equally many events from each key keeps a batch's IDs close together, so the store can delete them as
@@ -296,7 +297,7 @@ impl Queue {
             let alone = head.suspicion.has_panicked();
             bytes += head.bytes;
             let fits = bytes <= room.bytes || batch.is_empty() && room.first_may_exceed;
-            if !fits || alone && !batch.is_empty() {
+            if !fits || (alone || !admits(head)) && !batch.is_empty() {
                 self.keys.unpop_ready(key);
                 break;
             }
@@ -305,7 +306,7 @@ impl Queue {
             // or blocked.
             if !rest.is_empty() && !alone && head.defect.is_none() && takes_run(head) {
                 for next in rest.iter().take(per_key.min(queue.max_run).min(room.events - batch.len()) - 1) {
-                    if !next.may_follow() || bytes + next.bytes > room.bytes {
+                    if !next.may_follow() || bytes + next.bytes > room.bytes || !admits(next) {
                         break;
                     }
                     (count, bytes) = (count + 1, bytes + next.bytes);
@@ -325,6 +326,18 @@ impl Queue {
             self.has_runs = batch.len() > keys;
         }
         batch
+    }
+
+    /// Returns the event with which [`take`](Self::take) would start.
+    pub(super) fn peek(&mut self, now: Instant, hold: impl Fn(&Event) -> Option<Hold>) -> Option<&Event> {
+        let key = self.pop_sendable(&State::Ready, now, hold)?;
+        self.keys.unpop_ready(key);
+        self.keys.head(key)
+    }
+
+    /// Wakes up to `keys` more keys that wait for one of the topic's request slots, so that they can share it.
+    pub(super) fn share_slot(&mut self, topic: &Arc<str>, keys: usize, now: Instant) {
+        self.release(&State::Saturated(Arc::clone(topic)), keys, now);
     }
 
     /// Takes an event that is suspected of breaking the connection. If its topic is paused, the topic may be the cause,
