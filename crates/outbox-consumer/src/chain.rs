@@ -3,22 +3,30 @@
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use outbox_core::{ErrorKind, PublishError};
+use outbox_pg::EventTrace;
 use outbox_relay::HandlerError;
 use outbox_relay::metrics::handlers::Calls;
-use tokio::time::{Instant, timeout_at};
+use sqlx::Connection as _;
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::Instrument as _;
 
 use crate::context::Context;
 use crate::failure::unreadable;
 use crate::handler::{Erased, HandlerResult};
 use crate::options::HandlerOptions;
+use crate::span;
 
 /// How long wrappers may run after the handlers have timed out, to report that.
 const WRAPPER_GRACE: Duration = Duration::from_secs(1);
+
+/// A handler whose last call took this long is left out of groups. It gains nothing, and would delay the other events.
+const SLOW: Duration = Duration::from_millis(50);
 
 pub(crate) type Wrapper<S> = dyn for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync;
 
@@ -27,6 +35,10 @@ pub(crate) struct Chain<S> {
     /// The outermost first.
     pub(crate) wrappers: Vec<Arc<Wrapper<S>>>,
     pub(crate) handlers: Vec<Box<Erased<S>>>,
+    /// Identifies the type's batch handler, which is then its only one. Its events may be of several types.
+    pub(crate) batch_handler: Option<usize>,
+    pub(crate) is_slow: AtomicBool,
+    pub(crate) consumer: Arc<str>,
     /// The name under which the relay pauses and limits this type.
     pub(crate) topic: String,
     pub(crate) options: HandlerOptions,
@@ -37,9 +49,27 @@ pub(crate) struct Chain<S> {
 }
 
 impl<S: Send + Sync + 'static> Chain<S> {
-    pub(crate) async fn run(self: &Arc<Self>, cx: &mut Context<S>, deadline: Instant) -> HandlerResult {
+    /// Runs the chain on the context's events. After an error, the transaction must roll back.
+    pub(crate) async fn run(self: &Arc<Self>, cx: &mut Context<S>) -> HandlerResult {
+        let started = Instant::now();
+        let deadline = started + self.timeout;
         let first = Next { chain: Arc::clone(self), position: 0, deadline };
-        self.guarded(deadline + WRAPPER_GRACE, first.call(cx)).await
+        let result = self.guarded(deadline + WRAPPER_GRACE, first.call(cx)).await;
+        self.is_slow.store(started.elapsed() >= SLOW, Relaxed);
+        if result.is_err() && Instant::now() >= deadline {
+            // A statement may still be running. Keeping the slot until the server ends it prevents this type's next
+            // events from taking the connections of other types.
+            drop(timeout(self.timeout, cx.tx.ping()).await);
+        }
+        result
+    }
+
+    /// Like [`run`](Self::run), in the span of the context's first event.
+    pub(crate) async fn run_traced(self: &Arc<Self>, cx: &mut Context<S>) -> HandlerResult {
+        let trace = EventTrace::of(cx.event());
+        let span = trace.in_scope(|| span::of_call(&self.consumer, cx.event()));
+        let result = trace.around(Box::pin(self.run(cx)).instrument(span.clone())).await;
+        result.inspect_err(|_| span::record_failure(&span, ErrorKind::Failed))
     }
 
     async fn call_handlers(&self, cx: &mut Context<S>) -> HandlerResult {

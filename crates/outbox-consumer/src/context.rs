@@ -26,22 +26,31 @@ use crate::outbox::HandlerOutbox;
 /// event ID as an idempotency key, or [enqueue](Self::outbox) an event. Never send `COMMIT` or `ROLLBACK`.
 pub struct Context<S = ()> {
     pub(crate) tx: PgTransaction<'static>,
-    pub(crate) event: Envelope,
+    /// At least one.
+    pub(crate) events: Vec<Envelope>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) state: Arc<S>,
 }
 
 impl<S> Context<S> {
-    /// Returns the event's ID, names, headers, creation time and undecoded payload.
+    /// Returns the event's ID, names, headers, creation time and undecoded payload. In a batch handler, it is the first
+    /// of the [`events`](Self::events).
     #[must_use]
     pub const fn event(&self) -> &Envelope {
-        &self.event
+        &self.events.as_slice()[0]
+    }
+
+    /// Returns the same for each event of a [batch handler](crate::ConsumerBuilder::handle_batch), in the order of its
+    /// slice. Any other handler has one event.
+    #[must_use]
+    pub fn events(&self) -> &[Envelope] {
+        &self.events
     }
 
     /// Returns the number of this attempt, from 1. Outages and crashes repeat a call without raising it.
     #[must_use]
     pub const fn attempt(&self) -> u32 {
-        self.event.attempt
+        self.event().attempt
     }
 
     /// Returns the transaction's connection, for `execute` and `fetch`.
@@ -67,7 +76,7 @@ impl<S> Context<S> {
 
     /// Returns this service's outbox, to write, schedule or cancel events in the handler's transaction.
     pub fn outbox(&mut self) -> HandlerOutbox<'_> {
-        HandlerOutbox { writer: self.outbox.in_transaction(&mut self.tx), cause: &self.event }
+        HandlerOutbox { writer: self.outbox.in_transaction(&mut self.tx), cause: &self.events[0] }
     }
 
     /// Like `self.outbox().enqueue(event)`, with the error type of a [`HandlerResult`](crate::HandlerResult).
@@ -85,6 +94,6 @@ impl<S> Context<S> {
 
 impl<S> fmt::Debug for Context<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Context").field("event_id", &self.event.event_id).finish_non_exhaustive()
+        f.debug_struct("Context").field("event_id", &self.event().event_id).finish_non_exhaustive()
     }
 }

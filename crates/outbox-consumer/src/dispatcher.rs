@@ -1,28 +1,31 @@
-//! The [`Publisher`] through which the relay calls the handlers, each in a transaction.
+//! The [`Publisher`] through which the relay calls the handlers, in a transaction per event or group.
 
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
     Backoff, Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
-use outbox_pg::inbox::{HandlerPool, LocalQueue};
+use outbox_pg::inbox::LocalQueue;
 use outbox_pg::{EventTrace, Outbox};
 use outbox_relay::source::Admission as _;
 use outbox_relay::{HandlerError, WAITING_FOR_HANDLER};
 use sqlx::PgTransaction;
-use tokio::time::{Instant, sleep, timeout};
-use tracing::field::Empty;
-use tracing::{Instrument as _, Span};
+use tokio::time::{Instant, sleep};
+use tracing::Instrument as _;
 
 use crate::admission::TypeRecord;
 use crate::chain::Chain;
 use crate::context::Context;
 use crate::failure::{classify, incomplete, is_conflict, outage, unavailable};
+use crate::group::{GroupFailure, Groups, Handled};
 use crate::registry::Chains;
+use crate::span;
+use crate::transactions::{Ticket, Transactions};
 
 /// How often a transaction is repeated after a conflict before that uses an attempt.
 const CONFLICT_RETRIES: u32 = 5;
@@ -41,7 +44,10 @@ pub(crate) struct Dispatcher<S> {
     pub(crate) name: String,
     pub(crate) chains: Chains<S>,
     pub(crate) state: Arc<S>,
-    pub(crate) pool: HandlerPool,
+    pub(crate) transactions: Transactions,
+    pub(crate) groups: Groups,
+    /// Whether events of handlers other than batch handlers may share a transaction.
+    pub(crate) groups_all: bool,
     pub(crate) types: Arc<TypeRecord>,
     pub(crate) named: Statements,
     /// For connections through a transaction pooler.
@@ -50,24 +56,13 @@ pub(crate) struct Dispatcher<S> {
 }
 
 impl<S: Send + Sync + 'static> Dispatcher<S> {
-    /// Creates the span of one call. Without trace propagation it is a root, because the relay's span never ends.
-    fn span(&self, event: &Envelope) -> Span {
-        macro_rules! handle_span {
-            ($($start:tt)*) => {
-                tracing::info_span!(
-                    $($start)*,
-                    consumer = self.name.as_str(),
-                    event_id = %event.event_id,
-                    event_type = event.event_type.as_str(),
-                    attempt = event.attempt,
-                    traceparent = event.header("traceparent"),
-                    otel.kind = EventTrace::IS_ENABLED.then_some("consumer"),
-                    otel.status_code = Empty,
-                    error.kind = Empty,
-                )
-            };
-        }
-        if EventTrace::IS_ENABLED { handle_span!("handle") } else { handle_span!(parent: None, "handle") }
+    /// Handles one event in a transaction of its own.
+    async fn handle_alone(&self, event: &Envelope) -> Outcome {
+        let trace = EventTrace::of(event);
+        let span = trace.in_scope(|| span::of_call(&self.name, event));
+        // If a filter disables the span, those of the handler still continue the trace.
+        let outcome = trace.around(Box::pin(self.handle(event)).instrument(span.clone())).await;
+        outcome.inspect_err(|error| span::record_failure(&span, error.kind()))
     }
 
     async fn handle(&self, event: &Envelope) -> Outcome {
@@ -87,15 +82,14 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
     async fn attempt(&self, chain: &Arc<Chain<S>>, event: &Envelope) -> Outcome {
         let (started, mut conflicts) = (Instant::now(), 0);
         loop {
-            let (tx, host) = self.pool.begin_limited(2 * chain.timeout).await.map_err(unavailable)?;
-            let statements = if host.is_pooled() { &self.unnamed } else { &self.named };
-            let call = Box::pin(self.call(chain, event, tx, statements));
-            let error = match host.unless_replaced(call).await.map_err(unavailable)? {
+            let (tx, ticket) = self.transactions.begin(2 * chain.timeout).await.map_err(unavailable)?;
+            let call = Box::pin(self.call(chain, event, tx, &ticket));
+            let error = match ticket.host.unless_replaced(call).await.map_err(unavailable)? {
                 Ok(receipt) => return Ok(receipt),
                 Err(error) => error,
             };
             if outage(&error).is_some() {
-                host.report_outage();
+                ticket.host.report_outage();
             }
             conflicts += 1;
             if !is_conflict(&error) || conflicts > CONFLICT_RETRIES || started.elapsed() > CONFLICT_WINDOW {
@@ -110,30 +104,65 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         chain: &Arc<Chain<S>>,
         event: &Envelope,
         tx: PgTransaction<'static>,
-        Statements { queue, outbox }: &Statements,
+        ticket: &Ticket,
     ) -> Result<Receipt, HandlerError> {
-        let mut cx = Context { tx, event: event.clone(), outbox: Arc::clone(outbox), state: Arc::clone(&self.state) };
-        let deadline = Instant::now() + chain.timeout;
-        if let Err(error) = chain.run(&mut cx, deadline).await {
-            if Instant::now() >= deadline {
-                // A statement may still be running. Keeping the slot until the server ends it prevents this type's next
-                // events from taking the connections of other types.
-                drop(timeout(chain.timeout, cx.tx.rollback()).await);
-            }
-            return Err(error);
-        }
+        let (mut cx, queue) = self.context(event, tx, ticket);
+        chain.run(&mut cx).await?;
         // This statement also fails if the handler ignored an SQL error, after which COMMIT would silently roll back.
         if !queue.complete(&mut cx.tx, event).await.map_err(incomplete)? {
             return Ok(Receipt::duplicate());
         }
         // If the response is lost, the retry finds that the event is gone.
-        cx.tx.commit().await?;
+        self.transactions.commit(cx.tx, ticket).await?;
         Ok(Receipt::confirmed())
+    }
+
+    /// Also returns the queue's statements that suit the connection.
+    fn context(&self, event: &Envelope, tx: PgTransaction<'static>, ticket: &Ticket) -> (Context<S>, &LocalQueue) {
+        let Statements { queue, outbox } = if ticket.host.is_pooled() { &self.unnamed } else { &self.named };
+        (Context { tx, events: vec![event.clone()], outbox: Arc::clone(outbox), state: Arc::clone(&self.state) }, queue)
+    }
+
+    /// Handles events in one transaction, and returns those that have an outcome. Only an outage is an error.
+    async fn handle_group(
+        &self,
+        events: &[Envelope],
+        chains: &[&Arc<Chain<S>>],
+    ) -> Result<Vec<(usize, Outcome)>, PublishError> {
+        let started = Instant::now();
+        let longest = chains.iter().map(|chain| chain.timeout).max().unwrap_or_default();
+        let (tx, ticket) = self.transactions.begin(2 * longest).await.map_err(unavailable)?;
+        let call = async {
+            let (mut cx, queue) = self.context(&events[0], tx, &ticket);
+            let handled = self.groups.run(events, chains, &mut cx, queue).await?;
+            if !handled.receipt.duplicate
+                && let Err(error) = self.transactions.commit(cx.tx, &ticket).await
+            {
+                return Err(GroupFailure { error: error.into(), suspects: handled.indexes });
+            }
+            Ok(handled)
+        };
+        match ticket.host.unless_replaced(Box::pin(call)).await.map_err(unavailable)? {
+            Ok(Handled { indexes, receipt }) => {
+                let outcome = Ok(receipt);
+                let share = started.elapsed() / u32::try_from(indexes.len()).unwrap_or(u32::MAX);
+                indexes.iter().for_each(|index| chains[*index].calls.record(&outcome, share));
+                Ok(indexes.into_iter().map(|index| (index, outcome.clone())).collect())
+            }
+            Err(failure) => {
+                // An event that ends its own session looks like an outage, so there are suspects in that case too.
+                self.groups.on_failure(events, &failure);
+                tracing::debug!(events = events.len(), error = %failure.error, "a group has rolled back");
+                let Some(cause) = outage(&failure.error) else { return Ok(Vec::new()) };
+                ticket.host.report_outage();
+                Err(unavailable(cause))
+            }
+        }
     }
 
     /// Holds an event that only another version handles, for as long as that version may still take it over.
     async fn wait_for_handler(&self, event: &Envelope) -> Outcome {
-        let mut conn = self.pool.acquire().await.map_err(unavailable)?;
+        let mut conn = self.transactions.pool.acquire().await.map_err(unavailable)?;
         let recorded = self.types.recorded(&mut conn).await.map_err(unavailable)?;
         let names = (&*event.aggregate_type, &*event.event_type);
         let (kind, detail) = match recorded.iter().find(|known| (&*known.aggregate_type, &*known.event_type) == names) {
@@ -158,7 +187,7 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
         "Event handlers".to_owned()
     }
 
-    /// The relay passes one event per call, so a slow handler delays no other aggregate. No type gets every
+    /// The relay passes one event or one group per call, so a slow handler delays no other aggregate. No type gets every
     /// connection, unless it is the only one.
     fn capabilities(&self) -> Capabilities {
         let total = self.concurrency;
@@ -174,23 +203,42 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
         }
     }
 
+    /// Runs one transaction, and defers the events that it does not decide.
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let mut report = PublishReport::unfilled(events.len());
-        for (index, event) in events.iter().enumerate() {
-            let trace = EventTrace::of(event);
-            let span = trace.in_scope(|| self.span(event));
-            // If a filter disables the span, those of the handler still continue the trace.
-            let outcome = trace.around(Box::pin(self.handle(event)).instrument(span.clone())).await;
-            if let Err(error) = &outcome {
-                span.record("otel.status_code", "error").record("error.kind", error.kind().as_str());
+        let chain = |event: &Envelope| self.chains.get(&event.aggregate_type, &event.event_type);
+        let chains: Vec<_> = events[..self.groups.fit(events)].iter().map_while(chain).collect();
+        let outcomes = match events.first() {
+            None => Vec::new(),
+            Some(first) if chains.len() < 2 => vec![(0, self.handle_alone(first).await)],
+            Some(_) => {
+                let handled = Box::pin(self.handle_group(&events[..chains.len()], &chains)).await;
+                handled.unwrap_or_else(|outage| vec![(0, Err(outage))])
             }
+        };
+        let mut report = PublishReport::unfilled(events.len());
+        let is_decided = outcomes.len() == events.len();
+        for (index, outcome) in outcomes {
+            self.groups.on_outcome(&events[index]);
             report.set(index, outcome);
+        }
+        if !is_decided {
+            let deferred = PublishError::deferred();
+            (0..events.len()).for_each(|index| report.set(index, Err(deferred.clone())));
         }
         report
     }
 
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        let chain = self.chains.get(&event.aggregate_type, &event.event_type);
+        chain.is_some_and(|chain| chain.batch_handler.is_some() || (self.groups_all && !chain.is_slow.load(Relaxed)))
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.publish(events).await
+    }
+
     async fn check(&self) -> Result<(), PublishError> {
-        self.pool.begin().await.map_err(unavailable)?.0.rollback().await.map_err(unavailable)
+        self.transactions.pool.begin().await.map_err(unavailable)?.0.rollback().await.map_err(unavailable)
     }
 
     async fn close(&self) {}

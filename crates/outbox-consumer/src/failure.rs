@@ -17,6 +17,8 @@ const OUTAGE_STATES: [&str; 5] = ["0800", "53100", "53300", "57P", "25006"];
 /// A serialization failure and a deadlock.
 const CONFLICT_STATES: [&str; 2] = ["40001", "40P01"];
 
+const LOCK_TIMEOUT: &str = "55P03";
+const ABORTED_TRANSACTION: &str = "25P02";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// How often an event is retried while it waits for a version that can decode it.
@@ -52,6 +54,16 @@ fn is_disconnected(cause: &(dyn Error + 'static)) -> bool {
 /// Whether the transaction lost to a concurrent one, and is likely to succeed if repeated.
 pub(crate) fn is_conflict(error: &HandlerError) -> bool {
     causes(error).any(|cause| has_state(cause, &CONFLICT_STATES))
+}
+
+/// Whether a group lost to a concurrent transaction, or gave up waiting for one.
+pub(crate) fn is_contention(error: &HandlerError) -> bool {
+    is_conflict(error) || causes(error).any(|cause| has_state(cause, &[LOCK_TIMEOUT]))
+}
+
+/// Whether a statement failed only because an earlier one had.
+pub(crate) fn is_aborted(error: &HandlerError) -> bool {
+    causes(error).any(|cause| has_state(cause, &[ABORTED_TRANSACTION]))
 }
 
 /// Returns the cause of an error if that is a database outage.

@@ -45,6 +45,6 @@ where
     }
 }
 
-/// Decodes the context's event and starts one handler.
+/// Decodes the context's events and starts one handler.
 pub(crate) type Erased<S> =
     dyn for<'a> Fn(&'a mut Context<S>) -> Result<BoxFuture<'a, HandlerResult>, Unreadable> + Send + Sync;

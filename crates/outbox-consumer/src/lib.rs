@@ -53,6 +53,7 @@ mod consumer;
 mod context;
 mod dispatcher;
 mod failure;
+mod group;
 mod handler;
 mod health;
 mod message;
@@ -60,6 +61,8 @@ mod options;
 mod outbox;
 mod registry;
 mod skipped;
+mod span;
+mod transactions;
 
 pub use bytes::Bytes;
 pub use chain::{HandlerFailure, Next};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use outbox_core::{ConfigError, Decode, TypeNames};
+use outbox_core::{ConfigError, Decode, Envelope, TypeNames};
 
 use crate::chain::{Chain, Next, Wrapper};
 use crate::context::Context;
@@ -15,6 +15,7 @@ use crate::options::{HandlerOptions, TIMEOUTS};
 /// The handlers of one event type, in the order of their registration.
 struct Registered<S> {
     handlers: Vec<Box<Erased<S>>>,
+    batch_handler: Option<usize>,
     options: HandlerOptions,
     /// Whether two handlers set an option to different values.
     has_conflict: bool,
@@ -23,11 +24,12 @@ struct Registered<S> {
 pub(crate) struct Registry<S> {
     by_names: BTreeMap<TypeNames, Registered<S>>,
     wrappers: Vec<Arc<Wrapper<S>>>,
+    batch_handlers: usize,
 }
 
 impl<S: 'static> Registry<S> {
     pub(crate) fn new() -> Self {
-        Self { by_names: BTreeMap::new(), wrappers: Vec::new() }
+        Self { by_names: BTreeMap::new(), wrappers: Vec::new(), batch_handlers: 0 }
     }
 
     /// Registers a handler for each kind of `E`.
@@ -37,19 +39,45 @@ impl<S: 'static> Registry<S> {
         handler: impl for<'a> Fn(E, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync + 'static,
     ) {
         let handler = Arc::new(handler);
-        let mut kinds = E::type_names();
-        // Several variants of one enum may share their names.
-        kinds.sort_unstable();
-        kinds.dedup();
-        for names in kinds {
+        for names in kinds::<E>() {
             let handler = Arc::clone(&handler);
-            let erased: Box<Erased<S>> = Box::new(move |cx| Ok(handler(E::decode_event(names, &cx.event)?, cx)));
-            let first = Registered { handlers: Vec::new(), options, has_conflict: false };
-            let registered = self.by_names.entry(names).or_insert(first);
-            registered.handlers.push(erased);
-            registered.has_conflict |= registered.options.or(options) != options.or(registered.options);
-            registered.options = registered.options.or(options);
+            self.register(names, options, Box::new(move |cx| Ok(handler(E::decode_event(names, cx.event())?, cx))));
         }
+    }
+
+    /// Registers one batch handler for all kinds of `E`.
+    pub(crate) fn add_batch<E: Decode>(
+        &mut self,
+        options: HandlerOptions,
+        handler: impl for<'a> Fn(Vec<E>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync + 'static,
+    ) {
+        let handler = Arc::new(handler);
+        self.batch_handlers += 1;
+        for names in kinds::<E>() {
+            let handler = Arc::clone(&handler);
+            let all = kinds::<E>();
+            let decode = move |event: &Envelope| {
+                let own = all.iter().find(|own| **own == (&*event.aggregate_type, &*event.event_type));
+                E::decode_event(own.copied().unwrap_or(names), event)
+            };
+            let erased: Box<Erased<S>> =
+                Box::new(move |cx| Ok(handler(cx.events().iter().map(&decode).collect::<Result<_, _>>()?, cx)));
+            let id = self.batch_handlers;
+            self.register(names, options, erased).batch_handler = Some(id);
+        }
+    }
+
+    fn register(&mut self, names: TypeNames, options: HandlerOptions, handler: Box<Erased<S>>) -> &mut Registered<S> {
+        let first = Registered { handlers: Vec::new(), batch_handler: None, options, has_conflict: false };
+        let registered = self.by_names.entry(names).or_insert(first);
+        registered.handlers.push(handler);
+        registered.has_conflict |= registered.options.or(options) != options.or(registered.options);
+        registered.options = registered.options.or(options);
+        registered
+    }
+
+    pub(crate) const fn has_batch_handler(&self) -> bool {
+        self.batch_handlers > 0
     }
 
     pub(crate) fn wrap(
@@ -67,8 +95,13 @@ impl<S: 'static> Registry<S> {
     pub(crate) fn problems(&self, total: u32) -> Vec<ConfigError> {
         let concurrencies = format!("must be 1 to {total}, the consumer's limit");
         let mut problems = Vec::new();
-        for ((_, event_type), Registered { options, has_conflict, .. }) in &self.by_names {
+        for ((_, event_type), Registered { handlers, batch_handler, options, has_conflict }) in &self.by_names {
             let rules = [
+                (
+                    batch_handler.is_none() || handlers.len() == 1,
+                    "batch",
+                    "a type with a batch handler can have no other",
+                ),
                 (!*has_conflict, "options", "handlers of one type share a transaction, so their options must agree"),
                 (
                     options.concurrency.is_none_or(|own| (1..=total).contains(&own)),
@@ -85,14 +118,17 @@ impl<S: 'static> Registry<S> {
         problems
     }
 
-    pub(crate) fn into_chains(self, timeout: Duration, handler_wait: Duration) -> Chains<S> {
+    pub(crate) fn into_chains(self, consumer: &str, timeout: Duration, handler_wait: Duration) -> Chains<S> {
         let names = self.names();
         let mut chains = Chains(BTreeMap::new());
-        for ((aggregate_type, event_type), Registered { handlers, options, .. }) in self.by_names {
+        for ((aggregate_type, event_type), Registered { handlers, batch_handler, options, .. }) in self.by_names {
             let is_unique = names.iter().filter(|other| other.1 == event_type).count() == 1;
             let chain = Chain {
                 wrappers: self.wrappers.clone(),
                 handlers,
+                batch_handler,
+                is_slow: false.into(),
+                consumer: consumer.into(),
                 topic: if is_unique { event_type.to_owned() } else { format!("{aggregate_type}/{event_type}") },
                 options,
                 timeout: options.timeout.unwrap_or(timeout),
@@ -103,6 +139,14 @@ impl<S: 'static> Registry<S> {
         }
         chains
     }
+}
+
+/// Returns the distinct names of `E`. Several variants of one enum may share theirs.
+fn kinds<E: Decode>() -> Vec<TypeNames> {
+    let mut kinds = E::type_names();
+    kinds.sort_unstable();
+    kinds.dedup();
+    kinds
 }
 
 type ByEventType<S> = BTreeMap<&'static str, Arc<Chain<S>>>;

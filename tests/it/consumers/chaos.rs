@@ -48,7 +48,7 @@ pub(super) fn publishing_to(config: RelayConfig, Subscription { broker, url, nam
     .with_short_lease()
 }
 
-async fn ledger_is_exact(broker: &str, access: Access) {
+async fn ledger_is_exact(broker: &str, access: Access, mode: &str) {
     let direct = Subscription::provision(broker).await;
     let source = Database::shared("chaos_source").await;
     let mut sink = if access == Access::Direct { Database::shared("chaos_sink").await } else { Database::own().await };
@@ -72,7 +72,7 @@ async fn ledger_is_exact(broker: &str, access: Access) {
     let Subscription { url, name, .. } = subscription;
     let consumer = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
-        command.args([&sink_url, broker, &url, &name]).kill_on_drop(true).spawn().unwrap()
+        command.args([&sink_url, broker, &url, &name, mode]).kill_on_drop(true).spawn().unwrap()
     };
     let (mut consumers, mut relays) =
         (vec![consumer(), consumer()], vec![config.start_with(&[]).await, config.start_with(&[]).await]);
@@ -125,31 +125,41 @@ async fn ledger_is_exact(broker: &str, access: Access) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_rabbitmq() {
-    Box::pin(ledger_is_exact("rabbitmq", Access::Direct)).await;
+    Box::pin(ledger_is_exact("rabbitmq", Access::Direct, "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_nats() {
-    Box::pin(ledger_is_exact("nats", Access::Direct)).await;
+    Box::pin(ledger_is_exact("nats", Access::Direct, "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_redis() {
-    Box::pin(ledger_is_exact("redis", Access::Direct)).await;
+    Box::pin(ledger_is_exact("redis", Access::Direct, "single")).await;
 }
 
 /// Kafka clients use the proxy only to bootstrap, so here only the processes fail.
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_kafka() {
-    Box::pin(ledger_is_exact("kafka", Access::Direct)).await;
+    Box::pin(ledger_is_exact("kafka", Access::Direct, "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_nats_behind_a_pooler() {
-    Box::pin(ledger_is_exact("nats", Access::Pooler)).await;
+    Box::pin(ledger_is_exact("nats", Access::Pooler, "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_nats_through_a_database_failover() {
-    Box::pin(ledger_is_exact("nats", Access::Failover)).await;
+    Box::pin(ledger_is_exact("nats", Access::Failover, "single")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_nats_with_groups() {
+    Box::pin(ledger_is_exact("nats", Access::Direct, "groups")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_nats_with_a_batch_handler_behind_a_pooler() {
+    Box::pin(ledger_is_exact("nats", Access::Pooler, "batch")).await;
 }

@@ -36,13 +36,26 @@ async fn new(event: New, cx: &mut Context) -> HandlerResult {
     old(Old(event.0, event.1), cx).await
 }
 
-async fn every_event_is_handled_in_order(broker: &str) {
+async fn all_new(events: &[New], cx: &mut Context) -> HandlerResult {
+    for New(account, version) in events {
+        old(Old(*account, *version), cx).await?;
+    }
+    Ok(())
+}
+
+/// If `has_groups`, the new version has groups, and its new handler is a batch handler.
+async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
     let (subscription, db) = (Subscription::provision(broker).await, Database::shared("deploys").await);
     db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let start = |is_new: bool| {
         let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscription.subscriber()).on(old);
         let builder = builder.with_route(|route| route.with_lease(RouteConfig::MIN_LEASE).with_max_attempts(1));
-        let consumer = if is_new { builder.on(new) } else { builder }.with_concurrency(2);
+        let consumer = match is_new {
+            true if has_groups => builder.handle_batch(all_new).with_group_size(20),
+            true => builder.on(new),
+            false => builder,
+        };
+        let consumer = consumer.with_concurrency(2);
         let service = Service::builder().consumer(consumer).build().unwrap();
         let stop = CancellationToken::new();
         (service.health(), stop.clone(), AbortOnDropHandle::new(tokio::spawn(service.run(stop.cancelled_owned()))))
@@ -90,17 +103,22 @@ async fn every_event_is_handled_in_order(broker: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_rabbitmq() {
-    Box::pin(every_event_is_handled_in_order("rabbitmq")).await;
+    Box::pin(every_event_is_handled_in_order("rabbitmq", false)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_nats() {
-    Box::pin(every_event_is_handled_in_order("nats")).await;
+    Box::pin(every_event_is_handled_in_order("nats", false)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_kafka() {
-    Box::pin(every_event_is_handled_in_order("kafka")).await;
+    Box::pin(every_event_is_handled_in_order("kafka", false)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_redis_with_groups_and_a_batch_handler() {
+    Box::pin(every_event_is_handled_in_order("redis", true)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

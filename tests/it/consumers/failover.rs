@@ -44,9 +44,9 @@ impl Producer {
     }
 }
 
-fn start_consumers(database_url: &str, Subscription { broker, url, name }: &Subscription) -> [Child; 2] {
+fn start_consumers(database_url: &str, Subscription { broker, url, name }: &Subscription, mode: &str) -> [Child; 2] {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
-    command.args([database_url, broker, url, name]).kill_on_drop(true);
+    command.args([database_url, broker, url, name, mode]).kill_on_drop(true);
     [command.spawn().unwrap(), command.spawn().unwrap()]
 }
 
@@ -55,7 +55,7 @@ async fn handle_more(db: &Database, events: i64) {
     until(seconds(90), "events are handled", async || db.number(HANDLED).await >= target).await;
 }
 
-async fn ledger_is_exact(broker: &str) {
+async fn ledger_is_exact(broker: &str, mode: &str) {
     let subscription = Subscription::provision(broker).await;
     let producer = Producer { broker: Connected(subscription.clone(), subscription.publisher()), sent: 0.into() };
     let mut db = Database::own().await;
@@ -64,7 +64,7 @@ async fn ledger_is_exact(broker: &str) {
     let replication = FaultProxy::start(&primary).await.unwrap();
     let standby = block_in_place(|| db.server().start_standby(&replication.addr().to_string()).unwrap());
     let url = db.url().replace(&primary, &format!("{primary},127.0.0.1:{}", standby.port()));
-    let consumers = start_consumers(&url, &subscription);
+    let consumers = start_consumers(&url, &subscription, mode);
 
     // A lagging standby is promoted under traffic.
     let is_done = AtomicBool::new(false);
@@ -114,21 +114,31 @@ async fn ledger_is_exact(broker: &str) {
     });
     drop(db.replace_server(backup));
     assert_eq!(db.number(HANDLED).await, producer.sent.load(SeqCst) - 3 * ACCOUNTS);
-    let _consumers = start_consumers(&db.url(), &subscription);
+    let _consumers = start_consumers(&db.url(), &subscription, mode);
     producer.expect_exact_ledger(&db).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_kafka() {
-    Box::pin(ledger_is_exact("kafka")).await;
+    Box::pin(ledger_is_exact("kafka", "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_nats() {
-    Box::pin(ledger_is_exact("nats")).await;
+    Box::pin(ledger_is_exact("nats", "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ledger_is_exact_on_redis() {
-    Box::pin(ledger_is_exact("redis")).await;
+    Box::pin(ledger_is_exact("redis", "single")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_redis_with_groups() {
+    Box::pin(ledger_is_exact("redis", "groups")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_is_exact_on_nats_with_a_batch_handler() {
+    Box::pin(ledger_is_exact("nats", "batch")).await;
 }

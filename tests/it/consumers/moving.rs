@@ -54,7 +54,7 @@ impl System {
 
     fn consumer(&self, Subscription { broker, url, name }: &Subscription) -> Child {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
-        command.args([&self.sink.url(), broker, url, name]).kill_on_drop(true).spawn().unwrap()
+        command.args([&self.sink.url(), broker, url, name, "single"]).kill_on_drop(true).spawn().unwrap()
     }
 
     /// Waits until new events have been written and published.

@@ -1,6 +1,7 @@
 //! Configures and assembles a consumer.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,11 +17,13 @@ use crate::admission::TypeRecord;
 use crate::chain::Next;
 use crate::context::Context;
 use crate::dispatcher::{Dispatcher, Statements};
+use crate::group::Groups;
 use crate::handler::{Handler, HandlerFn};
 use crate::health::{ConsumerHealth, HandlerMetrics};
 use crate::message::{MappingResult, Message};
 use crate::options::{CONCURRENCIES, HandlerOptions, TIMEOUTS};
 use crate::registry::{Chains, Registry};
+use crate::transactions::Transactions;
 
 /// The limit on the events that are read ahead and on those in flight. Handlers need far fewer than a broker does.
 const BUFFER_BYTES: usize = 16 * 1024 * 1024;
@@ -38,6 +41,11 @@ const DEFAULT_CONCURRENCY: u32 = 8;
 /// The connections that the default concurrency leaves to other types, beside the handler with the highest of its own.
 const RESERVED_CONNECTIONS: u32 = 2;
 
+/// The default size of a group if there is a batch handler. Eight such groups fill the route's window.
+const DEFAULT_BATCH_SIZE: u32 = 250;
+
+const GROUP_SIZES: RangeInclusive<u32> = 1..=1_000;
+
 /// Builds a [`Consumer`]. `S` is the type of the handlers' state.
 pub struct ConsumerBuilder<S = ()> {
     source: SourceConfig,
@@ -50,6 +58,7 @@ pub struct ConsumerBuilder<S = ()> {
     pool: Option<PgPool>,
     replica_name: Option<String>,
     concurrency: Option<u32>,
+    group_size: Option<u32>,
     timeout: Duration,
 }
 
@@ -77,6 +86,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             pool: None,
             replica_name: None,
             concurrency: None,
+            group_size: None,
             timeout: DEFAULT_TIMEOUT,
         }
     }
@@ -133,6 +143,67 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         F: for<'a> HandlerFn<'a, E, S, Error> + Clone + Send + Sync + 'static,
     {
         self.handlers.add(options, move |event, cx| HandlerFn::start(handler.clone(), event, cx));
+        self
+    }
+
+    /// Registers a *batch handler*, which receives the waiting events of `E` together, in one transaction. It is never
+    /// called with none, and never waits for more. Its types can have no other handler.
+    ///
+    /// The slice has up to 250 events, or the [group size](Self::with_group_size), and about 1 MiB. An aggregate's events
+    /// are in order, also among those of other handlers. If the call fails, it is repeated with smaller slices, and only
+    /// an event that fails alone uses an attempt. The timeout and the [wrappers](Self::wrap) apply to a whole call.
+    ///
+    /// ```
+    /// # use outbox_consumer::{ConsumerBuilder, Context};
+    /// # #[derive(serde::Deserialize, outbox_core::Event)]
+    /// # #[event(aggregate_type = "order", event_type = "order.placed")]
+    /// # struct OrderPlaced { #[event(aggregate_id)] order: i64 }
+    /// async fn bill(events: &[OrderPlaced], cx: &mut Context) -> anyhow::Result<()> {
+    ///     let orders: Vec<i64> = events.iter().map(|event| event.order).collect();
+    ///     sqlx::query("INSERT INTO invoices (order_id) SELECT unnest($1)").bind(orders).execute(cx.db()).await?;
+    ///     Ok(())
+    /// }
+    /// # fn example(billing: ConsumerBuilder) -> ConsumerBuilder {
+    ///
+    /// billing.handle_batch(bill)
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn handle_batch<E, Error, F>(self, handler: F) -> Self
+    where
+        E: Decode + Send + Sync + 'static,
+        Error: Into<HandlerError> + 'static,
+        F: AsyncFnOnce(&[E], &mut Context<S>) -> Result<(), Error>,
+        F: for<'a> HandlerFn<'a, &'a [E], S, Error> + Clone + Send + Sync + 'static,
+    {
+        self.handle_batch_with::<E, Error, F>(HandlerOptions::default(), handler)
+    }
+
+    /// Like [`handle_batch`](Self::handle_batch), with the handler's own concurrency, timeout or attempts. Its
+    /// concurrency counts calls.
+    #[must_use]
+    pub fn handle_batch_with<E, Error, F>(mut self, options: HandlerOptions, handler: F) -> Self
+    where
+        E: Decode + Send + Sync + 'static,
+        Error: Into<HandlerError> + 'static,
+        F: AsyncFnOnce(&[E], &mut Context<S>) -> Result<(), Error>,
+        F: for<'a> HandlerFn<'a, &'a [E], S, Error> + Clone + Send + Sync + 'static,
+    {
+        self.handlers.add_batch(options, move |events: Vec<E>, cx| {
+            let handler = handler.clone();
+            Box::pin(async move { HandlerFn::start(handler, events.as_slice(), cx).await })
+        });
+        self
+    }
+
+    /// Lets up to this many waiting events share a transaction, from 1 to 1,000. By default only those of a
+    /// [batch handler](Self::handle_batch) do. A *group* never waits for more events, and ends at about 1 MiB or 100 ms.
+    ///
+    /// Handlers need no change, but share their locks, `now()` and `SET LOCAL` settings, and cannot choose an isolation
+    /// level. If one fails, the others of its group run again, without using an attempt.
+    #[must_use]
+    pub const fn with_group_size(mut self, events: u32) -> Self {
+        self.group_size = Some(events);
         self
     }
 
@@ -294,17 +365,21 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let database = self.database.with_schema(schema.clone());
         let queue = LocalQueue::new(&self.source.inbox, &name, schema.clone());
         let types = Arc::new(TypeRecord::new(self.handlers.names(), self.retired, schema, self.handler_wait));
-        let chains = self.handlers.into_chains(self.timeout, self.handler_wait);
+        let default_size = if self.handlers.has_batch_handler() { DEFAULT_BATCH_SIZE } else { 1 };
+        let group_size = self.group_size.unwrap_or(default_size);
+        let chains = self.handlers.into_chains(&name, self.timeout, self.handler_wait);
         let concurrency = self.concurrency.unwrap_or_else(|| default_concurrency(&chains));
         let pool = HandlerPool::new(&database, self.pool, concurrency, 2 * self.timeout);
-        let route = fit_route(self.route, &chains);
+        let route = fit_route(self.route, &chains).with_group_size(group_size as usize);
         let calls = chains.iter().map(|(names, chain)| (names, Arc::clone(&chain.calls))).collect();
         let metrics = Arc::new(HandlerMetrics { consumer: name.clone(), calls });
         let dispatcher = Dispatcher {
             name: name.clone(),
             chains,
             state: Arc::new(self.state),
-            pool: pool.map_err(|error| vec![error])?,
+            transactions: Transactions::new(pool.map_err(|error| vec![error])?),
+            groups: Groups::default(),
+            groups_all: self.group_size.is_some(),
             types: Arc::clone(&types),
             named: Statements { queue: queue.clone(), outbox: Arc::new(outbox.clone()) },
             unnamed: Statements {
@@ -328,6 +403,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let rules = [
             (!self.handlers.names().is_empty(), "on", "register at least one handler"),
             (self.concurrency.is_none_or(|total| CONCURRENCIES.contains(&total)), "concurrency", "must be 1 to 1,000"),
+            (self.group_size.is_none_or(|size| GROUP_SIZES.contains(&size)), "group_size", "must be 1 to 1,000"),
             (TIMEOUTS.contains(&self.timeout), "timeout", "must be 10ms to 1h"),
             (!retires_handled, "retire", "a retired type must have no handler"),
             ((1..=30 * 86_400).contains(&self.handler_wait.as_secs()), "handler_wait", "must be 1s to 30 days"),
@@ -404,7 +480,7 @@ mod tests {
     fn limits_follow_the_handlers_unless_they_are_set() {
         let minute = Duration::from_secs(60);
         let consumer = builder(&[HandlerOptions::default().with_timeout(minute).with_concurrency(20)]);
-        let chains = consumer.handlers.into_chains(consumer.timeout, consumer.handler_wait);
+        let chains = consumer.handlers.into_chains("test", consumer.timeout, consumer.handler_wait);
         assert_eq!(default_concurrency(&chains), 22);
         let route = fit_route(consumer.route, &chains);
         assert!(route.shutdown_grace > minute && route.publish_timeout > 2 * minute);

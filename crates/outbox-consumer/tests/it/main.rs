@@ -4,6 +4,7 @@
 mod connections;
 mod deploys;
 mod fixture;
+mod groups;
 mod handlers;
 mod isolation;
 mod messages;

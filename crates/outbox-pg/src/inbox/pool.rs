@@ -84,6 +84,24 @@ impl HandlerHost {
         result.inspect_err(|_| self.report_outage())
     }
 
+    /// Whether a connection may wait in a new transaction for the next handler. Others share those of the application's
+    /// pool and of a pooler.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn may_keep_connections(&self) -> bool {
+        self.watch.is_some() && !self.is_pooled
+    }
+
+    /// Commits, and turns `tx` into a new transaction in the same round trip.
+    ///
+    /// # Errors
+    /// Returns the database error. The commit may have succeeded.
+    #[doc(hidden)]
+    pub async fn commit_and_begin(&self, tx: &mut PgConnection, limit: Duration) -> Result<(), sqlx::Error> {
+        let message = format!("COMMIT;\n{}", self.begin_sql(limit).0);
+        sqlx::raw_sql(AssertSqlSafe(message)).execute(tx).await.map(drop)
+    }
+
     fn begin_sql(&self, limit: Duration) -> AssertSqlSafe<String> {
         let limit = i64::try_from(limit.as_millis()).unwrap_or(i64::MAX);
         let (statement, idle) = (self.own_timeout.unwrap_or(limit).min(limit).to_string(), limit.to_string());
@@ -237,6 +255,14 @@ impl HandlerPool {
     pub async fn acquire(&self) -> Result<PoolConnection<Postgres>, StoreError> {
         let host = self.host().await?;
         host.pool.acquire().await.inspect_err(|_| host.report_outage()).map_err(failed)
+    }
+
+    /// Whether a new transaction would run on this host too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_current(&self, host: &Arc<HandlerHost>) -> bool {
+        self.follow_address(host);
+        !host.has_failed.load(Relaxed)
     }
 
     async fn host(&self) -> Result<Arc<HandlerHost>, StoreError> {

@@ -31,6 +31,7 @@ pub struct LocalQueue {
     store_and_advance: Arc<str>,
     count: Arc<str>,
     complete: Arc<str>,
+    complete_all: Arc<str>,
     by_key: Arc<str>,
     known: Arc<str>,
     record: Arc<str>,
@@ -72,6 +73,7 @@ impl LocalQueue {
             store_and_advance: store(&Advance::sql(&schema, 13)).into(),
             count,
             complete,
+            complete_all: schema.sql(include_str!("sql/queue_complete_all.sql")),
             by_key: by_key.into(),
             known: filled(&schema.sql(include_str!("sql/queue_known.sql")), &parts).into(),
             record: filled(&schema.sql(include_str!("sql/queue_record.sql")), &parts).into(),
@@ -358,6 +360,33 @@ impl LocalQueue {
         let query =
             sqlx::query(AssertSqlSafe(Arc::clone(&self.complete))).bind(event.id).bind(event.event_id.as_uuid());
         Ok(tx.execute(query.persistent(self.named)).await?.rows_affected() > 0)
+    }
+
+    /// Like [`complete`](Self::complete), for several events. Returns how many of them were still queued.
+    ///
+    /// # Errors
+    /// As for [`complete`](Self::complete).
+    #[doc(hidden)]
+    pub async fn complete_all(&self, tx: &mut PgConnection, events: &[&Envelope]) -> Result<u64, sqlx::Error> {
+        let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
+        let event_ids: Vec<Uuid> = events.iter().map(|event| event.event_id.as_uuid()).collect();
+        let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.complete_all))).bind(ids).bind(event_ids);
+        Ok(tx.execute(query.persistent(false)).await?.rows_affected())
+    }
+
+    /// Limits how long a transaction for several events waits for locks. With `is_serial`, returns `false` if another
+    /// such transaction is running.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn begin_group(&self, tx: &mut PgConnection, is_serial: bool) -> Result<bool, sqlx::Error> {
+        tx.execute(sqlx::raw_sql(include_str!("sql/group_begin.sql"))).await?;
+        if !is_serial {
+            return Ok(true);
+        }
+        let turn = sqlx::query(include_str!("sql/group_turn.sql")).bind(self.schema.as_str());
+        tx.fetch_one(turn.persistent(self.named)).await?.try_get(0)
     }
 
     async fn insert(&self, conn: &mut PgConnection, rows: &[Row<'_>], intent: Intent<'_>) -> sqlx::Result<Option<u64>> {

@@ -1,6 +1,6 @@
 //! A consumer for chaos tests. Its handler appends each event to the table `ledger`, and fails one call in 50.
 //!
-//! Arguments: the database URL, and the broker, URL and name of the subscription.
+//! Arguments: the database URL, the broker, URL and name of the subscription, and `single`, `groups` or `batch`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -22,16 +22,27 @@ async fn record(event: Changed, cx: &mut Context) -> HandlerResult {
     if fastrand::u8(..50) == 0 { Err("an injected failure".into()) } else { Ok(()) }
 }
 
+async fn record_all(events: &[Changed], cx: &mut Context) -> HandlerResult {
+    let (accounts, versions): (Vec<i32>, Vec<i32>) = events.iter().map(|event| (event.account, event.version)).unzip();
+    let insert = sqlx::query("INSERT INTO ledger (account, version) SELECT * FROM unnest($1, $2)").persistent(false);
+    insert.bind(accounts).bind(versions).execute(cx.db()).await?;
+    if fastrand::u8(..50) == 0 { Err("an injected failure".into()) } else { Ok(()) }
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_max_level(tracing::Level::ERROR).init();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [database, broker, url, name] =
-        arguments.try_into().map_err(|_| "usage: ledger DATABASE_URL BROKER URL NAME")?;
+    let [database, broker, url, name, mode] =
+        arguments.try_into().map_err(|_| "usage: ledger DATABASE_URL BROKER URL NAME MODE")?;
     let consumer =
         Consumer::builder("ledger", PgConfig::new(database), Subscription { broker, url, name }.subscriber())
             .with_route(|route| route.with_lease(RouteConfig::MIN_LEASE).with_retry_initial(Duration::from_millis(20)))
-            .with_concurrency(4)
-            .handle(record);
+            .with_concurrency(4);
+    let consumer = match mode.as_str() {
+        "groups" => consumer.handle(record).with_group_size(20),
+        "batch" => consumer.handle_batch(record_all),
+        _ => consumer.handle(record),
+    };
     Ok(Service::builder().consumer(consumer).build()?.run(shutdown_signal()).await?)
 }

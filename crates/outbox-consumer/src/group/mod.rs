@@ -1,0 +1,122 @@
+//! Handles several events in one transaction.
+//!
+//! A group never fails an event. It rolls back and defers its events, and the relay offers them again. The suspects
+//! then get smaller groups, until the one at fault is handled alone and uses an attempt.
+
+mod plan;
+mod suspects;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use outbox_core::{Envelope, Receipt};
+use outbox_pg::inbox::LocalQueue;
+use outbox_relay::HandlerError;
+use tokio::time::Instant;
+
+use self::suspects::Suspects;
+use crate::chain::Chain;
+use crate::context::Context;
+use crate::failure::{is_aborted, is_contention};
+
+/// No call starts later than this in a group, because all its events and locks wait for the commit.
+const MAX_DURATION: Duration = Duration::from_millis(100);
+
+/// After groups have waited for each other's locks, only one runs at a time for this long. The other connections handle
+/// single events meanwhile.
+const SERIAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// Why a group must roll back.
+pub(crate) struct GroupFailure {
+    pub(crate) error: HandlerError,
+    /// The indexes of the events that may have caused it.
+    pub(crate) suspects: Vec<usize>,
+}
+
+/// What a group's transaction has done.
+pub(crate) struct Handled {
+    pub(crate) indexes: Vec<usize>,
+    /// A duplicate means that all these events were gone, so the transaction must roll back.
+    pub(crate) receipt: Receipt,
+}
+
+#[derive(Default)]
+struct State {
+    suspects: Suspects,
+    serial_until: Option<Instant>,
+}
+
+/// The state that the groups of one replica share.
+#[derive(Default)]
+pub(crate) struct Groups(Mutex<State>);
+
+impl Groups {
+    /// Returns how many of the first events may share a transaction.
+    pub(crate) fn fit(&self, events: &[Envelope]) -> usize {
+        self.state().suspects.fit(events.iter().map(|event| event.id))
+    }
+
+    /// Calls the handlers of as many events as there is time for, and removes those from the queue. `chains` has one
+    /// entry per event.
+    pub(crate) async fn run<S: Send + Sync + 'static>(
+        &self,
+        events: &[Envelope],
+        chains: &[&Arc<Chain<S>>],
+        cx: &mut Context<S>,
+        queue: &LocalQueue,
+    ) -> Result<Handled, GroupFailure> {
+        let has_turn = queue.begin_group(&mut cx.tx, self.is_serial()).await;
+        let has_turn = has_turn.map_err(|error| GroupFailure { error: error.into(), suspects: vec![0] })?;
+        let events = if has_turn { events } else { &events[..1] };
+        let started = Instant::now();
+        let mut indexes = Vec::new();
+        for call in plan::calls(events, |index| chains[index].batch_handler) {
+            cx.events = call.iter().map(|index| events[*index].clone()).collect();
+            if let Err(error) = chains[call[0]].run_traced(cx).await {
+                // An earlier handler has ignored an error of its own.
+                let suspects = if is_aborted(&error) && !indexes.is_empty() { indexes } else { call };
+                return Err(GroupFailure { error, suspects });
+            }
+            indexes.extend(call);
+            if started.elapsed() >= MAX_DURATION {
+                break;
+            }
+        }
+        let handled: Vec<&Envelope> = indexes.iter().map(|index| &events[*index]).collect();
+        match queue.complete_all(&mut cx.tx, &handled).await {
+            Ok(0) => Ok(Handled { indexes, receipt: Receipt::duplicate() }),
+            Ok(count) if count == handled.len() as u64 => Ok(Handled { indexes, receipt: Receipt::confirmed() }),
+            Ok(_) => Err(GroupFailure { error: "an event is no longer queued".into(), suspects: indexes }),
+            Err(error) => Err(GroupFailure { error: error.into(), suspects: indexes }),
+        }
+    }
+
+    /// Decides how the events of a failed group are tried again.
+    pub(crate) fn on_failure(&self, events: &[Envelope], failure: &GroupFailure) {
+        let was_serial = self.is_serial();
+        let mut state = self.state();
+        if is_contention(&failure.error) {
+            state.serial_until = Some(Instant::now() + SERIAL_PERIOD);
+            if !was_serial {
+                tracing::debug!("groups wait for each other's locks; running one at a time");
+                return;
+            }
+        }
+        let ids: Vec<i64> = failure.suspects.iter().map(|index| events[*index].id).collect();
+        state.suspects.blame(&ids);
+    }
+
+    /// Records that an event has an outcome.
+    pub(crate) fn on_outcome(&self, event: &Envelope) {
+        self.state().suspects.clear(event.id);
+    }
+
+    fn is_serial(&self) -> bool {
+        self.state().serial_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The state only affects the size of groups, so poisoning can be ignored.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

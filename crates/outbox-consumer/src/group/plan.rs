@@ -1,0 +1,72 @@
+//! Orders the calls of a group. Pure.
+
+use std::collections::HashSet;
+
+use outbox_core::Envelope;
+
+/// Divides events into calls, each a list of indexes. `batch_handler` identifies the batch handler of an index, if it
+/// has one.
+///
+/// A batch handler gets all its events whose predecessors in their aggregates come earlier or in the same call. Any
+/// prefix of the calls therefore holds a prefix of each aggregate's events.
+pub(super) fn calls(events: &[Envelope], batch_handler: impl Fn(usize) -> Option<usize>) -> Vec<Vec<usize>> {
+    let mut calls = Vec::new();
+    let mut is_planned = vec![false; events.len()];
+    for first in 0..events.len() {
+        if is_planned[first] {
+            continue;
+        }
+        let mut call = vec![first];
+        if let Some(handler) = batch_handler(first) {
+            let mut waiting = HashSet::new();
+            for (index, event) in events.iter().enumerate().skip(first + 1).filter(|(index, _)| !is_planned[*index]) {
+                let aggregate = (&event.aggregate_type, &event.aggregate_id);
+                if batch_handler(index) == Some(handler) && !waiting.contains(&aggregate) {
+                    call.push(index);
+                } else {
+                    waiting.insert(aggregate);
+                }
+            }
+        }
+        call.iter().for_each(|index| is_planned[*index] = true);
+        calls.push(call);
+    }
+    calls
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::{EventId, NewEvent, Payload};
+
+    use super::*;
+
+    fn plan(events: &[(u8, Option<usize>)]) -> Vec<Vec<usize>> {
+        let envelope = |(aggregate, _): &(u8, _)| {
+            let event = NewEvent::new("order", aggregate.to_string(), "any", Payload::raw_json("1"));
+            Envelope::new(1, EventId::from_uuid(sqlx::types::Uuid::nil()), event)
+        };
+        calls(&events.iter().map(envelope).collect::<Vec<_>>(), |index| events[index].1)
+    }
+
+    #[test]
+    fn batch_handler_gets_events_of_other_aggregates_but_never_overtakes() {
+        let (a, b) = (Some(0), Some(1));
+        let calls = plan(&[(1, a), (1, b), (1, a), (2, a), (2, b), (3, None), (3, a)]);
+        assert_eq!(calls, [vec![0, 3], vec![1, 4], vec![2], vec![5], vec![6]]);
+    }
+
+    #[test]
+    fn random_groups_keep_each_aggregates_order() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        for _ in 0..500 {
+            let events: Vec<_> = (0..20).map(|_| (rng.u8(..4), rng.usize(..3).checked_sub(1))).collect();
+            let calls = plan(&events);
+            assert!(calls.iter().all(|call| call.iter().all(|index| events[*index].1 == events[call[0]].1)));
+            let mut order = calls.concat();
+            let mut expected: Vec<usize> = (0..events.len()).collect();
+            order.sort_by_key(|index| events[*index].0);
+            expected.sort_by_key(|index| events[*index].0);
+            assert_eq!(order, expected);
+        }
+    }
+}

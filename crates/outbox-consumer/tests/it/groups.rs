@@ -1,0 +1,185 @@
+//! Several events per transaction, with ordinary handlers and with batch handlers.
+
+use outbox_consumer::{ConsumerBuilder, Context, HandlerOptions, HandlerResult};
+
+use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed, sequence, write};
+
+const TRANSACTIONS: &str = "SELECT count(DISTINCT xmin::text) FROM ledger";
+const HANDLED: &str = "SELECT count(*) FROM ledger";
+const DEAD_PAYLOADS: &str = "SELECT string_agg(payload::text, ' ' ORDER BY id) FROM consumer_test.dead_letters";
+
+#[derive(serde::Deserialize, outbox_consumer::Event)]
+#[event(aggregate_type = "order", event_type = "paid")]
+struct Paid(#[event(aggregate_id)] u32);
+
+#[derive(serde::Deserialize, outbox_consumer::Event)]
+#[event(aggregate_type = "order", event_type = "shipped")]
+struct Shipped(#[event(aggregate_id)] u32);
+
+async fn write_all(cx: &mut Context, numbers: impl Iterator<Item = u32>) -> HandlerResult {
+    let entries: Vec<String> = numbers.map(|number| number.to_string()).collect();
+    assert_eq!(entries.len(), cx.events().len());
+    sqlx::query("INSERT INTO ledger (entry) SELECT unnest($1)").bind(entries).execute(cx.db()).await?;
+    Ok(())
+}
+
+async fn all_placed(events: &[Placed], cx: &mut Context) -> HandlerResult {
+    write_all(cx, events.iter().map(|event| event.0)).await
+}
+
+fn number(case: &Case, query: &str) -> u32 {
+    case.db.psql(query).unwrap().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_shares_a_transaction_within_its_size_and_never_waits() {
+    let case = Case::new();
+    (0..200).for_each(|number| drop(case.queue.send(&event("placed", number))));
+    let _replica = Replica::start(case.builder().handle(placed).with_group_size(20));
+    case.wait_for(ENTRIES, &sequence(200));
+    assert!((10..200).contains(&number(&case, TRANSACTIONS)));
+    case.queue.send(&event("placed", 200));
+    case.wait_for(ENTRIES, &sequence(201));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_handlers_keep_their_own_transactions_beside_a_batch_handler() {
+    let case = Case::new();
+    (0..50).for_each(|number| drop(case.queue.send(&event("paid", number))));
+    let paid = async |event: Paid, cx: &mut Context| write(cx, &event.0.to_string()).await;
+    let _replica = Replica::start(case.builder().handle_batch(all_placed).handle(paid));
+    case.wait_for(ENTRIES, &sequence(50));
+    assert_eq!(number(&case, TRANSACTIONS), 50);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn order_holds_across_types_and_handlers() {
+    let case = Case::new();
+    let mut rng = fastrand::Rng::with_seed(1);
+    for number in 0..600 {
+        case.queue.send(&event_of(number % 5, ["placed", "placed", "paid", "shipped"][rng.usize(..4)], number));
+    }
+    let all_paid = async |events: &[Paid], cx: &mut Context| write_all(cx, events.iter().map(|event| event.0)).await;
+    let shipped = async |event: Shipped, cx: &mut Context| write(cx, &event.0.to_string()).await;
+    let builder = case.builder().handle_batch(all_placed).handle_batch(all_paid).handle(shipped).with_group_size(50);
+    let _replica = Replica::start(builder);
+    case.wait_for(HANDLED, "600");
+    let misplaced = "SELECT count(*) FROM (SELECT entry::int / 5 + 1 AS version,
+                     row_number() OVER (PARTITION BY entry::int % 5 ORDER BY place) AS n FROM ledger) AS l WHERE version <> n";
+    assert_eq!(number(&case, misplaced), 0);
+    assert!(number(&case, TRANSACTIONS) < 600);
+}
+
+/// Any failed attempt is a dead letter here, so an innocent event that used one would be missing.
+fn only_event_37_fails(case: &Case, builder: ConsumerBuilder) {
+    (0..100).for_each(|number| drop(case.queue.send(&event("placed", number))));
+    let _replica = Replica::start(builder);
+    case.wait_for(ENTRIES, &sequence(100).replace(" 37 ", " "));
+    case.wait_for(DEAD_PAYLOADS, "37");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_guilty_event_of_a_group_uses_an_attempt() {
+    for fault in ["error", "panic", "ignored error", "deferred constraint"] {
+        let case = Case::new();
+        case.db
+            .psql("CREATE TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO once VALUES (1)")
+            .unwrap();
+        let handler = async move |event: Placed, cx: &mut Context| -> HandlerResult {
+            let is_guilty = event.0 == 37;
+            placed(event, cx).await?;
+            match fault {
+                _ if !is_guilty => {}
+                "error" => return Err("refused".into()),
+                "panic" => panic!("a defect"),
+                "ignored error" => drop(sqlx::query("SELECT 1 / 0").execute(cx.db()).await),
+                _ => drop(sqlx::query("INSERT INTO once VALUES (1)").execute(cx.db()).await?),
+            }
+            Ok(())
+        };
+        only_event_37_fails(&case, case.builder().handle(handler).with_group_size(64));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_guilty_event_of_a_batch_uses_an_attempt() {
+    let case = Case::new();
+    case.db.psql("ALTER TABLE ledger ADD CHECK (entry <> '37')").unwrap();
+    only_event_37_fails(&case, case.builder().handle_batch(all_placed));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_that_is_discarded_during_its_group_commits_nothing() {
+    let case = Case::new();
+    (0..10).for_each(|number| drop(case.queue.send(&event("placed", number))));
+    let database = case.database();
+    let handler = async move |events: &[Placed], cx: &mut Context| -> HandlerResult {
+        let discard = sqlx::query("DELETE FROM consumer_test.events WHERE payload::text = '4'");
+        discard.execute(&mut database.connect().await?).await?;
+        all_placed(events, cx).await
+    };
+    let _replica = Replica::start(case.builder().handle_batch(handler));
+    case.wait_for(ENTRIES, "0 1 2 3 5 6 7 8 9");
+    assert_eq!(number(&case, DEAD), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn groups_that_deadlock_use_no_attempt() {
+    let case = Case::new();
+    case.db.psql("CREATE TABLE counters AS SELECT generate_series(0, 6) AS id, 0 AS total").unwrap();
+    (0..1_000).for_each(|number| drop(case.queue.send(&event_of(number % 100, "placed", number))));
+    let count = async |event: Placed, cx: &mut Context| -> HandlerResult {
+        let update = sqlx::query("UPDATE counters SET total = total + 1 WHERE id = $1");
+        update.bind(i64::from(event.0 * event.0 / 3 % 7)).execute(cx.db()).await?;
+        Ok(())
+    };
+    let _replica = Replica::start(case.builder().handle(count).with_group_size(50));
+    case.wait_for("SELECT sum(total), (SELECT count(*) FROM consumer_test.all_events) FROM counters", "1000|0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batch_is_bounded_by_bytes_and_its_concurrency_counts_calls() {
+    #[derive(serde::Deserialize, outbox_consumer::Event)]
+    #[event(aggregate_type = "order", event_type = "noted")]
+    struct Noted(#[event(aggregate_id)] String);
+
+    let case = Case::new();
+    for order in 0..40 {
+        let payload = outbox_consumer::Payload::json(&"x".repeat(100_000)).unwrap();
+        case.queue.send(&outbox_consumer::NewEvent::new("order", order.to_string(), "noted", payload));
+    }
+    let handler = async |events: &[Noted], cx: &mut Context| -> HandlerResult {
+        let alone: bool = sqlx::query_scalar("SELECT pg_try_advisory_xact_lock(1)").fetch_one(cx.db()).await?;
+        write(cx, &if alone { events.len().to_string() } else { "1000".to_owned() }).await
+    };
+    let _replica =
+        Replica::start(case.builder().handle_batch_with(HandlerOptions::default().with_concurrency(1), handler));
+    case.wait_for("SELECT sum(entry::int), max(entry::int) BETWEEN 2 AND 10 FROM ledger", "40|t");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn back_to_back_transactions_keep_the_clock_in_order_and_leave_none_open() {
+    let case = Case::new();
+    case.db.psql("ALTER TABLE ledger ADD at timestamptz DEFAULT now()").unwrap();
+    (0..600).for_each(|number| drop(case.queue.send(&event_of(number % 6, "placed", number))));
+    let _replica = Replica::start(case.builder().handle(placed));
+    case.wait_for(TRANSACTIONS, "600");
+    let earlier =
+        "SELECT count(*) FROM (SELECT at < lag(at) OVER (PARTITION BY entry::int % 6 ORDER BY place) AS is_earlier
+                   FROM ledger) AS l WHERE is_earlier";
+    assert_eq!(number(&case, earlier), 0);
+    let open =
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'";
+    case.wait_for(open, "0");
+}
+
+#[tokio::test]
+async fn invalid_group_settings_are_refused() {
+    let builder = outbox_consumer::Consumer::builder(
+        "test",
+        outbox_consumer::PgConfig::default(),
+        outbox_testkit::memory::MemoryQueue::new().subscriber(),
+    );
+    let errors = builder.handle_batch(all_placed).handle(placed).with_group_size(0).build().unwrap_err().to_string();
+    assert!(errors.contains("group_size") && errors.contains("handler[placed].batch"), "{errors}");
+}

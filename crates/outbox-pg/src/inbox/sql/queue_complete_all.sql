@@ -1,0 +1,8 @@
+-- Called by: LocalQueue::complete_all. Like queue_complete.sql, for the events of a group. $1 row IDs, $2 event IDs.
+-- It is planned each time, because a plan for an empty queue would scan a full one. begin_write.sql explains IS TRUE.
+-- Index: retries_pkey, events_pkey. Locks: the retry rows, then the events'.
+WITH handled AS MATERIALIZED (SELECT * FROM unnest($1::bigint[], $2::uuid[]) AS n (id, event_id)), tried AS (
+  DELETE FROM {schema}.retries WHERE id = ANY ($1) AND ((id, event_id) IN (SELECT * FROM handled)) IS TRUE RETURNING id
+)
+DELETE FROM {schema}.events
+ WHERE (SELECT count(*) FROM tried) >= 0 AND id = ANY ($1) AND ((id, event_id) IN (SELECT * FROM handled)) IS TRUE
