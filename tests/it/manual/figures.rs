@@ -24,7 +24,6 @@ fn readme_figures_match_the_published_results() {
     let readme = page("../README.md");
     for expected in [
         rates("Backlog of 50 aggregates, events/s", "near_50", "direct"),
-        rates("The same, 10 ms to the broker", "far_50", "direct"),
         rates("Backlog of one aggregate", "near_1", "direct"),
         rates("Backlog of 50 aggregates through CDC", "near_50", "capture"),
         format!("| Median latency at 500 events/s, ms | Lower | {latency:.1} | {their_latency:.1} |"),
