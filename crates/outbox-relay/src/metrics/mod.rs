@@ -15,6 +15,8 @@ mod families;
 #[cfg(feature = "source")]
 #[doc(hidden)]
 pub mod handlers;
+#[cfg(any(test, feature = "source"))]
+pub(crate) mod intake;
 #[cfg(feature = "postgres")]
 pub(crate) mod merge;
 #[cfg(feature = "postgres")]

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::families::{FAMILIES, Family, FamilyKind};
 use super::text::Text;
-use super::{MAX_EVENT_TYPES, families};
+use super::{MAX_EVENT_TYPES, families, intake};
 use crate::telemetry::histogram::Histogram;
 
 fn file(path: &str) -> (PathBuf, String) {
@@ -64,7 +64,10 @@ fn unknown(query: &str) -> Vec<String> {
         FamilyKind::Histogram => ["_bucket", "_sum", "_count"].map(|end| format!("{}{end}", family.name)).to_vec(),
         FamilyKind::Counter | FamilyKind::Gauge => vec![family.name.to_owned()],
     };
-    let family = |name: &str| FAMILIES.iter().find(|family| samples(family).iter().any(|sample| sample == name));
+    let of_intake = [intake::RECEIVED, intake::DUPLICATES, intake::UNHANDLED, intake::RECEIVING, intake::LAG];
+    let family = |name: &str| {
+        FAMILIES.iter().chain(&of_intake).find(|family| samples(family).iter().any(|sample| sample == name))
+    };
     let text_after =
         |name: &str| query.match_indices(name).map(|(at, _)| &query[at + name.len()..]).collect::<Vec<_>>();
     let is_known = |family: Option<&Family>, label: &str| {

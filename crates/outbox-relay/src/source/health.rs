@@ -8,6 +8,8 @@ use futures_util::future::join_all;
 use outbox_core::SourceReport;
 
 use super::subscription::Subscription;
+use crate::metrics::intake::{DUPLICATES, LAG, RECEIVED, RECEIVING, UNHANDLED};
+use crate::metrics::{Family, FamilyKind};
 use crate::problems::{Code, Component, Problem};
 
 /// The health of all subscriptions of one consumer.
@@ -100,21 +102,19 @@ impl Component for IntakeHealth {
 
     fn metrics(&self) -> String {
         let mut text = String::new();
-        let mut family = |name: &str, kind: &str, help: &str, value: u64| {
-            let family = format!("outbox_consumer_{name}");
-            let sample = format!("{family}{{route=\"{}\"}} {value}", self.name);
-            let _ = writeln!(text, "# HELP {family} {help}\n# TYPE {family} {kind}\n{sample}"); // writing to a String cannot fail
-        };
-        family("received_total", "counter", "Messages received from the broker.", self.received());
-        let duplicates = self.total(|subscription| &subscription.duplicates);
-        family("duplicates_total", "counter", "Events dropped as duplicates.", duplicates);
-        let skipped = self.total(|subscription| &subscription.skipped);
-        family("unhandled_total", "counter", "Events skipped because no handler has their type.", skipped);
-        let is_receiving = self.problem().is_none();
-        family("receiving", "gauge", "1 while the consumer can receive and store events.", is_receiving.into());
         let lags = self.subscriptions.iter().filter_map(|subscription| subscription.standing().lag);
-        if let Some(lag) = lags.reduce(u64::saturating_add) {
-            family("lag_messages", "gauge", "Messages at the broker that no replica has acknowledged.", lag);
+        let samples = [
+            (RECEIVED, Some(self.received())),
+            (DUPLICATES, Some(self.total(|subscription| &subscription.duplicates))),
+            (UNHANDLED, Some(self.total(|subscription| &subscription.skipped))),
+            (RECEIVING, Some(self.problem().is_none().into())),
+            (LAG, lags.reduce(u64::saturating_add)),
+        ];
+        for (Family { name, kind, help, .. }, value) in samples {
+            let Some(value) = value else { continue };
+            let kind = if kind == FamilyKind::Counter { "counter" } else { "gauge" };
+            let sample = format!("{name}{{route=\"{}\"}} {value}", self.name);
+            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{sample}"); // writing to a String cannot fail
         }
         text
     }
