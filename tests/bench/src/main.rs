@@ -38,6 +38,7 @@ mod servers;
 mod settings;
 mod start;
 mod store;
+mod takeover;
 
 use std::error::Error;
 
@@ -216,6 +217,16 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(consumer::run(settings, servers)),
     },
     Scenario {
+        name: "groups",
+        about: "a transaction per event against groups and a batch handler",
+        run: |settings, servers| Box::pin(consumer::groups::run(settings, servers)),
+    },
+    Scenario {
+        name: "takeover",
+        about: "longest wait while a consuming replica is killed, frozen or replaced, against native clients",
+        run: |settings, servers| Box::pin(takeover::run(settings, servers)),
+    },
+    Scenario {
         name: "mapping",
         about: "a source with a mapping against one that reads the native format",
         run: |settings, servers| Box::pin(consumer::run_mapping(settings, servers)),
@@ -271,8 +282,11 @@ async fn main() -> Outcome {
     if std::env::args().nth(1).is_some_and(|first| first == brokers::webhook::RECEIVER) {
         return brokers::webhook::receive().await;
     }
-    if std::env::args().nth(1).is_some_and(|first| first == consumer::CHILD) {
-        return consumer::consume().await;
+    if std::env::args().nth(1).is_some_and(|first| first == consumer::child::CHILD) {
+        return consumer::child::consume().await;
+    }
+    if std::env::args().nth(1).is_some_and(|first| first == takeover::replica::CHILD) {
+        return takeover::replica::consume().await;
     }
     if std::env::args().nth(1).is_some_and(|first| first == everyday::textbook::CHILD) {
         return Box::pin(everyday::textbook::relay()).await;

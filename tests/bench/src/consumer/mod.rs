@@ -1,19 +1,18 @@
 //! `outbox-consumer` against a hand-written loop, and the binary's `[source]` against both of its halves.
 
+pub(crate) mod child;
+pub(crate) mod groups;
+
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use async_nats::jetstream::consumer::{PullConsumer, pull};
-use futures_util::StreamExt as _;
-use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, Service};
-use outbox_core::wire::{Format, Unreadable};
-use outbox_core::{Decode, Envelope, Payload, TypeNames};
-use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
-use outbox_pg::inbox::{Arrival, Inbox};
+use outbox_core::{Envelope, Payload, Publisher};
 use outbox_services::process::Identity;
 use sqlx::{Connection as _, PgConnection};
 use tokio::process::Command;
 
+use self::child::CHILD;
 use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::brokers::Destination as _;
@@ -23,9 +22,6 @@ use crate::relay_process::{self, RelayProcess, peak_megabytes};
 use crate::report::{Contestant, EVENTS_PER_SECOND, Figures, Measure, Report};
 use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
-
-/// The first argument with which the benchmark runs itself as a consumer.
-pub(crate) const CHILD: &str = "--consumer";
 
 const ABOUT: &str = "\
 A process consumes a backlog from NATS JetStream and inserts one row per event. The time runs from its start until the last row
@@ -70,24 +66,8 @@ const LARGE_PAYLOAD_BYTES: usize = 256 * 1024;
 const LARGE_EVENTS: i64 = 2_000;
 
 const PEAK_MEMORY: Measure = Measure::new("peak_resident_mb", "peak memory, MB");
-const INSERT: &str = "INSERT INTO handled (order_id) VALUES ($1)";
 const RESET: &str = "DROP SCHEMA IF EXISTS inbox, consumer_bench CASCADE; DROP TABLE IF EXISTS handled;
                      CREATE TABLE handled (place bigserial, order_id bigint); CHECKPOINT";
-
-#[derive(serde::Deserialize)]
-struct Placed {
-    order: i64,
-}
-
-impl Decode for Placed {
-    fn type_names() -> Vec<TypeNames> {
-        vec![("order", "order.placed")]
-    }
-
-    fn decode(_: TypeNames, payload: &[u8]) -> Result<Self, Unreadable> {
-        serde_json::from_slice(payload).map_err(|_| Unreadable::new("the payload", "is not an order"))
-    }
-}
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     Box::pin(compare(settings, servers, Report::new("Consumer", ABOUT), &CONTESTANTS, 12_000)).await
@@ -130,12 +110,7 @@ async fn compare(
             if name == LARGE {
                 batch.iter_mut().for_each(enlarge);
             }
-            publisher
-                .publish(&batch)
-                .await
-                .into_outcomes(batch.len())
-                .into_iter()
-                .try_for_each(|outcome| outcome.map(drop))?;
+            publish(&*publisher, &batch).await?;
         }
         sqlx::raw_sql(RESET).execute(&mut connection).await?;
         if name.starts_with("source") {
@@ -149,25 +124,37 @@ async fn compare(
             stream.finish(events).await?;
             return Ok(figures);
         }
-        let (mut command, started) = (Command::new(std::env::current_exe()?), Instant::now());
-        command.args([CHILD, name, &url, &servers.nats()?.url()]).stdin(Stdio::null()).kill_on_drop(true);
-        let mut child = command.spawn()?;
-        // The sequence is cheap to poll, and only the last few rows can be uncommitted.
-        for count in ["SELECT last_value FROM handled_place_seq", "SELECT count(*) FROM handled"] {
-            while sqlx::query_scalar::<_, i64>(count).persistent(false).fetch_one(&mut connection).await? < events {
-                child.try_wait()?.map_or(Ok(()), |status| Err(format!("the consumer exited with {status}")))?;
-                // tidy: the polling interval
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        }
-        let rate = events as f64 / started.elapsed().as_secs_f64();
-        let memory = peak_megabytes(&child.id().and_then(Identity::of).ok_or("the consumer has exited")?)?;
-        child.kill().await?;
+        let figures =
+            drain(&std::env::current_exe()?, [name, &url, &servers.nats()?.url()], &mut connection, events).await?;
         stream.finish(events).await?;
-        Ok(vec![(EVENTS_PER_SECOND, rate), (PEAK_MEMORY, memory)])
+        Ok(figures)
     };
     report.run_rounds(settings, contestants.to_vec(), run_one).await?;
     Ok(report)
+}
+
+/// Fails unless the broker acknowledges every event.
+pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Outcome {
+    let outcomes = publisher.publish(events).await.into_outcomes(events.len());
+    Ok(outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))?)
+}
+
+/// Runs a consuming process with the arguments of [`child::consume`] until it has committed `rows`.
+async fn drain(program: &Path, arguments: [&str; 3], connection: &mut PgConnection, rows: i64) -> Outcome<Figures> {
+    let (mut command, started) = (Command::new(program), Instant::now());
+    let mut child = command.arg(CHILD).args(arguments).stdin(Stdio::null()).kill_on_drop(true).spawn()?;
+    // The sequence is cheap to poll, and only the last few rows can be uncommitted.
+    for count in ["SELECT last_value FROM handled_place_seq", "SELECT count(*) FROM handled"] {
+        while sqlx::query_scalar::<_, i64>(count).persistent(false).fetch_one(&mut *connection).await? < rows {
+            child.try_wait()?.map_or(Ok(()), |status| Err(format!("the consumer exited with {status}")))?;
+            // tidy: the polling interval
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    let rate = rows as f64 / started.elapsed().as_secs_f64();
+    let memory = peak_megabytes(&child.id().and_then(Identity::of).ok_or("the consumer has exited")?)?;
+    child.kill().await?;
+    Ok(vec![(EVENTS_PER_SECOND, rate), (PEAK_MEMORY, memory)])
 }
 
 /// Runs the binary with `config` and a webhook route until it has posted `events`.
@@ -205,39 +192,4 @@ fn enlarge(event: &mut Envelope) {
     let padding = LARGE_PAYLOAD_BYTES - json.len() - 2;
     json.extend(std::iter::repeat_with(|| random.alphanumeric()).take(padding));
     event.payload = Payload::raw_json(json + "\"}");
-}
-
-/// Consumes until the process is killed.
-pub(crate) async fn consume() -> Outcome {
-    let arguments: Vec<String> = std::env::args().skip(2).collect();
-    let [name, database, nats] = &arguments[..] else { return Err("expected NAME DATABASE_URL NATS_URL".into()) };
-    if name == "loop" {
-        return Box::pin(hand_written(database, nats)).await;
-    }
-    let subscriber = NatsSubscriber::connect(NatsSubscriberConfig::new(nats, NAME, "bench"))?;
-    let consumer = Consumer::builder("bench", PgConfig::new(database), subscriber).handle(insert);
-    Ok(Service::builder().consumer(consumer).build()?.run(std::future::pending::<()>()).await?)
-}
-
-async fn insert(event: Placed, cx: &mut Context) -> HandlerResult {
-    sqlx::query(INSERT).bind(event.order).execute(cx.db()).await?;
-    Ok(())
-}
-
-async fn hand_written(database: &str, nats: &str) -> Outcome {
-    let (mut connection, inbox) = (PgConnection::connect(database).await?, Inbox::default());
-    inbox.create(&mut connection).await?;
-    let jetstream = async_nats::jetstream::new(async_nats::connect(nats).await?);
-    let config = pull::Config { durable_name: Some("bench".to_owned()), ..pull::Config::default() };
-    let consumer: PullConsumer = jetstream.create_consumer_on_stream(config, NAME).await?;
-    let mut messages = consumer.messages().await?;
-    while let Some(message) = messages.next().await.transpose()? {
-        let (event, mut tx) = (outbox_nats::receive(&Format::Plain, &message.message)?, connection.begin().await?);
-        if inbox.accept(&mut tx, "bench", event.event_id).await? == Arrival::First {
-            sqlx::query(INSERT).bind(event.json::<Placed>()?.order).execute(&mut *tx).await?;
-        }
-        tx.commit().await?;
-        message.ack().await.map_err(|error| error.to_string())?;
-    }
-    Ok(())
 }

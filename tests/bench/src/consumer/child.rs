@@ -1,0 +1,90 @@
+//! The consuming process: `outbox-consumer` in one of its forms, or a hand-written loop.
+
+use async_nats::jetstream::consumer::{PullConsumer, pull};
+use futures_util::StreamExt as _;
+use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, Service};
+use outbox_core::wire::{Format, Unreadable};
+use outbox_core::{Decode, TypeNames};
+use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
+use outbox_pg::inbox::{Arrival, Inbox};
+use sqlx::{Connection as _, PgConnection};
+
+use crate::Outcome;
+use crate::brokers::nats::NAME;
+
+/// The first argument with which the benchmark runs itself as a consumer.
+pub(crate) const CHILD: &str = "--consumer";
+
+/// The order on which the handlers fail.
+pub(super) const POISON: i64 = -1;
+
+pub(super) const GROUP_SIZE: u32 = 50;
+
+const INSERT: &str = "INSERT INTO handled (order_id) VALUES ($1)";
+
+#[derive(serde::Deserialize)]
+pub(crate) struct Placed {
+    pub(crate) order: i64,
+}
+
+impl Decode for Placed {
+    fn type_names() -> Vec<TypeNames> {
+        vec![("order", "order.placed")]
+    }
+
+    fn decode(_: TypeNames, payload: &[u8]) -> Result<Self, Unreadable> {
+        serde_json::from_slice(payload).map_err(|_| Unreadable::new("the payload", "is not an order"))
+    }
+}
+
+/// Consumes until the process is killed.
+pub(crate) async fn consume() -> Outcome {
+    let arguments: Vec<String> = std::env::args().skip(2).collect();
+    let [name, database, nats] = &arguments[..] else { return Err("expected NAME DATABASE_URL NATS_URL".into()) };
+    if name == "loop" {
+        return Box::pin(hand_written(database, nats)).await;
+    }
+    let subscriber = NatsSubscriber::connect(NatsSubscriberConfig::new(nats, NAME, "bench"))?;
+    let consumer = Consumer::builder("bench", PgConfig::new(database), subscriber);
+    let consumer = match name.split('-').next() {
+        Some("groups") => consumer.handle(insert).with_group_size(GROUP_SIZE),
+        Some("batch") => consumer.handle_batch(insert_all),
+        _ => consumer.handle(insert),
+    };
+    Ok(Service::builder().consumer(consumer).build()?.run(std::future::pending::<()>()).await?)
+}
+
+async fn insert(event: Placed, cx: &mut Context) -> HandlerResult {
+    if event.order == POISON {
+        return Err("a poison event".into());
+    }
+    sqlx::query(INSERT).bind(event.order).execute(cx.db()).await?;
+    Ok(())
+}
+
+async fn insert_all(events: &[Placed], cx: &mut Context) -> HandlerResult {
+    let orders: Vec<i64> = events.iter().map(|event| event.order).collect();
+    if orders.contains(&POISON) {
+        return Err("a poison event".into());
+    }
+    sqlx::query("INSERT INTO handled (order_id) SELECT unnest($1)").bind(orders).execute(cx.db()).await?;
+    Ok(())
+}
+
+async fn hand_written(database: &str, nats: &str) -> Outcome {
+    let (mut connection, inbox) = (PgConnection::connect(database).await?, Inbox::default());
+    inbox.create(&mut connection).await?;
+    let jetstream = async_nats::jetstream::new(async_nats::connect(nats).await?);
+    let config = pull::Config { durable_name: Some("bench".to_owned()), ..pull::Config::default() };
+    let consumer: PullConsumer = jetstream.create_consumer_on_stream(config, NAME).await?;
+    let mut messages = consumer.messages().await?;
+    while let Some(message) = messages.next().await.transpose()? {
+        let (event, mut tx) = (outbox_nats::receive(&Format::Plain, &message.message)?, connection.begin().await?);
+        if inbox.accept(&mut tx, "bench", event.event_id).await? == Arrival::First {
+            sqlx::query(INSERT).bind(event.json::<Placed>()?.order).execute(&mut *tx).await?;
+        }
+        tx.commit().await?;
+        message.ack().await.map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
