@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use futures_util::future::join_all;
 use outbox_core::SourceReport;
+use outbox_pg::inbox::Gap;
 
 use super::subscription::Subscription;
+use crate::metrics::Family;
 use crate::metrics::intake::{DUPLICATES, LAG, RECEIVED, RECEIVING, UNHANDLED};
-use crate::metrics::{Family, FamilyKind};
 use crate::problems::{Code, Component, Problem};
 
 /// The health of all subscriptions of one consumer.
@@ -18,6 +19,13 @@ pub struct IntakeHealth {
     pub(super) name: String,
     /// At least one.
     pub(super) subscriptions: Vec<Arc<Subscription>>,
+}
+
+/// Returns the problem that names the first of `gaps`, if there are any.
+pub(crate) fn gap_problem(gaps: &[Gap]) -> Option<Problem> {
+    let (first, others) = gaps.split_first()?;
+    let more = if others.is_empty() { String::new() } else { format!(", and {} more gaps", others.len()) };
+    Some(Problem::new(Code::MessagesLost, format!("{first}{more}")).starting(Some(first.found_at)))
 }
 
 impl IntakeHealth {
@@ -40,10 +48,7 @@ impl IntakeHealth {
     /// Returns the oldest gap that any subscription has seen and no operator has acknowledged.
     fn gap(&self) -> Option<Problem> {
         let all = self.subscriptions.iter().map(|subscription| subscription.standing().gaps);
-        let gaps = all.max_by_key(Vec::len)?;
-        let (first, others) = gaps.split_first()?;
-        let more = if others.is_empty() { String::new() } else { format!(", and {} more gaps", others.len()) };
-        Some(Problem::new(Code::MessagesLost, format!("{first}{more}")).starting(Some(first.found_at)))
+        gap_problem(&all.max_by_key(Vec::len)?)
     }
 
     fn untracked(&self) -> Option<Problem> {
@@ -112,7 +117,7 @@ impl Component for IntakeHealth {
         ];
         for (Family { name, kind, help, .. }, value) in samples {
             let Some(value) = value else { continue };
-            let kind = if kind == FamilyKind::Counter { "counter" } else { "gauge" };
+            let kind = kind.as_str();
             let sample = format!("{name}{{route=\"{}\"}} {value}", self.name);
             let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{sample}"); // writing to a String cannot fail
         }

@@ -37,6 +37,8 @@ use self::decoder::Decoder;
 pub use self::decoder::Mapping;
 pub use self::decoder::id::derived_id;
 pub use self::health::IntakeHealth;
+#[cfg(feature = "cli")]
+pub(crate) use self::health::gap_problem;
 use self::intake::Intake;
 use self::redriven::Redecoder;
 use self::store::Store;

@@ -47,6 +47,7 @@ async fn gap_is_reported_until_acknowledged(broker: &str, range: &str) {
     let status = wait_for_status(&config, "messages_lost").await;
     assert!(status.contains(&format!("the broker deleted unread messages {range}")), "{status}");
     assert_eq!(relay.stop().await, Some(0));
+    assert!(wait_for_status(&config, "no_relay").await.contains("messages_lost"));
 
     let relay = config.start_with(&[]).await;
     until(seconds(60), "the problem survives a restart", async || pages_for_gap(&relay).await).await;

@@ -117,11 +117,16 @@ fn verdict(problems: &[Problem]) -> String {
     groups.retain(|group| group.problem.code.severity() != Severity::Info);
     let Some((worst, others)) = groups.split_first() else { return "healthy: no problems\n".to_owned() };
     let state = if worst.problem.is_error() { "failing" } else { "warning" };
+    // The problems of a service's first outbox do not name it.
+    let affects_first = problems.iter().any(|problem| {
+        let Problem { code, scope, .. } = &worst.problem;
+        problem.scope.outbox.is_none() && problem.code == *code && problem.scope.route == scope.route
+    });
     let place = match (&worst.outboxes[..], &worst.problem.scope.route) {
         ([], None) => String::new(),
         ([], Some(route)) => format!(" on route {route}"),
-        ([outbox], _) => format!(" in {outbox}"),
-        (outboxes, _) => format!(" in {} outboxes", outboxes.len()),
+        ([outbox], _) if !affects_first => format!(" in {outbox}"),
+        (outboxes, _) => format!(" in {} outboxes", outboxes.len() + usize::from(affects_first)),
     };
     let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
     one_line(&format!("{state}: {}{place}{more}", worst.problem.code.as_str())) + "\n"

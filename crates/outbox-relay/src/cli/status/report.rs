@@ -1,5 +1,6 @@
 //! Reads the status of one outbox.
 
+use outbox_pg::inbox::Positions;
 use serde::Serialize;
 
 use crate::admin::AdminService;
@@ -9,6 +10,7 @@ use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
 use crate::cli::source;
 use crate::problems::{Code, Problem};
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
+use crate::source::gap_problem;
 
 #[derive(Serialize)]
 pub(super) struct Report {
@@ -41,6 +43,10 @@ pub(super) async fn read(
         status.subscriptions.clear();
         status.problems.insert(0, Problem::new(Code::IntakeFailing, refusal));
     }
+    let has = |code| status.problems.iter().any(|problem| problem.code == code);
+    if has(Code::NoRelay) && !has(Code::MessagesLost) && outbox.consumer().is_some() {
+        status.problems.extend(Box::pin(gap(outbox)).await);
+    }
     let mut fan_outs = Vec::new();
     for route in &routes.items {
         let lists = route.destinations.iter().filter_map(|description| description.strip_prefix(DESCRIPTION_PREFIX));
@@ -54,4 +60,10 @@ pub(super) async fn read(
 async fn refusal(outbox: &Outbox) -> Option<String> {
     let source = source::build(outbox.consumer()?, &outbox.routes, outbox.pg().ok()?).ok()?;
     source.refusal().await.ok().flatten()
+}
+
+/// Returns a consumer's oldest gap, which only a running relay reports.
+async fn gap(outbox: &Outbox) -> Option<Problem> {
+    let mut connection = outbox.pg().ok()?.connect().await.ok()?;
+    gap_problem(&Positions::new(outbox.schema().clone()).gaps(&mut connection).await.ok()?)
 }

@@ -88,7 +88,7 @@ codes! {
         "Fix the cause; `outbox-relay provision` shows a missing queue, stream or topic. Messages wait at the broker unless another replica receives them.";
     MessagesUndecodable(29) = "messages_undecodable", Error, "Messages cannot be decoded",
         "Correct the source's `format` or `mapping`, restart it, and redrive the dead letters. `dead-letters show` shows a message.";
-    MessagesLost(31) = "messages_lost", Error, "The broker deleted unread messages",
+    MessagesLost(31) = "messages_lost", Error, "Received messages have a gap",
         "Have the producer send them again, for example with `outbox-relay replay`, and raise the broker's retention. Then run `outbox-relay gaps acknowledge`.";
     QueueStuck(25) = "queue_stuck", Error, "A former queue cannot be delivered",
         "Fix the cause, or restore the destination with `queue = true`. To give up the events, run `events discard --all` with the queue's name as `--outbox`.";
