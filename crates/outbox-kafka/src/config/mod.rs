@@ -137,8 +137,16 @@ pub struct KafkaConfig {
     pub provision_topics: Vec<String>,
     /// The partitions of a topic that `provision` creates, at least 1. Default 12.
     pub partitions: Option<u16>,
-    /// The replicas of a topic that `provision` creates, at least 1. Default: 1 on a lone broker, otherwise 3.
+    /// The replicas of a topic that `provision` creates, at least 1. Default: 1 on a broker that is not part of a
+    /// cluster, otherwise 3 or the cluster's higher default.
     pub replicas: Option<u8>,
+    /// How long a topic that `provision` creates keeps events. Default: the cluster's, or 7 days if that is under a day.
+    #[serde(deserialize_with = "some_duration")]
+    pub retention: Option<Duration>,
+    /// The size beyond which each partition of such a topic deletes its oldest events. Default: the cluster's, or
+    /// unlimited if that is under 1 GiB.
+    #[serde(deserialize_with = "some_bytes")]
+    pub retention_bytes: Option<usize>,
     /// How batches are compressed: `none`, `gzip`, `snappy`, `lz4` or `zstd`. Default `none`.
     pub compression: Compression,
     /// Whether to use TLS. The certificate and hostname are always verified. Default `false`.
@@ -184,6 +192,10 @@ pub struct KafkaConfig {
     pub value_converter: Converter,
 }
 
+fn some_duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    units::duration(deserializer).map(Some)
+}
+
 fn some_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
     units::bytes(deserializer).map(Some)
 }
@@ -203,6 +215,8 @@ impl Default for KafkaConfig {
             provision_topics: Vec::new(),
             partitions: None,
             replicas: None,
+            retention: None,
+            retention_bytes: None,
             compression: Compression::default(),
             tls: false,
             ca_file: None,
@@ -317,6 +331,20 @@ impl KafkaConfig {
     #[must_use]
     pub const fn with_replicas(mut self, replicas: u8) -> Self {
         self.replicas = Some(replicas);
+        self
+    }
+
+    /// Sets [`retention`](Self::retention).
+    #[must_use]
+    pub const fn with_retention(mut self, retention: Duration) -> Self {
+        self.retention = Some(retention);
+        self
+    }
+
+    /// Sets [`retention_bytes`](Self::retention_bytes).
+    #[must_use]
+    pub const fn with_retention_bytes(mut self, bytes: usize) -> Self {
+        self.retention_bytes = Some(bytes);
         self
     }
 
@@ -489,6 +517,8 @@ impl KafkaConfig {
         }
         require(self.partitions != Some(0), "partitions", "must be at least 1".to_owned());
         require(self.replicas != Some(0), "replicas", "must be at least 1".to_owned());
+        require(self.retention != Some(Duration::ZERO), "retention", "must be more than 0".to_owned());
+        require(self.retention_bytes != Some(0), "retention_bytes", "must be more than 0".to_owned());
         for name in &self.provision_topics {
             let is_name = topic::parse(name).is_ok_and(|name| name.is_static());
             require(is_name, "provision_topics", format!("{name:?} must be a topic's name, without placeholders"));

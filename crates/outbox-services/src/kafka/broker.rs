@@ -57,11 +57,24 @@ impl Kafka {
         let ports = [Ports::pick(None)?, Ports::pick(None)?, Ports::pick(None)?];
         // The nodes start concurrently, because none becomes ready without a controller quorum.
         let threads = [0, 1, 2].map(|node_id| {
-            let membership = Some(Membership { node_id, nodes: ports.to_vec() });
+            let membership = Some(Membership { node_id, nodes: ports.to_vec(), controllers: 3, settings: "" });
             std::thread::spawn(move || Self::start_on(Options { membership, ..Options::default() }, ports[node_id]))
         });
         let nodes = threads.map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         nodes.into_iter().collect()
+    }
+
+    /// Returns an iterator that starts the three nodes of a cluster, one per call. Only the first is a controller.
+    /// `settings` are further lines of `server.properties`.
+    ///
+    /// # Errors
+    /// As [`Kafka::start`].
+    pub fn start_one_by_one(settings: &'static str) -> Result<impl Iterator<Item = Result<Self>>> {
+        let ports = [Ports::pick(None)?, Ports::pick(None)?, Ports::pick(None)?];
+        Ok((0..ports.len()).map(move |node_id| {
+            let membership = Some(Membership { node_id, nodes: ports.to_vec(), controllers: 1, settings });
+            Self::start_on(Options { membership, ..Options::default() }, ports[node_id])
+        }))
     }
 
     fn start_on(options: Options, ports: Ports) -> Result<Self> {

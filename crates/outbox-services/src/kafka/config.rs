@@ -23,6 +23,10 @@ pub(super) struct Membership {
     /// The index into `nodes`.
     pub(super) node_id: usize,
     pub(super) nodes: Vec<Ports>,
+    /// How many of the first nodes are controllers.
+    pub(super) controllers: usize,
+    /// Further lines of `server.properties`.
+    pub(super) settings: &'static str,
 }
 
 impl Options {
@@ -79,16 +83,22 @@ impl Options {
             settings += &security.properties();
         }
         let mut voters = vec![format!("1@127.0.0.1:{controller}")];
-        if let Some(Membership { node_id, nodes }) = &self.membership {
+        let mut controller = format!(",CONTROLLER://127.0.0.1:{controller}");
+        if let Some(Membership { node_id, nodes, controllers, settings: further }) = &self.membership {
             // The last value of a repeated property takes effect.
-            settings += &format!("{}node.id={node_id}\n", include_str!("cluster.properties"));
-            voters = nodes.iter().enumerate().map(|(id, node)| format!("{id}@127.0.0.1:{}", node.controller)).collect();
+            settings += &format!("{}{further}\nnode.id={node_id}\n", include_str!("cluster.properties"));
+            let nodes = nodes.iter().take(*controllers).enumerate();
+            voters = nodes.map(|(id, node)| format!("{id}@127.0.0.1:{}", node.controller)).collect();
+            if node_id >= controllers {
+                settings += "process.roles=broker\n";
+                controller.clear();
+            }
         }
         let voters = voters.join(",");
         format!(
             "{settings}\n\
              controller.quorum.voters={voters}\n\
-             listeners=PLAINTEXT://127.0.0.1:{client},{direct},CONTROLLER://127.0.0.1:{controller}\n\
+             listeners=PLAINTEXT://127.0.0.1:{client},{direct}{controller}\n\
              advertised.listeners=PLAINTEXT://{advertised},{direct}\n"
         )
     }

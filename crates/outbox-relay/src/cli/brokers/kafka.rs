@@ -225,8 +225,22 @@ const KEYS: &[Key] = &[
         KAFKA,
         "replicas",
         Kind::Number,
-        Default::Absent("1 on a lone broker, otherwise 3"),
+        Default::Absent("1 on a lone broker, otherwise 3 or the cluster's higher default"),
         "Replicas of a topic that `provision` creates.",
+    ),
+    key(
+        KAFKA,
+        "retention",
+        Kind::Duration,
+        Default::Absent("the cluster's, or `7d` if that is under a day"),
+        "How long a topic that `provision` creates keeps events.",
+    ),
+    key(
+        KAFKA,
+        "retention_bytes",
+        Kind::Size,
+        Default::Absent("the cluster's, or unlimited if that is under 1GiB"),
+        "Size beyond which each partition of such a topic deletes its oldest events, even unread ones.",
     ),
 ];
 

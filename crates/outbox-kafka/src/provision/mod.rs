@@ -1,24 +1,21 @@
 //! Looks up and creates topics.
 
+mod plan;
+
 use std::collections::HashMap;
 use std::time::Duration;
 
 use krafka::KrafkaError;
 use krafka::admin::{
     AdminClient, ConfigResource, CreateTopicsOptions, DescribeClusterOptions, DescribeConfigsOptions,
-    DescribeTopicsOptions, NewTopic, TopicDescription,
+    DescribeMetadataQuorumOptions, DescribeTopicsOptions, NewTopic, TopicDescription,
 };
 use krafka::error::ErrorCode;
 use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError, units};
 use tokio::time::{Instant, sleep};
 
+use self::plan::{Cluster, Plan, SHORT_RETENTION, SMALL_RETENTION_BYTES};
 use crate::config::KafkaConfig;
-
-/// Adding partitions later moves aggregates, so the default leaves room for more consumers.
-const DEFAULT_PARTITIONS: u16 = 12;
-const CLUSTER_REPLICAS: u8 = 3;
-/// An ordinary outage of a consumer can outlast a shorter retention.
-const SHORT_RETENTION: Duration = Duration::from_secs(86_400);
 
 /// How often a new topic is looked for. The controller responds before the brokers know of it.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,12 +27,8 @@ pub(crate) async fn provision(
     config: &KafkaConfig,
     mode: Provision,
 ) -> Result<Vec<BrokerObject>, ProvisionError> {
-    let cluster = Box::pin(admin.describe_cluster(DescribeClusterOptions::default().timeout(config.connect_timeout)));
-    // Two brokers may be three with one down, so only a lone broker lowers the default.
-    let is_alone = cluster.await.is_ok_and(|cluster| cluster.brokers.len() == 1);
-    let replicas = config.replicas.unwrap_or(if is_alone { 1 } else { CLUSTER_REPLICAS });
-    let provisioner =
-        Provisioner { admin, config, partitions: config.partitions.unwrap_or(DEFAULT_PARTITIONS), replicas };
+    let plan = Plan::new(config, &Box::pin(survey(admin, config.connect_timeout)).await);
+    let provisioner = Provisioner { admin, config, plan };
     let mut objects = Vec::new();
     for topic in topics {
         objects.push(Box::pin(provisioner.topic(topic, mode)).await?);
@@ -43,11 +36,28 @@ pub(crate) async fn provision(
     Ok(objects)
 }
 
+/// Whatever the login may not see counts as unknown.
+async fn survey(admin: &AdminClient, limit: Duration) -> Cluster {
+    let described = admin.describe_cluster(DescribeClusterOptions::default().timeout(limit)).await;
+    let brokers = described.map(|cluster| cluster.brokers).unwrap_or_default();
+    let Some(first) = brokers.first() else { return Cluster::default() };
+    let defaults = settings(admin, ConfigResource::broker(first.id), limit).await.unwrap_or_default();
+    let quorum = async || admin.describe_metadata_quorum(DescribeMetadataQuorumOptions::default().timeout(limit)).await;
+    let has_one_node = brokers.len() == 1 && !quorum().await.is_ok_and(|quorum| quorum.voters.len() > 1);
+    Cluster { has_one_node, defaults }
+}
+
+async fn settings(admin: &AdminClient, resource: ConfigResource, limit: Duration) -> Option<HashMap<String, String>> {
+    let options = DescribeConfigsOptions::default().timeout(limit);
+    let described = Box::pin(admin.describe_configs([resource], options)).await.ok()?;
+    let entries = described.into_values().next()?.ok()?;
+    Some(entries.into_iter().filter_map(|entry| Some((entry.name, entry.value?))).collect())
+}
+
 struct Provisioner<'a> {
     admin: &'a AdminClient,
     config: &'a KafkaConfig,
-    partitions: u16,
-    replicas: u8,
+    plan: Plan,
 }
 
 impl Provisioner<'_> {
@@ -55,26 +65,28 @@ impl Provisioner<'_> {
         if let Some(found) = self.find(name).await? {
             return Ok(self.describe(&found).await);
         }
-        let in_sync = if self.replicas >= CLUSTER_REPLICAS { 2 } else { 1 };
-        let detail =
-            format!("partitions {}, replicas {}, min.insync.replicas {in_sync}", self.partitions, self.replicas);
         if mode != Provision::Create {
-            return Ok(BrokerObject::new("topic", name, ObjectState::Missing).with_detail(detail));
+            return Ok(BrokerObject::new("topic", name, ObjectState::Missing).with_detail(self.plan.summary()));
         }
-        let is_own = self.create(name, in_sync).await?;
-        let found = self.wait_for(name).await?;
-        Ok(match is_own {
-            true => BrokerObject::new("topic", name, ObjectState::Created).with_detail(detail),
-            false => self.describe(&found).await,
-        })
+        let is_own = self.create(name).await?;
+        // A new topic is compared too, because it inherits defaults that the login may not have been able to read.
+        let mut object = self.describe(&self.wait_for(name).await?).await;
+        if is_own {
+            object = object.with_detail(self.plan.summary());
+            object.state = ObjectState::Created;
+        }
+        Ok(object)
     }
 
     /// Returns `false` if another client has created the topic.
-    async fn create(&self, name: &str, in_sync: u8) -> Result<bool, ProvisionError> {
+    async fn create(&self, name: &str) -> Result<bool, ProvisionError> {
+        let Plan { partitions, replicas, settings } = &self.plan;
         let create = async {
-            let topic = NewTopic::new(name, self.partitions.into(), self.replicas.into())?
-                .with_config("min.insync.replicas", in_sync.to_string())
-                .with_config("cleanup.policy", "delete");
+            let mut topic = NewTopic::new(name, (*partitions).into(), replicas.unwrap_or(-1))?;
+            for (setting, value) in settings {
+                topic = topic.with_config(*setting, value.as_str());
+            }
+            let topic = topic.with_config("cleanup.policy", "delete");
             let options = CreateTopicsOptions::default().timeout(self.config.confirm_timeout);
             self.admin.create_topics([topic], options).await?.into_values().collect::<krafka::Result<()>>()
         };
@@ -125,16 +137,18 @@ impl Provisioner<'_> {
         let partitions = topic.partitions.len();
         let replicas = topic.partitions.iter().map(|partition| partition.replicas.len()).min().unwrap_or(0);
         let mut object = BrokerObject::new("topic", &topic.name, ObjectState::Exists);
-        if self.config.partitions.is_some() && partitions != usize::from(self.partitions) {
-            object.add_difference(format!("it has {partitions} partitions instead of {}", self.partitions));
+        if let Some(wanted) = self.config.partitions.filter(|wanted| partitions != usize::from(*wanted)) {
+            object.add_difference(format!("it has {partitions} partitions instead of {wanted}"));
         }
-        if replicas == 1 && self.replicas > 1 {
+        let wanted = self.plan.replicas.and_then(|wanted| usize::try_from(wanted).ok()).unwrap_or(replicas);
+        if replicas == 1 && wanted > 1 {
             object.add_risk("it has one replica in a cluster, so the loss of that broker loses its events");
-        } else if replicas != usize::from(self.replicas) {
-            object.add_difference(format!("it has {replicas} replicas instead of {}", self.replicas));
+        } else if replicas != wanted {
+            object.add_difference(format!("it has {replicas} replicas instead of {wanted}"));
         }
         let size = format!("partitions {partitions}, replicas {replicas}");
-        let Some(settings) = self.settings(&topic.name).await else {
+        let resource = ConfigResource::topic(&topic.name);
+        let Some(settings) = settings(self.admin, resource, self.config.connect_timeout).await else {
             return object.with_detail(format!("{size}; reading its other settings needs DESCRIBE_CONFIGS"));
         };
         let setting = |name: &str| settings.get(name).map_or("", String::as_str);
@@ -144,11 +158,7 @@ impl Provisioner<'_> {
         if replicas > 1 && setting("unclean.leader.election.enable") == "true" {
             object.add_risk("unclean.leader.election.enable can lose acknowledged events");
         }
-        let retention = setting("retention.ms").parse().map(Duration::from_millis);
-        if let Some(retention) = retention.ok().filter(|retention| *retention < SHORT_RETENTION) {
-            let retention = units::format_duration(retention);
-            object.add_risk(format!("retention.ms deletes unread events after only {retention}"));
-        }
+        self.compare_retention(&mut object, setting("retention.ms"), setting("retention.bytes"));
         // Tombstones are only of use in a compacted topic.
         if setting("cleanup.policy").contains("compact") && self.config.tombstone_header.is_none() {
             object.add_risk("it is compacted, which deletes all but an aggregate's latest event");
@@ -156,11 +166,19 @@ impl Provisioner<'_> {
         object.with_detail(format!("{size}, min.insync.replicas {}", setting("min.insync.replicas")))
     }
 
-    async fn settings(&self, topic: &str) -> Option<HashMap<String, String>> {
-        let options = DescribeConfigsOptions::default().timeout(self.config.connect_timeout);
-        let described = Box::pin(self.admin.describe_configs([ConfigResource::topic(topic)], options)).await.ok()?;
-        let entries = described.into_values().next()?.ok()?;
-        Some(entries.into_iter().filter_map(|entry| Some((entry.name, entry.value?))).collect())
+    /// Kafka shows an unlimited setting as -1.
+    fn compare_retention(&self, object: &mut BrokerObject, millis: &str, bytes: &str) {
+        let (age, size) = (millis.parse().ok().map(Duration::from_millis), bytes.parse::<usize>().ok());
+        if let Some(short) = age.filter(|age| *age < SHORT_RETENTION).map(units::format_duration) {
+            object.add_risk(format!("retention.ms deletes unread events after only {short}"));
+        } else if self.config.retention.is_some_and(|wanted| age != Some(wanted)) {
+            object.add_difference(format!("its retention.ms is {millis}, which is not `retention`"));
+        }
+        if let Some(small) = size.filter(|size| *size < SMALL_RETENTION_BYTES).map(units::format_size) {
+            object.add_risk(format!("retention.bytes deletes unread events beyond only {small} per partition"));
+        } else if self.config.retention_bytes.is_some_and(|wanted| size != Some(wanted)) {
+            object.add_difference(format!("its retention.bytes is {bytes}, which is not `retention_bytes`"));
+        }
     }
 }
 
