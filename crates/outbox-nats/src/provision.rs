@@ -23,6 +23,10 @@ const STREAM_NOT_FOUND: u64 = 10059;
 const SUBJECTS_OVERLAP: u64 = 10065;
 const NOT_CLUSTERED: u64 = 10074;
 const NO_PEERS: u64 = 10005;
+const NO_STORAGE: u64 = 10047;
+const INVALID_SETTINGS: u64 = 10052;
+const MAX_BYTES_REQUIRED: u64 = 10113;
+const MAX_BYTES_EXCEEDED: u64 = 10122;
 
 pub(crate) struct Provisioner<'a> {
     pub(crate) session: &'a Session,
@@ -124,6 +128,7 @@ impl Provisioner<'_> {
             settings["num_replicas"] = json!(1);
             response = self.call(&api, &settings).await?;
         }
+        let mentions = |part| response["error"]["description"].as_str().is_some_and(|text| text.contains(part));
         let advice = match error_code(&response) {
             None => return Ok(self.describe(&response, ObjectState::Created)),
             Some(NAME_IN_USE) => match self.find(name).await? {
@@ -131,6 +136,10 @@ impl Provisioner<'_> {
                 None => "; try again",
             },
             Some(SUBJECTS_OVERLAP) => "; choose narrower subjects with `stream_subjects`",
+            Some(MAX_BYTES_REQUIRED) => "; set `max_bytes`",
+            Some(NO_STORAGE | MAX_BYTES_EXCEEDED) => "; lower `max_bytes`",
+            Some(NO_PEERS) if mentions("insufficient storage") => "; lower `max_bytes`",
+            Some(INVALID_SETTINGS) if mentions("duplicates window") => "; lower `duplicate_window`",
             Some(NOT_CLUSTERED | NO_PEERS) => "; start the other servers, or lower `replicas`",
             Some(_) => "",
         };
@@ -144,7 +153,9 @@ impl Provisioner<'_> {
             "storage": "file",
             "retention": "limits",
             "discard": "new",
-            "duplicate_window": u64::try_from(DUPLICATE_WINDOW.as_nanos()).unwrap_or(u64::MAX),
+            "max_age": nanos(self.config.max_age.unwrap_or_default()),
+            "max_bytes": self.config.max_bytes.map_or(json!(-1), |bytes| json!(bytes)),
+            "duplicate_window": nanos(self.duplicate_window()),
             "num_replicas": self.replicas(),
         });
         // An older server may refuse a field that it does not know.
@@ -152,6 +163,11 @@ impl Provisioner<'_> {
             settings["allow_batched"] = json!(true);
         }
         settings
+    }
+
+    fn duplicate_window(&self) -> Duration {
+        let default = DUPLICATE_WINDOW.min(self.config.max_age.unwrap_or(Duration::MAX));
+        self.config.duplicate_window.unwrap_or(default)
     }
 
     fn replicas(&self) -> u8 {
@@ -177,10 +193,7 @@ impl Provisioner<'_> {
         if is_limited(&"max_msgs_per_subject") && found["discard_new_per_subject"] != true {
             object.add_risk("max_msgs_per_subject deletes unread events");
         }
-        let max_age = Duration::from_nanos(found["max_age"].as_u64().unwrap_or(0));
-        if !max_age.is_zero() && max_age < SHORT_RETENTION {
-            object.add_risk(format!("max_age deletes unread events after only {}", units::format_duration(max_age)));
-        }
+        self.compare_limits(&mut object, found);
         if found["retention"] == "interest" && stream["state"]["consumer_count"] == 0 {
             object.add_risk("it has interest retention and no consumer, so it discards events; add a durable consumer");
         }
@@ -190,14 +203,32 @@ impl Provisioner<'_> {
         } else if replicas != wanted && self.config.replicas.is_some() {
             object.add_difference(format!("it has {replicas} replicas instead of {wanted}"));
         }
-        if window(found) < DUPLICATE_WINDOW {
-            let wanted = units::format_duration(DUPLICATE_WINDOW);
+        if window(found) < self.duplicate_window() {
+            let wanted = units::format_duration(self.duplicate_window());
             object.add_difference(format!("its duplicate window is shorter than {wanted}"));
         }
         if found["allow_batched"] != true && self.session.client().is_server_compatible(2, 14, 0) {
             object.add_difference("it lacks allow_batched, so an aggregate gets one event per round trip");
         }
         object
+    }
+
+    fn compare_limits(&self, object: &mut BrokerObject, found: &Value) {
+        let (age, size) = limits(found);
+        if let Some(short) = age.filter(|age| *age < SHORT_RETENTION).map(units::format_duration) {
+            object.add_risk(format!("max_age deletes unread events after only {short}"));
+        } else if let Some(wanted) = self.config.max_age.filter(|wanted| age != Some(*wanted)) {
+            object.add_difference(format!("its max_age is not {}", units::format_duration(wanted)));
+        }
+        if let Some(wanted) = self.config.max_bytes.filter(|wanted| size != Some(*wanted)) {
+            object.add_difference(format!("its max_bytes is not {}", units::format_size(wanted)));
+        }
+        let has_count = found["max_msgs"].as_i64().is_some_and(|count| count > 0);
+        if age.is_none() && size.is_none() && !has_count && found["retention"] == "limits" {
+            object.add_difference(
+                "it has no max_age or max_bytes, so it grows until the server refuses other streams too",
+            );
+        }
     }
 
     pub(crate) async fn find(&self, name: &str) -> Result<Option<Value>, ProvisionError> {
@@ -263,14 +294,27 @@ fn captures(stream: &Value, subject: &str) -> bool {
     subjects(&stream["config"]).any(|own| covers(own, subject))
 }
 
+fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Returns a stream's `max_age` and `max_bytes`, unless they are unlimited.
+fn limits(settings: &Value) -> (Option<Duration>, Option<usize>) {
+    let limit = |key: &str| settings[key].as_u64().filter(|limit| *limit > 0);
+    (limit("max_age").map(Duration::from_nanos), limit("max_bytes").and_then(|bytes| usize::try_from(bytes).ok()))
+}
+
 fn window(settings: &Value) -> Duration {
     Duration::from_nanos(settings["duplicate_window"].as_u64().unwrap_or(0))
 }
 
 fn summary(settings: &Value) -> String {
     let text = |key: &str| settings[key].as_str().unwrap_or_default();
+    let (age, size) = limits(settings);
+    let age = age.map(|age| format!(", max_age {}", units::format_duration(age))).unwrap_or_default();
+    let size = size.map(|size| format!(", max_bytes {}", units::format_size(size))).unwrap_or_default();
     format!(
-        "subjects `{}`, {} storage, replicas {}, discard {}, duplicate window {}{}",
+        "subjects `{}`, {} storage, replicas {}{age}{size}, discard {}, duplicate window {}{}",
         subjects(settings).collect::<Vec<_>>().join("` `"),
         text("storage"),
         settings["num_replicas"],

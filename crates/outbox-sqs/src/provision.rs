@@ -16,8 +16,6 @@ use crate::config::SqsConfig;
 use crate::connection::request_overrides;
 use crate::error::SQS;
 
-/// Fourteen days, the most that SQS allows. It deletes older messages unread.
-const RETENTION: Duration = Duration::from_secs(14 * 86_400);
 /// An ordinary outage of a consumer can outlast a shorter retention.
 const SHORT_RETENTION: Duration = Duration::from_secs(86_400);
 
@@ -34,16 +32,16 @@ pub(crate) async fn provision(
     let kind = if config.is_fifo() { "FIFO" } else { "standard, without order" };
     let object = |state| BrokerObject::new("queue", name, state);
     if let Some(attributes) = find(client, config, name).await? {
-        return Ok(compare(object(ObjectState::Exists).with_detail(kind), &attributes));
+        return Ok(compare(object(ObjectState::Exists).with_detail(kind), &attributes, config.retention));
     }
-    let detail = format!("{kind}, retention 14d");
+    let detail = format!("{kind}, retention {}", units::format_duration(config.retention));
     if mode != Provision::Create {
         return Ok(object(ObjectState::Missing).with_detail(detail));
     }
     let mut request = client
         .create_queue()
         .queue_name(name)
-        .attributes(Attribute::MessageRetentionPeriod, RETENTION.as_secs().to_string());
+        .attributes(Attribute::MessageRetentionPeriod, config.retention.as_secs().to_string());
     if config.is_fifo() {
         request = request.attributes(Attribute::FifoQueue, "true");
     }
@@ -56,18 +54,23 @@ pub(crate) async fn provision(
     if url != config.queue_url && find(client, config, name).await?.is_none() {
         return Err(ProvisionError::new(format!("queue `{name}` is at {url}; use that as the queue's URL")));
     }
-    Ok(object(ObjectState::Created).with_detail(detail))
+    let attributes = Attributes::from([(Attribute::MessageRetentionPeriod, config.retention.as_secs().to_string())]);
+    Ok(compare(object(ObjectState::Created).with_detail(detail), &attributes, config.retention))
 }
 
-fn compare(mut object: BrokerObject, attributes: &Attributes) -> BrokerObject {
+fn compare(mut object: BrokerObject, attributes: &Attributes, wanted: Duration) -> BrokerObject {
     let has = |attribute| attributes.get(&attribute).is_some_and(|value| !value.is_empty() && value != "false");
     if has(Attribute::FifoQueue) && has(Attribute::RedrivePolicy) {
         object.add_risk("its redrive policy moves an event aside, and lets later ones overtake it");
     }
     let retention = attributes.get(&Attribute::MessageRetentionPeriod).and_then(|seconds| seconds.parse().ok());
-    if let Some(retention) = retention.map(Duration::from_secs).filter(|retention| *retention < RETENTION) {
+    if let Some(retention) = retention.map(Duration::from_secs) {
         let text = format!("it deletes unread messages after {}", units::format_duration(retention));
-        if retention < SHORT_RETENTION { object.add_risk(text) } else { object.add_difference(text) }
+        if retention < SHORT_RETENTION {
+            object.add_risk(text);
+        } else if retention.as_secs() != wanted.as_secs() {
+            object.add_difference(text);
+        }
     }
     object
 }

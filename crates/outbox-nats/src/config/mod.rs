@@ -68,6 +68,15 @@ pub struct NatsConfig {
     pub stream_subjects: Vec<String>,
     /// The replicas of the stream that `provision` creates, 1 to 5. Default: 3 in a cluster, otherwise 1.
     pub replicas: Option<u8>,
+    /// How long that stream keeps events, even unread ones. Default unlimited.
+    #[serde(deserialize_with = "some_duration")]
+    pub max_age: Option<Duration>,
+    /// The size at which that stream refuses events until older ones expire. Default unlimited.
+    #[serde(deserialize_with = "some_bytes")]
+    pub max_bytes: Option<usize>,
+    /// How long that stream drops repeated events. Default 10 minutes, or `max_age` if that is shorter.
+    #[serde(deserialize_with = "some_duration")]
+    pub duplicate_window: Option<Duration>,
     /// File with a user's JWT and seed (`nsc generate creds`), reloaded on every connect. Default none.
     pub creds_file: Option<PathBuf>,
     /// The username. Requires `password` or `password_file`. Default none.
@@ -114,6 +123,14 @@ pub struct NatsConfig {
     pub ordered_batches: bool,
 }
 
+fn some_duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    units::duration(deserializer).map(Some)
+}
+
+fn some_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
+    units::bytes(deserializer).map(Some)
+}
+
 impl Default for NatsConfig {
     fn default() -> Self {
         Self {
@@ -123,6 +140,9 @@ impl Default for NatsConfig {
             expected_stream: None,
             stream_subjects: Vec::new(),
             replicas: None,
+            max_age: None,
+            max_bytes: None,
+            duplicate_window: None,
             creds_file: None,
             user: None,
             password: None,
@@ -191,6 +211,27 @@ impl NatsConfig {
     #[must_use]
     pub const fn with_replicas(mut self, replicas: u8) -> Self {
         self.replicas = Some(replicas);
+        self
+    }
+
+    /// Sets [`max_age`](Self::max_age).
+    #[must_use]
+    pub const fn with_max_age(mut self, age: Duration) -> Self {
+        self.max_age = Some(age);
+        self
+    }
+
+    /// Sets [`max_bytes`](Self::max_bytes).
+    #[must_use]
+    pub const fn with_max_bytes(mut self, bytes: usize) -> Self {
+        self.max_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets [`duplicate_window`](Self::duplicate_window).
+    #[must_use]
+    pub const fn with_duplicate_window(mut self, window: Duration) -> Self {
+        self.duplicate_window = Some(window);
         self
     }
 
@@ -369,10 +410,19 @@ impl NatsConfig {
         let is_subject = |subject: &String| {
             has_no_empty_token(subject) && !subject.starts_with(['*', '>']) && !subject.contains([' ', '\t', '{'])
         };
+        let is_period = |period: Duration| (1..=36_500 * 86_400).contains(&period.as_secs());
         let subjects = "must be subjects that start with a fixed word, such as `order.>`";
         let rules = [
             (self.stream_subjects.iter().all(is_subject), "stream_subjects", subjects),
             (self.replicas.is_none_or(|replicas| (1..=5).contains(&replicas)), "replicas", "must be 1 to 5"),
+            (self.max_age.is_none_or(is_period), "max_age", "must be 1s to 36500d"),
+            (self.max_bytes != Some(0), "max_bytes", "must be more than 0"),
+            (self.duplicate_window.is_none_or(is_period), "duplicate_window", "must be 1s to 36500d"),
+            (
+                self.max_age.is_none() || self.duplicate_window <= self.max_age,
+                "duplicate_window",
+                "must not exceed max_age",
+            ),
         ];
         rules.into_iter().filter(|(holds, ..)| !holds).map(|(_, field, problem)| (field, problem)).collect()
     }

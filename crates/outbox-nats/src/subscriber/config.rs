@@ -14,7 +14,8 @@ use crate::topic::covers;
 #[non_exhaustive]
 pub struct NatsSubscriberConfig {
     /// The URL, login, TLS and inbox settings. `connect_timeout` also limits each wait for the server. `provision` uses
-    /// `stream_subjects` and `replicas`. The publishing settings, including `format`, are ignored.
+    /// `stream_subjects`, `replicas` and the stream's limits.
+    /// The publishing settings, including `format`, are ignored.
     pub connection: NatsConfig,
     /// The name of an existing stream.
     pub stream: String,

@@ -24,6 +24,8 @@ pub const DEFAULT_MAX_IN_FLIGHT: usize = 16;
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
+const MIN_RETENTION: Duration = Duration::from_secs(60);
+const MAX_RETENTION: Duration = Duration::from_secs(14 * 86_400);
 /// A generous limit: a queue URL holds only a host, an account number and a name of up to 80 characters.
 const MAX_URL_BYTES: usize = 2048;
 /// SQS requires the name of a FIFO queue to end with this suffix.
@@ -75,6 +77,9 @@ pub struct SqsConfig {
     /// Name of the header whose value is sent as `MessageGroupId`, which enables fair queuing between tenants. Standard
     /// queues only. Default none.
     pub tenant_header: Option<String>,
+    /// How long a queue that `provision` creates keeps unread messages, 1 minute to 14 days. Default 14 days.
+    #[serde(deserialize_with = "units::duration")]
+    pub retention: Duration,
     /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
@@ -95,6 +100,7 @@ impl Default for SqsConfig {
             max_in_flight: DEFAULT_MAX_IN_FLIGHT,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             tenant_header: None,
+            retention: MAX_RETENTION,
             format: Format::default(),
         }
     }
@@ -193,6 +199,13 @@ impl SqsConfig {
         self
     }
 
+    /// Sets [`retention`](Self::retention).
+    #[must_use]
+    pub const fn with_retention(mut self, retention: Duration) -> Self {
+        self.retention = retention;
+        self
+    }
+
     /// Sets the message format.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
@@ -244,6 +257,7 @@ impl SqsConfig {
             let example = "https://sqs.eu-west-1.amazonaws.com/123456789012/orders";
             require(queue.is_some(), "queue_url", format!("must be the URL of a queue such as {example}"));
         }
+        require((MIN_RETENTION..=MAX_RETENTION).contains(&self.retention), "retention", "must be 1m to 14d".to_owned());
         errors.extend(self.limits().check());
         if self.tenant_header.is_some() && self.is_fifo() {
             let problem = "requires a standard queue; FIFO queues group messages by aggregate ID";

@@ -24,6 +24,9 @@ const TEMPLATE: &str = r#"[route.nats]
 url = "nats://localhost:4222"
 # The subject, such as events.order.placed. `provision` creates the stream EVENTS for "events.>".
 topic = "events.{event_type:tokens}"
+# The stream deletes events at this age, even unread ones. While it is full, events wait in PostgreSQL.
+max_age = "7d"
+max_bytes = "1GiB"
 "#;
 
 #[cfg(feature = "nats")]
@@ -69,6 +72,27 @@ const KEYS: &[Key] = &[
         Kind::Number,
         Default::Absent("3 in a cluster, otherwise 1"),
         "Replicas of the stream that `provision` creates: 1 to 5.",
+    ),
+    key(
+        NATS,
+        "max_age",
+        Kind::Duration,
+        Default::Absent("unlimited"),
+        "How long that stream keeps events, even unread ones.",
+    ),
+    key(
+        NATS,
+        "max_bytes",
+        Kind::Size,
+        Default::Absent("unlimited"),
+        "Size at which that stream refuses events until older ones expire. The server reserves this much storage.",
+    ),
+    key(
+        NATS,
+        "duplicate_window",
+        Kind::Duration,
+        Default::Absent("`10m`, or `max_age` if that is shorter"),
+        "How long that stream drops repeated events.",
     ),
     key(
         NATS,

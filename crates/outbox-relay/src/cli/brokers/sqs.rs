@@ -74,6 +74,13 @@ const KEYS: &[Key] = &[
     ),
     key(
         SQS,
+        "retention",
+        Kind::Duration,
+        Default::Is("14d"),
+        "How long a queue that `provision` creates keeps unread messages: 1m to 14d.",
+    ),
+    key(
+        SQS,
         "tenant_header",
         Kind::Text,
         Default::Absent("no fair queuing"),
