@@ -1,5 +1,6 @@
 //! Publisher configuration, its defaults and its validation.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -342,8 +343,28 @@ impl RabbitMqConfig {
         errors.dedup();
         let mut uris = uris.filter(|_| errors.is_empty()).ok_or(errors)?;
         uris.iter_mut().for_each(|uri| uri.query.heartbeat = heartbeat);
+        ignored_options(&self.url).iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok(uris)
     }
+}
+
+/// Returns a warning for each option in the URLs' queries that the client does not read. Values are never shown.
+fn ignored_options(list: &str) -> Vec<String> {
+    let options = list.split(['?', '&']).skip(1).filter(|_| list.contains('?'));
+    let names: BTreeSet<&str> = options.filter_map(|option| Some(option.split_once('=')?.0)).collect();
+    let warning = |name: &str| {
+        let advice = match name {
+            "cacertfile" => "set `ca_file`",
+            "certfile" => "set `cert_file`",
+            "keyfile" => "set `key_file`",
+            "verify" | "server_name_indication" => "the certificate and host name are always verified",
+            "topic" | "exchange" | "bindings" => "set it as a key of its own",
+            // Other text may be part of a password.
+            _ => return None,
+        };
+        Some(format!("the option `{name}` in the RabbitMQ URL is ignored; {advice}"))
+    };
+    names.into_iter().filter_map(warning).collect()
 }
 
 /// Splits only at commas that precede a scheme, because passwords and virtual hosts may contain commas.

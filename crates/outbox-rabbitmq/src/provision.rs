@@ -47,11 +47,13 @@ pub(crate) struct Provisioner<'a> {
 }
 
 impl Provisioner<'_> {
-    /// Provisions exchanges, and binds to each the queues that `bindings` pairs with their binding keys.
+    /// Provisions exchanges, and binds to each the queues that `bindings` pairs with their binding keys. If the keys are
+    /// only a default, an existing queue keeps its bindings to an existing exchange, which may be narrower.
     pub(crate) async fn exchanges_and_queues(
         &self,
         names: &[String],
         bindings: &[(&str, &str)],
+        are_default: bool,
     ) -> Result<Vec<BrokerObject>, ProvisionError> {
         let needs_wildcards = bindings.iter().any(|(_, key)| key.contains(['*', '#']));
         let mut exchanges = Vec::new();
@@ -71,7 +73,12 @@ impl Provisioner<'_> {
             for (queue, key) in bindings {
                 let ends = queues.iter().filter(|object| object.name == *queue).chain([exchange]);
                 let is_new = ends.into_iter().any(|object| object.state != ObjectState::Exists);
-                bound.push(self.binding(&exchange.name, queue, key, is_new).await?);
+                bound.push(if are_default && !is_new {
+                    BrokerObject::new("binding", format!("{} -> {queue}", exchange.name), ObjectState::Unknown)
+                        .with_detail("the queue keeps its bindings; to add some, set `binding_keys`")
+                } else {
+                    self.binding(&exchange.name, queue, key, is_new).await?
+                });
             }
         }
         Ok([exchanges, queues, bound].concat())
@@ -116,7 +123,8 @@ impl Provisioner<'_> {
         let mut object = BrokerObject::new("queue", name, ObjectState::Exists);
         match self.declare_queue(&object, None).await? {
             Answer::NotFound if self.mode == Provision::Create => {
-                object.state = created(&object, self.declare_queue(&object, Some(quorum_queue())).await?)?;
+                let arguments = quorum_queue(&FieldTable::default());
+                object.state = created(&object, self.declare_queue(&object, Some(arguments)).await?)?;
             }
             Answer::NotFound => object.state = ObjectState::Missing,
             Answer::Denied(text) => return Err(denied("look up", &object, &text, "`configure` permission on it")),
@@ -125,16 +133,29 @@ impl Provisioner<'_> {
         Ok(object.with_detail(QUORUM_QUEUE))
     }
 
+    /// The broker names only the first difference, so each argument that it reveals is added to the next request.
     async fn compare_queue(&self, mut object: BrokerObject) -> Result<BrokerObject, ProvisionError> {
-        let difference = match self.declare_queue(&object, Some(quorum_queue())).await? {
-            Answer::Done => return Ok(object.with_detail(QUORUM_QUEUE)),
-            Answer::Differs(text) => text,
-            Answer::Denied(_) | Answer::NotFound => {
-                return Ok(object.with_detail("comparing its settings needs `configure` permission"));
+        let mut revealed = FieldTable::default();
+        let difference = loop {
+            let difference = match self.declare_queue(&object, Some(quorum_queue(&revealed))).await? {
+                Answer::Done => return Ok(object.with_detail(QUORUM_QUEUE)),
+                Answer::Differs(text) => text,
+                Answer::Denied(_) | Answer::NotFound => {
+                    return Ok(object.with_detail("comparing its settings needs `configure` permission"));
+                }
+            };
+            let is_new = |name: &str| !quorum_queue(&revealed).contains_key(name);
+            let Some((name, value)) = current_argument(&difference).filter(|(name, _)| is_new(name)) else {
+                break difference;
+            };
+            revealed.insert(short(name)?, value);
+            match risk(&difference) {
+                Some(risk) => object.add_risk(risk),
+                None => object.add_difference(difference),
             }
         };
         for has_single_consumer in [false, true] {
-            let classic = queue_arguments("classic", has_single_consumer);
+            let classic = queue_arguments(&revealed, "classic", has_single_consumer);
             if matches!(self.declare_queue(&object, Some(classic)).await?, Answer::Done) {
                 object.add_difference("it is a classic queue, which is not replicated");
                 return Ok(object);
@@ -228,6 +249,18 @@ impl Provisioner<'_> {
     }
 }
 
+/// Reads a queue's argument from the broker's text, which ends as in `but current is the value '5' of type 'long'`.
+fn current_argument(difference: &str) -> Option<(&str, AMQPValue)> {
+    let (name, rest) = difference.strip_prefix("inequivalent arg '")?.split_once('\'')?;
+    let (value, kind) = rest.rsplit_once("but current is the value '")?.1.rsplit_once("' of type '")?;
+    let value = match kind.strip_suffix('\'')? {
+        "longstr" => AMQPValue::LongString(value.into()),
+        "bool" => AMQPValue::Boolean(value == "true"),
+        _ => AMQPValue::LongLongInt(value.parse().ok()?),
+    };
+    Some((name, value))
+}
+
 /// Explains the broker's text about a queue's first difference, if that can lose or reorder events.
 fn risk(difference: &str) -> Option<String> {
     // The text ends with "but current is '20'", or with "none".
@@ -263,14 +296,14 @@ fn denied(action: &str, object: &BrokerObject, text: &str, permission: &str) -> 
     ProvisionError::new(format!("cannot {action} {object}: the user needs {permission} ({text})"))
 }
 
-fn quorum_queue() -> FieldTable {
-    let mut arguments = queue_arguments("quorum", true);
+fn quorum_queue(others: &FieldTable) -> FieldTable {
+    let mut arguments = queue_arguments(others, "quorum", true);
     arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(DELIVERY_LIMIT));
     arguments
 }
 
-fn queue_arguments(kind: &str, has_single_consumer: bool) -> FieldTable {
-    let mut arguments = FieldTable::default();
+fn queue_arguments(others: &FieldTable, kind: &str, has_single_consumer: bool) -> FieldTable {
+    let mut arguments = others.clone();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
     if has_single_consumer {
         arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
@@ -280,4 +313,22 @@ fn queue_arguments(kind: &str, has_single_consumer: bool) -> FieldTable {
 
 fn short(name: &str) -> Result<ShortString, ProvisionError> {
     ShortString::try_new(name).map_err(|_| ProvisionError::new(format!("`{name}` is longer than 255 bytes")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn argument_is_read_from_a_whole_text_only() {
+        let text = "inequivalent arg 'x-dead-letter-exchange' for queue 'q' in vhost '/': received none but current is \
+                    the value 'caf\u{e9}'s' of type 'longstr'";
+        assert_eq!(
+            current_argument(text),
+            Some(("x-dead-letter-exchange", AMQPValue::LongString("caf\u{e9}'s".into())))
+        );
+        for (end, _) in text.char_indices() {
+            assert_eq!(current_argument(&text[..end]), None, "{end}");
+        }
+    }
 }

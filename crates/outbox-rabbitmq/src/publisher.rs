@@ -217,7 +217,8 @@ impl Publisher for RabbitMqPublisher {
             }]);
         }
         let bindings: Vec<_> = config.bindings.iter().map(|binding| split_binding(binding)).collect();
-        let mut objects = provisioner.exchanges_and_queues(std::slice::from_ref(&config.exchange), &bindings).await?;
+        let mut objects =
+            provisioner.exchanges_and_queues(std::slice::from_ref(&config.exchange), &bindings, false).await?;
         if bindings.is_empty() {
             objects.push(by_hand("*", "list the consumers' queues in `bindings`, or provision each from its consumer"));
         }

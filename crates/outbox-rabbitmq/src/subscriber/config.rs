@@ -9,7 +9,7 @@ use outbox_core::wire::Format;
 
 use crate::config::RabbitMqConfig;
 use crate::encode::MAX_SHORT_STRING_BYTES;
-use crate::provision::{ALL_KEYS, split_binding};
+use crate::provision::split_binding;
 
 /// RabbitMQ subscriber settings. `Debug` omits the URL, which contains the password.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct RabbitMqSubscriberConfig {
     /// The name of an existing classic or quorum queue, 1 to 255 bytes.
     pub queue: String,
     /// The keys with which `provision` binds the queue. Default: those that the connection's `bindings` have for this
-    /// queue, or else `#`, which matches every event.
+    /// queue. Without any, only a new queue or exchange is bound, with `#`, which matches every event.
     pub binding_keys: Vec<String>,
     /// The message format. Default [`Format::Plain`].
     pub format: Format,
@@ -87,15 +87,14 @@ impl RabbitMqSubscriberConfig {
         self
     }
 
-    /// Pairs the queue with each of its binding keys.
+    /// Pairs the queue with each of its configured binding keys.
     pub(super) fn bindings(&self) -> Vec<(&str, &str)> {
         let queue = self.queue.as_str();
         if !self.binding_keys.is_empty() {
             return self.binding_keys.iter().map(|key| (queue, key.as_str())).collect();
         }
         let all = self.connection.bindings.iter().map(|binding| split_binding(binding));
-        let own: Vec<_> = all.filter(|(name, _)| *name == queue).collect();
-        if own.is_empty() { vec![(queue, ALL_KEYS)] } else { own }
+        all.filter(|(name, _)| *name == queue).collect()
     }
 
     /// Validates the settings, and returns the parsed URLs and queue name.

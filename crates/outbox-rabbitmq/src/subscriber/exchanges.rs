@@ -4,7 +4,7 @@ use outbox_core::{BrokerObject, ObjectState, ProvisionError, units};
 
 use super::config::RabbitMqSubscriberConfig;
 use crate::encode::MAX_SHORT_STRING_BYTES;
-use crate::provision::Provisioner;
+use crate::provision::{ALL_KEYS, Provisioner};
 
 /// Provisions the queue, its exchanges and the bindings between them.
 pub(super) async fn provision(
@@ -17,7 +17,10 @@ pub(super) async fn provision(
         let binding = BrokerObject::new("binding", format!("* -> {}", config.queue), ObjectState::Manual);
         return Ok(vec![provisioner.queue(&config.queue).await?, binding.with_detail(advice)]);
     }
-    provisioner.exchanges_and_queues(&names, &config.bindings()).await
+    match &config.bindings()[..] {
+        [] => provisioner.exchanges_and_queues(&names, &[(&config.queue, ALL_KEYS)], true).await,
+        bindings => provisioner.exchanges_and_queues(&names, bindings, false).await,
+    }
 }
 
 /// Fails if one of the listed exchanges does not exist. AMQP cannot show whether the queue is bound to the others.

@@ -50,6 +50,24 @@ fn bound_to(broker: &Broker, exchanges: &str) -> RabbitMqSubscriber {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn provisioning_without_keys_does_not_widen_existing_bindings() {
+    let broker = Broker::bound(&shared_url(), Kind::Classic).await;
+    let narrow = format!("{}-narrow", broker.exchange);
+    let subscriber = |keys: &[&str]| {
+        let config = RabbitMqSubscriberConfig::new(&broker.url, &broker.queue);
+        RabbitMqSubscriber::connect(config.with_binding(&narrow, keys.iter().copied())).unwrap()
+    };
+    bound_to(&broker, &broker.exchange).provision(Provision::Create).await.unwrap();
+    subscriber(&["nothing.*"]).provision(Provision::Create).await.unwrap();
+    let mut subscriber = subscriber(&[]);
+    let binding = subscriber.provision(Provision::Create).await.unwrap().pop().unwrap();
+    assert!(binding.detail.contains("set `binding_keys`"), "{binding:?}");
+    send(&broker, &narrow, BasicProperties::default(), b"unwanted").await;
+    send(&broker, &broker.exchange, BasicProperties::default(), b"wanted").await;
+    assert_eq!(receive_raw(&mut subscriber, 1).await[0].body, "wanted");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_listed_exchange_is_checked_and_bound() {
     let broker = Broker::bound(&shared_url(), Kind::Classic).await;
     let second = format!("{}-second", broker.exchange);
