@@ -5,7 +5,7 @@ use std::path::Path;
 use lapin::types::AMQPValue;
 use outbox_fixtures::rabbitmq::{Kind, Topology};
 use outbox_fixtures::{kafka, nats, rabbitmq, sqs};
-use outbox_testkit::services::kafka::create_topic;
+use outbox_testkit::services::kafka::{Kafka, create_topic};
 use outbox_testkit::services::nats::Version;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
@@ -67,7 +67,8 @@ async fn delivers_from_nothing(broker: &str, edits: &[(&str, &str)], source_edit
     });
     assert!(applied.iter().any(|state| state == "created"), "{applied:?}");
     for config in [&producer, &consumer] {
-        assert!(states(config, &["--apply"]).iter().all(|state| state == "exists"));
+        // RabbitMQ does not show the binding of a source without `binding_keys`.
+        assert!(states(config, &["--apply"]).iter().all(|state| state == "exists" || state == "unknown"));
         let text = call(config, &["provision"], 0) + &call(config, &["check", "--connect"], 0);
         assert!(
             ["differs", "unsafe", "broker: warning", "source: warning"].iter().all(|part| !text.contains(part)),
@@ -141,13 +142,25 @@ async fn rabbitmq_queues_are_compared_and_left_unchanged() {
     let url = rabbitmq::shared_url();
     let single = ("x-single-active-consumer", AMQPValue::Boolean(true));
     let limit = |deliveries| ("x-delivery-limit", AMQPValue::LongInt(deliveries));
+    let dead_letters = ("x-dead-letter-exchange", AMQPValue::LongString("dead".into()));
+    let ttl = ("x-message-ttl", AMQPValue::LongInt(60_000));
     for (arguments, expected) in [
         (vec![Kind::Quorum.argument()], "unsafe: it lacks x-single-active-consumer"),
         (vec![Kind::Quorum.argument(), single.clone()], "unsafe: it lacks x-delivery-limit"),
         (vec![Kind::Quorum.argument(), single.clone(), limit(3)], "unsafe: its x-delivery-limit is low"),
-        (vec![Kind::Quorum.argument(), single, limit(500_000)], "differs: inequivalent arg 'x-delivery-limit'"),
-        (vec![("x-message-ttl", AMQPValue::LongInt(60_000))], "unsafe: a setting can drop or reorder messages"),
+        (vec![Kind::Quorum.argument(), single.clone(), limit(500_000)], "differs: inequivalent arg 'x-delivery-limit'"),
+        (vec![ttl.clone()], "unsafe: a setting can drop or reorder messages"),
         (vec![], "differs: it is a classic queue"),
+        (vec![dead_letters.clone()], "differs: it is a classic queue"),
+        (
+            vec![dead_letters.clone(), ("x-max-length", AMQPValue::LongInt(5))],
+            "reorder messages: inequivalent arg 'x-max-length'",
+        ),
+        (
+            vec![Kind::Quorum.argument(), single.clone(), dead_letters.clone(), ttl.clone()],
+            "reorder messages: inequivalent arg 'x-message-ttl'",
+        ),
+        (vec![Kind::Quorum.argument(), single, dead_letters, ttl, limit(3)], "unsafe: its x-delivery-limit is low"),
     ] {
         let name = unique();
         let topology = Topology::connect(&url, &name, &name).await;
@@ -157,6 +170,63 @@ async fn rabbitmq_queues_are_compared_and_left_unchanged() {
         assert!(text.contains(expected) && text.contains("key `order.*`"), "{expected}: {text}");
         // This fails if an argument has changed.
         topology.declare_durable_queue(&arguments).await;
+    }
+}
+
+#[test]
+fn ignored_option_of_a_rabbitmq_url_is_reported() {
+    let config =
+        offline().with_rabbitmq("amqps://app:hunter2@127.0.0.1:1?cacertfile=/hunter2&verify=verify_none", "events");
+    let text = call(&config, &["check"], 0);
+    assert!(text.contains("`cacertfile` in the RabbitMQ URL is ignored; set `ca_file`"), "{text}");
+    assert!(text.contains("`verify`") && !text.contains("hunter2"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nats_account_with_limits_names_each_key_to_set() {
+    let account = "accounts { app { jetstream { max_file: 64MB, max_bytes_required: true, disk_max_stream_bytes: 32MB }
+                                    users: [{ user: app, password: a }] } }
+                   jetstream { store_dir: store, max_file: 1GB, limits { duplicate_window: '2m' } }\n";
+    let server = nats::private_server_with(Version::New, account);
+    let config = offline().with("route.0.nats.url", &server.url().replace("://", "://app:a@"));
+    let mut config = config.with("route.0.nats.topic", "events").with("route.0.nats.max_age", "1h");
+    for (advice, key, value) in [
+        ("lower `duplicate_window`", "duplicate_window", "2m"),
+        ("set `max_bytes`", "max_bytes", "1GiB"),
+        ("lower `max_bytes`", "max_bytes", "48MiB"),
+        ("lower `max_bytes`", "max_bytes", "16MiB"),
+    ] {
+        let text = call(&config, &["provision", "--apply"], 1);
+        assert!(text.contains(advice), "{advice}: {text}");
+        config = config.with(&format!("route.0.nats.{key}"), value);
+    }
+    let text = call(&config, &["provision", "--apply"], 0);
+    assert!(text.contains("created") && text.contains("max_age 1h, max_bytes 16MiB"), "{text}");
+    assert!(
+        text.contains("unsafe: max_age deletes unread events after only 1h") && !text.contains("differs"),
+        "{text}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn kafka_that_starts_one_node_at_a_time_gets_a_safe_topic_private_broker() {
+    let lossy = "unclean.leader.election.enable=true\nlog.retention.bytes=1048576\nlog.retention.hours=1\nmin.insync.replicas=1";
+    let (mut starting, mut nodes) = (Kafka::start_one_by_one(lossy).unwrap(), Vec::new());
+    let mut start_next = || {
+        nodes.push(block_in_place(|| starting.next().unwrap().unwrap()));
+        offline().with("route.0.kafka.brokers", &nodes[0].address()).with("route.0.kafka.topic", "events")
+    };
+    for _ in 0..2 {
+        let text = call(&start_next(), &["provision", "--apply"], 1);
+        assert!(text.contains("start the other brokers, or lower `replicas`"), "{text}");
+    }
+    let config = start_next();
+    let two = config.clone().with("route.0.kafka.topic", "two").with("route.0.kafka.replicas", "2");
+    for (config, replicas) in [(config, 3), (two, 2)] {
+        let text = call(&config, &["provision", "--apply"], 0) + &call(&config, &["provision"], 0);
+        assert_eq!(text.matches(&format!("replicas {replicas}, min.insync.replicas 2")).count(), 2, "{text}");
+        assert!(!text.contains("unsafe") && !text.contains("differs"), "{text}");
     }
 }
 
@@ -182,7 +252,8 @@ async fn unsafe_nats_stream_and_uncaptured_sample_are_reported() {
             .contains("lower `replicas`")
     );
     assert!(call(&listed, &["provision", "--apply"], 0).contains("created  stream `ORDER`"));
-    assert!(call(&listed, &["provision", "--apply"], 0).contains("exists   stream `ORDER`"));
+    let text = call(&listed, &["provision", "--apply"], 0);
+    assert!(text.contains("exists   stream `ORDER`") && text.contains("no max_age or max_bytes"), "{text}");
     assert!(call(&config, &["provision"], 0).contains("manual   subject `events.>`"));
     let more = listed.with("route.0.nats.stream_subjects", "order.>,refund.>");
     assert!(call(&more, &["provision", "--apply"], 1).contains("`ORDER` exists, but does not capture `refund.>`"));
@@ -252,6 +323,31 @@ async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
         text.contains("it is compacted") && text.contains("after only 1s") && !text.contains("cannot be used"),
         "{text}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn configured_retention_is_applied_and_reported_if_it_is_unsafe() {
+    let kafka =
+        offline().with("route.0.kafka.brokers", &kafka::shared_address()).with("route.0.kafka.topic", &unique());
+    let kafka = kafka.with("route.0.kafka.retention", "2h").with("route.0.kafka.retention_bytes", "1MiB");
+    let (endpoint, sibling) = (sqs::shared_url(), sqs::unique_name(sqs::Kind::Fifo));
+    let url = sqs::create_queue(&sqs::client(&endpoint), &sibling, &[]).await.replace(&sibling, &format!("x{sibling}"));
+    let keys = [
+        ("queue_url", &*url),
+        ("region", sqs::REGION),
+        ("endpoint_url", &endpoint),
+        ("access_key_id", sqs::KEY),
+        ("secret_access_key", sqs::SECRET),
+        ("retention", "2h"),
+    ];
+    let sqs =
+        keys.into_iter().fold(offline(), |config, (key, value)| config.with(&format!("route.0.sqs.{key}"), value));
+    for (config, risks) in [(kafka, 2), (sqs, 1)] {
+        for state in ["created", "exists"] {
+            let text = call(&config, &["provision", "--apply"], 0);
+            assert!(text.contains(state) && text.contains(" 2h") && text.matches("unsafe").count() == risks, "{text}");
+        }
+    }
 }
 
 #[test]
