@@ -93,7 +93,7 @@ async fn only_the_guilty_event_of_a_group_uses_an_attempt() {
                 "error" => return Err("refused".into()),
                 "panic" => panic!("a defect"),
                 "ignored error" => drop(sqlx::query("SELECT 1 / 0").execute(cx.db()).await),
-                _ => drop(sqlx::query("INSERT INTO once VALUES (1)").execute(cx.db()).await?),
+                _ => sqlx::query("INSERT INTO once VALUES (1)").execute(cx.db()).await.map(drop)?,
             }
             Ok(())
         };
