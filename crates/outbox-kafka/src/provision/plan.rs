@@ -120,8 +120,9 @@ mod tests {
     #[test]
     fn only_unsafe_defaults_are_overridden() {
         let config = KafkaConfig::default().with_replicas(1);
-        let settings =
-            |config, defaults| summary(config, true, defaults).replace("replicas 1, min.insync.replicas 1", "");
+        let settings = |config: &KafkaConfig, defaults| {
+            summary(config, true, defaults).replace("replicas 1, min.insync.replicas 1", "")
+        };
         assert_eq!(settings(&config, "log.retention.ms=-1 log.retention.hours=1 log.retention.bytes=-1"), "");
         let lossy = "log.retention.hours=1 log.retention.bytes=1048576 unclean.leader.election.enable=true";
         assert_eq!(
