@@ -8,7 +8,7 @@ use sqlx::postgres::PgConnectOptions;
 use sqlx::{Connection as _, PgConnection};
 
 use super::child::{GROUP_SIZE, POISON};
-use super::{RESET, drain, publish};
+use super::{RESET, Since, drain, publish};
 use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::brokers::Destination as _;
@@ -22,7 +22,7 @@ use crate::settings::Settings;
 const RELEASED: &str = "OUTBOX_BENCH_RELEASED";
 
 const ABOUT: &str = "\
-A process consumes a backlog from NATS JetStream and inserts one row per event. The time runs from its start until the last row
+A process consumes a backlog from NATS JetStream and inserts one row per event. The time runs from its first rows until the last
 is committed. A transaction per event gets a tenth of the backlog, and so does every contestant with a distant database. A poison
 event has an aggregate of its own, and fails on every attempt.";
 
@@ -48,7 +48,7 @@ const UNDER_STRESS: [Contestant; 4] = [
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let (mut report, url) = (Report::new("Groups", ABOUT), servers.postgres()?);
     record_postgres_version(&mut report, &url).await?;
-    let full = Backlog { events: settings.events(50_000), aggregates: 1_000, payload: 100 };
+    let full = Backlog { events: settings.events(30_000), aggregates: 1_000, payload: 100 };
     full.record_settings(&mut report);
     report.record_setting("group size", GROUP_SIZE);
     let released = std::env::var_os(RELEASED).map(PathBuf::from);
@@ -79,8 +79,14 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         sqlx::raw_sql(RESET).execute(&mut connection).await?;
         let program = released.clone().filter(|_| name == "released").map_or_else(std::env::current_exe, Ok)?;
         let database = if case == Some(DISTANT) { &distant_url } else { &url };
-        let figures =
-            drain(&program, [name, database, &servers.nats()?.url()], &mut connection, events - poisoned).await?;
+        let figures = drain(
+            &program,
+            [name, database, &servers.nats()?.url()],
+            &mut connection,
+            events - poisoned,
+            Since::FirstRows,
+        )
+        .await?;
         stream.finish(events).await?;
         Ok(figures)
     };

@@ -124,8 +124,14 @@ async fn compare(
             stream.finish(events).await?;
             return Ok(figures);
         }
-        let figures =
-            drain(&std::env::current_exe()?, [name, &url, &servers.nats()?.url()], &mut connection, events).await?;
+        let figures = drain(
+            &std::env::current_exe()?,
+            [name, &url, &servers.nats()?.url()],
+            &mut connection,
+            events,
+            Since::Start,
+        )
+        .await?;
         stream.finish(events).await?;
         Ok(figures)
     };
@@ -139,19 +145,40 @@ pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> O
     Ok(outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))?)
 }
 
+/// When the measured time begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Since {
+    Start,
+    /// For contestants with different backlogs, which the start would affect unequally.
+    FirstRows,
+}
+
 /// Runs a consuming process with the arguments of [`child::consume`] until it has committed `rows`.
-async fn drain(program: &Path, arguments: [&str; 3], connection: &mut PgConnection, rows: i64) -> Outcome<Figures> {
-    let (mut command, started) = (Command::new(program), Instant::now());
+async fn drain(
+    program: &Path,
+    arguments: [&str; 3],
+    connection: &mut PgConnection,
+    rows: i64,
+    since: Since,
+) -> Outcome<Figures> {
+    let (mut command, mut started, mut earlier) = (Command::new(program), Instant::now(), 0);
     let mut child = command.arg(CHILD).args(arguments).stdin(Stdio::null()).kill_on_drop(true).spawn()?;
     // The sequence is cheap to poll, and only the last few rows can be uncommitted.
     for count in ["SELECT last_value FROM handled_place_seq", "SELECT count(*) FROM handled"] {
-        while sqlx::query_scalar::<_, i64>(count).persistent(false).fetch_one(&mut *connection).await? < rows {
+        loop {
+            let done: i64 = sqlx::query_scalar(count).persistent(false).fetch_one(&mut *connection).await?;
+            if done >= rows {
+                break;
+            }
+            if since == Since::FirstRows && earlier <= 1 {
+                (started, earlier) = (Instant::now(), done);
+            }
             child.try_wait()?.map_or(Ok(()), |status| Err(format!("the consumer exited with {status}")))?;
             // tidy: the polling interval
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    let rate = rows as f64 / started.elapsed().as_secs_f64();
+    let rate = (rows - earlier) as f64 / started.elapsed().as_secs_f64();
     let memory = peak_megabytes(&child.id().and_then(Identity::of).ok_or("the consumer has exited")?)?;
     child.kill().await?;
     Ok(vec![(EVENTS_PER_SECOND, rate), (PEAK_MEMORY, memory)])
