@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_core::{StoreError, TypeNames};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 
-use super::queue::{if_accessible, lock};
+use super::access::{if_accessible, lock};
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::session;

@@ -19,6 +19,7 @@
 //! # }
 //! ```
 
+mod access;
 mod gap;
 mod handled;
 mod pool;

@@ -9,8 +9,8 @@ use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres, Row as _};
 use uuid::Uuid;
 
+use super::access::{if_accessible, lock};
 use super::gap::Gap;
-use super::queue::{if_accessible, lock};
 use crate::admin::operator::Operator;
 use crate::db::error::store_error;
 use crate::db::schema::filled;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction, Row as _};
 use uuid::Uuid;
 
+use super::access::{if_accessible, lock};
 use super::{Advance, Inbox, Positions, undecodable};
 use crate::SchemaName;
 use crate::admin::operator::micros;
@@ -433,23 +434,6 @@ impl LocalQueue {
         let row = conn.fetch_all(query).await?.pop().ok_or(sqlx::Error::RowNotFound)?;
         Ok(row.try_get::<Option<i64>, _>(0)?.map(i64::unsigned_abs))
     }
-}
-
-/// Returns `None` if the statement's table is missing or the role may not use it.
-pub(super) fn if_accessible<T>(operation: &str, result: sqlx::Result<T>) -> Result<Option<T>, StoreError> {
-    match result {
-        Err(error) if sqlstate::MISSING_OBJECT.matches(&error) || sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => {
-            Ok(None)
-        }
-        other => other.map(Some).map_err(|error| store_error(operation, error)),
-    }
-}
-
-/// Begins a durable transaction that excludes the other replicas' changes to the queue in `schema`.
-pub(super) async fn lock<'a>(conn: &'a mut PgConnection, schema: &SchemaName) -> sqlx::Result<PgTransaction<'a>> {
-    let mut tx = session::begin_query(conn).await?;
-    tx.execute(sqlx::query(include_str!("sql/queue_lock.sql")).persistent(false).bind(schema.as_str())).await?;
-    Ok(tx)
 }
 
 impl<'a> Row<'a> {

@@ -7,7 +7,7 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 use uuid::Uuid;
 
 use super::Inbox;
-use super::queue::{if_accessible, lock};
+use super::access::{if_accessible, lock};
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::schema::filled;

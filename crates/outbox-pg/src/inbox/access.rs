@@ -1,0 +1,25 @@
+//! The lock on a consumer's tables, and tolerance for those that are optional.
+
+use outbox_core::StoreError;
+use sqlx::{Executor as _, PgConnection, PgTransaction};
+
+use crate::SchemaName;
+use crate::db::error::store_error;
+use crate::db::{session, sqlstate};
+
+/// Returns `None` if the statement's table is missing or the role may not use it.
+pub(super) fn if_accessible<T>(operation: &str, result: sqlx::Result<T>) -> Result<Option<T>, StoreError> {
+    match result {
+        Err(error) if sqlstate::MISSING_OBJECT.matches(&error) || sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => {
+            Ok(None)
+        }
+        other => other.map(Some).map_err(|error| store_error(operation, error)),
+    }
+}
+
+/// Begins a durable transaction that excludes the other replicas' changes to the queue in `schema`.
+pub(super) async fn lock<'a>(conn: &'a mut PgConnection, schema: &SchemaName) -> sqlx::Result<PgTransaction<'a>> {
+    let mut tx = session::begin_query(conn).await?;
+    tx.execute(sqlx::query(include_str!("sql/queue_lock.sql")).persistent(false).bind(schema.as_str())).await?;
+    Ok(tx)
+}
