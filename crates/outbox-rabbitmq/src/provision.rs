@@ -138,14 +138,15 @@ impl Provisioner<'_> {
         let mut revealed = FieldTable::default();
         let difference = loop {
             let difference = match self.declare_queue(&object, Some(quorum_queue(&revealed))).await? {
-                Answer::Done => return Ok(object.with_detail(QUORUM_QUEUE)),
+                Answer::Done if revealed.inner().is_empty() => return Ok(object.with_detail(QUORUM_QUEUE)),
+                Answer::Done => return Ok(object),
                 Answer::Differs(text) => text,
                 Answer::Denied(_) | Answer::NotFound => {
                     return Ok(object.with_detail("comparing its settings needs `configure` permission"));
                 }
             };
-            let is_new = |name: &str| !quorum_queue(&revealed).contains_key(name);
-            let Some((name, value)) = current_argument(&difference).filter(|(name, _)| is_new(name)) else {
+            let Some((name, value)) = current_argument(&difference).filter(|(name, _)| !revealed.contains_key(name))
+            else {
                 break difference;
             };
             revealed.insert(short(name)?, value);
@@ -252,6 +253,10 @@ impl Provisioner<'_> {
 /// Reads a queue's argument from the broker's text, which ends as in `but current is the value '5' of type 'long'`.
 fn current_argument(difference: &str) -> Option<(&str, AMQPValue)> {
     let (name, rest) = difference.strip_prefix("inequivalent arg '")?.split_once('\'')?;
+    // The type is left out if the request's value has one of the same kind.
+    if let Some((_, number)) = rest.rsplit_once("but current is '") {
+        return Some((name, AMQPValue::LongLongInt(number.strip_suffix('\'')?.parse().ok()?)));
+    }
     let (value, kind) = rest.rsplit_once("but current is the value '")?.1.rsplit_once("' of type '")?;
     let value = match kind.strip_suffix('\'')? {
         "longstr" => AMQPValue::LongString(value.into()),
@@ -298,7 +303,9 @@ fn denied(action: &str, object: &BrokerObject, text: &str, permission: &str) -> 
 
 fn quorum_queue(others: &FieldTable) -> FieldTable {
     let mut arguments = queue_arguments(others, "quorum", true);
-    arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(DELIVERY_LIMIT));
+    if !arguments.contains_key("x-delivery-limit") {
+        arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(DELIVERY_LIMIT));
+    }
     arguments
 }
 

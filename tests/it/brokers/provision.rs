@@ -157,7 +157,7 @@ async fn rabbitmq_queues_are_compared_and_left_unchanged() {
             "reorder messages: inequivalent arg 'x-max-length'",
         ),
         (
-            vec![Kind::Quorum.argument(), single.clone(), dead_letters.clone(), ttl.clone()],
+            vec![Kind::Quorum.argument(), single.clone(), dead_letters.clone(), ttl.clone(), limit(500_000)],
             "reorder messages: inequivalent arg 'x-message-ttl'",
         ),
         (vec![Kind::Quorum.argument(), single, dead_letters, ttl, limit(3)], "unsafe: its x-delivery-limit is low"),
@@ -326,7 +326,7 @@ async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn configured_retention_is_applied_and_reported_if_it_is_unsafe() {
+async fn retention_on_kafka_and_sqs_is_applied_and_reported_if_it_is_unsafe() {
     let kafka =
         offline().with("route.0.kafka.brokers", &kafka::shared_address()).with("route.0.kafka.topic", &unique());
     let kafka = kafka.with("route.0.kafka.retention", "2h").with("route.0.kafka.retention_bytes", "1MiB");
