@@ -54,10 +54,6 @@ mod extending {}
 #[doc = include_str!("../../docs/guides/queued-destinations.md")]
 mod queued_destinations {}
 
-#[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/custom-binary.md")]
-mod custom_binary {}
-
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/outboxes.md")]
 mod outboxes {}
