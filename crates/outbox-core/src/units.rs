@@ -111,6 +111,18 @@ pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, 
     deserializer.deserialize_str(Text)
 }
 
+/// Like [`duration`], for an optional field.
+#[doc(hidden)]
+pub fn some_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    duration(deserializer).map(Some)
+}
+
+/// Like [`bytes`], for an optional field.
+#[doc(hidden)]
+pub fn some_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
+    bytes(deserializer).map(Some)
+}
+
 /// Deserializes a size with [`parse_size`].
 ///
 /// # Errors

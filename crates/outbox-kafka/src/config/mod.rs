@@ -131,7 +131,7 @@ pub struct KafkaConfig {
     pub ordered_batches: bool,
     /// The smallest `max.message.bytes` of the topics, at least 2 KiB. It enables ordered batches when the publisher
     /// lacks permission to read that setting. A value that is too high can break order. Default none.
-    #[serde(deserialize_with = "some_bytes")]
+    #[serde(deserialize_with = "units::some_bytes")]
     pub topic_max_bytes: Option<usize>,
     /// The topics that `provision` creates if `topic` has placeholders. Default none.
     pub provision_topics: Vec<String>,
@@ -141,11 +141,11 @@ pub struct KafkaConfig {
     /// cluster, otherwise 3 or the cluster's higher default.
     pub replicas: Option<u8>,
     /// How long a topic that `provision` creates keeps events. Default: the cluster's, or 7 days if that is under a day.
-    #[serde(deserialize_with = "some_duration")]
+    #[serde(deserialize_with = "units::some_duration")]
     pub retention: Option<Duration>,
     /// The size beyond which each partition of such a topic deletes its oldest events. Default: the cluster's, or
     /// unlimited if that is under 1 GiB.
-    #[serde(deserialize_with = "some_bytes")]
+    #[serde(deserialize_with = "units::some_bytes")]
     pub retention_bytes: Option<usize>,
     /// How batches are compressed: `none`, `gzip`, `snappy`, `lz4` or `zstd`. Default `none`.
     pub compression: Compression,
@@ -190,14 +190,6 @@ pub struct KafkaConfig {
     pub key_converter: Converter,
     /// Serialization of the record value. The JSON converters require [`Format::Debezium`]. Default `string`.
     pub value_converter: Converter,
-}
-
-fn some_duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    units::duration(deserializer).map(Some)
-}
-
-fn some_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
-    units::bytes(deserializer).map(Some)
 }
 
 impl Default for KafkaConfig {

@@ -69,13 +69,13 @@ pub struct NatsConfig {
     /// The replicas of the stream that `provision` creates, 1 to 5. Default: 3 in a cluster, otherwise 1.
     pub replicas: Option<u8>,
     /// How long that stream keeps events, even unread ones. Default unlimited.
-    #[serde(deserialize_with = "some_duration")]
+    #[serde(deserialize_with = "units::some_duration")]
     pub max_age: Option<Duration>,
     /// The size at which that stream refuses events until older ones expire. Default unlimited.
-    #[serde(deserialize_with = "some_bytes")]
+    #[serde(deserialize_with = "units::some_bytes")]
     pub max_bytes: Option<usize>,
     /// How long that stream drops repeated events. Default 10 minutes, or `max_age` if that is shorter.
-    #[serde(deserialize_with = "some_duration")]
+    #[serde(deserialize_with = "units::some_duration")]
     pub duplicate_window: Option<Duration>,
     /// File with a user's JWT and seed (`nsc generate creds`), reloaded on every connect. Default none.
     pub creds_file: Option<PathBuf>,
@@ -121,14 +121,6 @@ pub struct NatsConfig {
     /// Whether to send several events of an aggregate at once to streams with `allow_batched`. If `false`, each
     /// aggregate delivers one event per round trip. Default `true`.
     pub ordered_batches: bool,
-}
-
-fn some_duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    units::duration(deserializer).map(Some)
-}
-
-fn some_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
-    units::bytes(deserializer).map(Some)
 }
 
 impl Default for NatsConfig {

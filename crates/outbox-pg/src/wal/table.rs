@@ -413,17 +413,13 @@ struct Keys {
     tombstone_on_empty: bool,
     unordered: bool,
     filter: Option<RowFilter>,
-    #[serde(deserialize_with = "some_duration")]
+    #[serde(deserialize_with = "outbox_core::units::some_duration")]
     retention: Option<Duration>,
     retention_key: Vec<String>,
     time_zone: Option<String>,
     id_scope: Option<String>,
     id_salt: Option<String>,
     large_object: bool,
-}
-
-fn some_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    outbox_core::units::duration(deserializer).map(Some)
 }
 
 impl<'de> Deserialize<'de> for TableMapping {
