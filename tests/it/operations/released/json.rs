@@ -6,7 +6,7 @@ use serde_json::Value;
 const UNSTABLE: [&str; 8] = ["summary", "cause", "remedy", "text", "detail", "since", "at", "filter"];
 
 /// Lists that may gain entries, in any order.
-const GROWING: [&str; 4] = ["config", "findings", "problems", "applied"];
+const GROWING: [&str; 5] = ["config", "findings", "problems", "applied", "differences"];
 
 /// Describes the first part of `old` that `new` lacks. Both are values of the field `key`.
 pub(super) fn difference(key: &str, old: &Value, new: &Value) -> Option<String> {
