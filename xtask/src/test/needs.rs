@@ -24,6 +24,8 @@ pub(super) enum Source {
     Binaries(&'static str),
     /// Programs that must be on the `PATH`, and a function that installs the rest into the cache.
     Tool(&'static [&'static str], fn() -> Result<()>),
+    /// A server that cannot be downloaded, and a function that finds it on the machine.
+    Installed(fn() -> Result<()>),
 }
 
 const CONSUMER: &str = "outbox-consumer::it";
@@ -85,6 +87,12 @@ pub(super) static NEEDS: &[Need] = &[
         }),
         prerequisite: "micromamba, or PostgreSQL 15 and 18",
         tests: Scope(&[(END_TO_END, "manual::blue_green::*")]),
+    },
+    Need {
+        key: "citus",
+        source: Source::Installed(|| postgres::Binaries::with_citus().map(drop)),
+        prerequisite: "Citus 11 or later",
+        tests: Scope(&[(END_TO_END, "database::citus::*")]),
     },
     Need {
         key: "relay",

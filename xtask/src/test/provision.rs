@@ -11,7 +11,7 @@ use crate::{Outcome, brokers, error_text};
 pub(super) struct Missing {
     pub(super) need: &'static Need,
     pub(super) cause: String,
-    /// Whether the tests do not apply to this run's PostgreSQL version, which `--strict` accepts.
+    /// Whether `--strict` accepts it: the tests need another PostgreSQL version, or a server that cannot be downloaded.
     pub(super) is_expected: bool,
 }
 
@@ -27,7 +27,9 @@ pub(super) fn provide(needs: &[&'static Need], pg_major: Option<u32>) -> Outcome
         match result {
             Ok(started) => servers.add(started),
             Err(cause) if matches!(need.source, Source::Postgres | Source::Binaries(_)) => return Err(cause),
-            Err(cause) => missing.push(Missing { need, cause, is_expected: false }),
+            Err(cause) => {
+                missing.push(Missing { need, cause, is_expected: matches!(need.source, Source::Installed(_)) })
+            }
         }
     }
     for &need in needs {
@@ -53,6 +55,7 @@ fn meet(need: &Need, pg_major: Option<u32>) -> Outcome<Servers> {
             return Servers::broker(server);
         }
         Source::Binaries(package) => build_binaries(package)?,
+        Source::Installed(find) => find().map_err(error_text)?,
         Source::Tool(programs, install) => {
             if let Some(program) = programs.iter().find(|program| !has_program(program)) {
                 return Err(format!("`{program}` is not on the PATH"));

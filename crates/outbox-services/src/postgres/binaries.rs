@@ -10,6 +10,9 @@ use crate::{Result, ServiceError, cache};
 /// Names a directory with `initdb`, `postgres` and `psql` that takes precedence over other installations.
 pub const BIN_VARIABLE: &str = "OUTBOX_TEST_PG_BIN";
 
+/// Names such a directory of an installation that has the Citus extension.
+const CITUS_VARIABLE: &str = "OUTBOX_TEST_CITUS_BIN";
+
 /// A directory with PostgreSQL's server binaries and their major version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binaries {
@@ -40,6 +43,23 @@ impl Binaries {
                 super::URL_VARIABLE
             ))
         })
+    }
+
+    /// Searches `OUTBOX_TEST_CITUS_BIN`, then as [`find`](Self::find), for an installation that has Citus.
+    ///
+    /// # Errors
+    /// Fails if there is none. Citus is never downloaded.
+    pub fn with_citus() -> Result<Self> {
+        let has_citus = |dir: &PathBuf| {
+            let shared = run(Command::new(dir.join("pg_config")).arg("--sharedir"));
+            shared.is_ok_and(|shared| {
+                Path::new(String::from_utf8_lossy(&shared.stdout).trim()).join("extension/citus.control").is_file()
+            })
+        };
+        let mut dirs = std::env::var_os(CITUS_VARIABLE).map(PathBuf::from).into_iter().chain(candidates());
+        let missing =
+            || ServiceError::new(format!("Citus is not installed: set {CITUS_VARIABLE} to its `bin` directory"));
+        Self::in_dir(&dirs.find(has_citus).ok_or_else(missing)?)
     }
 
     /// Uses the binaries in `dir`.

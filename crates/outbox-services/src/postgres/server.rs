@@ -33,6 +33,7 @@ const MAX_SOCKET_PATH: usize = 103;
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     major: Option<u32>,
+    binaries: Option<Binaries>,
     durable: bool,
     unique_system_id: bool,
     settings: Vec<(String, String)>,
@@ -43,6 +44,13 @@ impl Options {
     #[must_use]
     pub fn with_major(mut self, major: u32) -> Self {
         self.major = Some(major);
+        self
+    }
+
+    /// Selects an installation, whatever its version.
+    #[must_use]
+    pub fn with_binaries(mut self, binaries: Binaries) -> Self {
+        self.binaries = Some(binaries);
         self
     }
 
@@ -93,7 +101,8 @@ impl Postgres {
     /// # Errors
     /// Fails if [`Binaries::find`] fails or the server does not start. The message includes the end of the log.
     pub fn start(options: Options) -> Result<Self> {
-        let mut server = Self::uninitialized(Binaries::find(options.major)?, options)?;
+        let binaries = options.binaries.clone().map_or_else(|| Binaries::find(options.major), Ok)?;
+        let mut server = Self::uninitialized(binaries, options)?;
         server.init_data_dir()?;
         server.start_again()?;
         Ok(server)
