@@ -1,4 +1,4 @@
-//! Two relay processes serve changing tenants while they are killed and disconnected.
+//! Three relay processes serve changing tenants while they are replaced, killed and disconnected.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -20,7 +20,7 @@ use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
 const BUDGET: usize = 20;
 const SEED: u64 = 39;
 
-/// The environment variable that names another binary for the second process, such as the previous release.
+/// The environment variable that names another binary for every third process, such as the previous release.
 const OTHER_BINARY: &str = "OUTBOX_TEST_OTHER_RELAY";
 
 /// Writes a few events of one aggregate in a transaction that sometimes commits late and sometimes rolls back.
@@ -46,7 +46,7 @@ async fn write(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_processes_lose_and_reorder_nothing_within_their_budgets() {
+async fn three_processes_lose_and_reorder_nothing_within_their_budgets() {
     let (schemas, databases, length) = if is_full() { (300, 20, seconds(45)) } else { (30, 8, seconds(10)) };
     let mut db = Database::own_with(Options::default().with_setting("max_connections", "200")).await;
     let mut stream = NatsStream::shared().await;
@@ -76,8 +76,8 @@ async fn two_processes_lose_and_reorder_nothing_within_their_budgets() {
         .with("outboxes.discovery_interval", "1s");
     let current = config.clone().with("outboxes.sleep_after", "2s");
     let other = std::env::var_os(OTHER_BINARY).map_or_else(|| current.clone(), |path| config.with_binary(path.into()));
-    let configs = [current, other];
-    let relays = RwLock::new(vec![configs[0].start_with(&[]).await, configs[1].start_with(&[]).await]);
+    let configs = [current.clone(), current, other];
+    let relays = RwLock::new(futures_util::future::join_all(configs.iter().map(|config| config.start_with(&[]))).await);
     let (history, is_done, peak) = (Mutex::new((History::default(), 0)), AtomicBool::new(false), AtomicUsize::new(0));
 
     // Each writer has its own aggregates, so their commit order is the order in which it records them.
@@ -115,8 +115,8 @@ async fn two_processes_lose_and_reorder_nothing_within_their_budgets() {
                 }
                 1 => {
                     let oldest = relays.write().await.remove(0);
-                    oldest.kill9().await;
-                    let new = configs[step / 4 % 2].start_with(&[]).await;
+                    if step % 8 == 1 { oldest.kill9().await } else { assert_eq!(oldest.stop().await, Some(0)) }
+                    let new = configs[step / 4 % 3].start_with(&[]).await;
                     relays.write().await.push(new);
                 }
                 2 => {
@@ -132,7 +132,7 @@ async fn two_processes_lose_and_reorder_nothing_within_their_budgets() {
     };
     Box::pin(async { tokio::join!(to_schemas(1), to_schemas(2), to_shards, count_connections, faults) }).await;
 
-    // The surviving process must take over whatever the other one had.
+    // The surviving processes must take over whatever the other one had.
     let mut relays = relays.into_inner();
     relays.remove(0).kill9().await;
     let mut pending: HashSet<String> = live.into_inner().into_iter().collect();

@@ -4,6 +4,7 @@ mod binary;
 mod chaos;
 mod isolation;
 mod library;
+mod sharing;
 
 use outbox_core::EventId;
 use outbox_pg::{SchemaName, migrate};

@@ -17,3 +17,5 @@ pub use self::database::Database;
 pub use self::discovery::{MAX_OUTBOXES, Row};
 pub use self::probe::Backlog;
 pub use self::watcher::{Bell, Notice, Watcher, WatcherOptions};
+#[doc(hidden)]
+pub use crate::store::load::{Candidate, Load, Usage};

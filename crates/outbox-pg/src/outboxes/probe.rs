@@ -32,6 +32,9 @@ pub struct Backlog {
     pub blocked: u64,
     /// Dead letters.
     pub dead_letters: u64,
+    /// If the outbox is busy, how many other busy outboxes the least loaded of its processes has.
+    #[doc(hidden)]
+    pub rank: Option<u32>,
 }
 
 /// What a probe saw in one outbox.
@@ -171,6 +174,7 @@ fn decode(row: &PgRow, doorbell: Option<i64>) -> sqlx::Result<Probe> {
             retrying: count("retrying")?,
             blocked: count("blocked")?,
             dead_letters: count("dead_letters")?,
+            rank: row.try_get::<Option<i32>, _>("rank")?.map(i32::unsigned_abs),
         },
         is_leased: row.try_get("is_leased")?,
         has_failing_owner: row.try_get("has_failing_owner")?,

@@ -12,6 +12,7 @@
 
 mod destination;
 pub(crate) mod liveness;
+pub(crate) mod load;
 mod locked;
 mod ownership;
 mod pause_transfer;
@@ -36,6 +37,7 @@ use uuid::Uuid;
 
 use self::destination::Destination;
 use self::liveness::{CrashDetector, Liveness};
+use self::load::Candidate;
 use self::ownership::{HIDDEN_ROWS, OwnershipSql, ThisRelay};
 use self::pauses::Pauses;
 use self::promote::PromoteSql;
@@ -151,6 +153,14 @@ impl PgStore {
     #[must_use]
     pub fn with_destination(mut self, route: impl Into<String>, description: &str) -> Self {
         self.destinations.insert(route.into(), Destination::new(description));
+        self
+    }
+
+    /// Lets the outbox move to a process that has fewer busy outboxes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_candidate(mut self, candidate: Arc<Candidate>) -> Self {
+        self.reports.candidate = Some(candidate);
         self
     }
 

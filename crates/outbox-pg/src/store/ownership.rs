@@ -10,7 +10,8 @@
 //! The rows of a route are its members, whether or not they own buckets. The number of active members determines each
 //! one's share, and a member with more than its share releases buckets. A member is not active while it is new or
 //! overdue with its renewal. Otherwise a crash-looping relay would take buckets from healthy ones and not publish them.
-//! A member that has yielded, because it cannot deliver, is not active either and acquires nothing.
+//! A member that has yielded, because it cannot deliver or is [outranked](super::load), is not active either and
+//! acquires nothing.
 //!
 //! # Route configuration
 //! An event's route depends on the whole ordered list of routes, so relays with different lists could publish the same
@@ -38,6 +39,7 @@ use crate::db::session::{Begin, CallError, OPEN_DEADLINE, Purpose, Session, Sess
 use crate::queues::Queues;
 use crate::store::destination::Destination;
 use crate::store::liveness::CrashDetector;
+use crate::store::load::Rival;
 use crate::store::pause_transfer::{self, StoredPauses};
 use crate::store::pauses::Pauses;
 use crate::store::reports::{OtherRelay, Reports};
@@ -74,6 +76,7 @@ pub(crate) struct OwnershipSql {
     renew: Arc<str>,
     standing: Arc<str>,
     peers: Arc<str>,
+    rival: Arc<str>,
     may_deliver: Arc<str>,
     give_back: Arc<str>,
     release: Arc<str>,
@@ -98,6 +101,7 @@ impl OwnershipSql {
             renew: schema.sql(include_str!("sql/renew.sql")),
             standing: schema.sql(include_str!("sql/standing.sql")),
             peers: schema.sql(include_str!("sql/peers.sql")),
+            rival: schema.sql(include_str!("sql/rival.sql")),
             may_deliver: schema.sql(include_str!("sql/may_deliver.sql")),
             give_back: schema.sql(include_str!("sql/give_back.sql")),
             release: schema.sql(include_str!("sql/release.sql")),
@@ -422,6 +426,12 @@ pub(super) async fn renew(
         if reports.has_fault() {
             others = other_relays(session.connection(), sql, ownership.owner).await?;
         }
+        if let Some(candidate) = &reports.candidate {
+            // A relay with a fault needs buckets to find out whether it has recovered.
+            let competes = is_shared && !reports.has_fault();
+            let rival = if competes { rival(session.connection(), sql, ownership.owner).await? } else { None };
+            candidate.compare(ownership.route(), rival);
+        }
         session.commit().await?;
         reports.set_peers(ownership.route(), any_fails, others);
         pauses.set(ownership.route(), paused);
@@ -431,6 +441,12 @@ pub(super) async fn renew(
         Ok(Renewal::Held(standing))
     };
     sessions.within("renewing the lease", deadline, renewal).await
+}
+
+async fn rival(connection: &mut PgConnection, sql: &OwnershipSql, own: Uuid) -> sqlx::Result<Option<Rival>> {
+    let query = sqlx::query_as(AssertSqlSafe(&*sql.rival)).persistent(false).bind(own);
+    let row: Option<(i32, bool)> = query.fetch_optional(connection).await?;
+    Ok(row.map(|(rank, is_older)| Rival { rank: rank.unsigned_abs(), is_older }))
 }
 
 async fn other_relays(connection: &mut PgConnection, sql: &OwnershipSql, own: Uuid) -> sqlx::Result<Vec<OtherRelay>> {

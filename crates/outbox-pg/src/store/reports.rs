@@ -1,11 +1,12 @@
 //! The reports that relays exchange through their leases: this relay's own, and what the others have stored.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use outbox_core::{Condition, Peers, RouteReport};
 
 use crate::db::row::route_report;
+use crate::store::load::Candidate;
 
 /// A row of `peers.sql`.
 #[derive(Debug)]
@@ -21,6 +22,8 @@ pub(super) struct OtherRelay {
 pub(crate) struct Reports {
     own: Mutex<HashMap<String, RouteReport>>,
     peers: Mutex<HashMap<String, Peers>>,
+    /// Set for one of many outboxes.
+    pub(super) candidate: Option<Arc<Candidate>>,
 }
 
 impl Reports {
@@ -28,20 +31,27 @@ impl Reports {
         lock(&self.own).insert(route.to_owned(), report);
     }
 
-    /// Serializes the condition as JSON and adds the route's report in the field `report`, which older releases ignore.
+    /// Serializes the condition as JSON and adds the fields `report` and `rank`, which older releases ignore. A relay
+    /// with a fault has no rank, so that nothing moves to it.
     pub(super) fn with_condition(&self, route: &str, condition: &Condition) -> String {
-        let condition = condition.to_json();
+        let mut condition = condition.to_json();
+        if let Some(rank) = self.candidate.as_ref().and_then(|candidate| candidate.rank())
+            && !self.has_fault()
+        {
+            condition = condition.replacen('{', &format!("{{\"rank\":{rank},"), 1);
+        }
         match lock(&self.own).get(route) {
             Some(report) => condition.replacen('{', &format!("{{\"report\":{},", report.to_json()), 1),
             None => condition,
         }
     }
 
-    /// Whether this relay leaves the route's buckets to others.
+    /// Whether this relay leaves the route's buckets to others, because it cannot deliver or its process is busier.
     pub(super) fn has_yielded(&self, route: &str) -> bool {
-        lock(&self.own)
+        let cannot_deliver = lock(&self.own)
             .iter()
-            .any(|(name, report)| report.has_yielded_all_routes || name == route && report.has_yielded)
+            .any(|(name, report)| report.has_yielded_all_routes || name == route && report.has_yielded);
+        cannot_deliver || self.candidate.as_ref().is_some_and(|candidate| candidate.is_outranked_on(route))
     }
 
     /// Whether any route of this relay has a fault.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outbox_core::Publisher;
 use outbox_pg::SchemaName;
-use outbox_pg::outboxes::{Bell, Database};
+use outbox_pg::outboxes::{Bell, Candidate, Database, Load, Usage};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +30,9 @@ const HEAD_START: Duration = Duration::from_secs(1);
 /// How long a relay stays after it has learned that it gets no buckets.
 const LEAVE_AFTER: Duration = Duration::from_millis(2_500);
 
+/// How long a claim waits for the owner, which sees it at its next renewal and then drains its buckets.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The longest interval between the reads of a route that polls, unless many do.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -39,6 +42,17 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Identifies an outbox for as long as its settings stay the same.
 pub(super) type Id = u64;
 
+/// Why a relay starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    /// The outbox has work, and no owner that can deliver it.
+    Work,
+    /// The same, in a process that cannot deliver either.
+    LastResort,
+    /// A busier process owns the outbox.
+    Claim,
+}
+
 /// Why a relay stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum End {
@@ -46,6 +60,8 @@ pub(super) enum End {
     Idle,
     /// Another process owns the outbox, or this one was told to stop.
     Left,
+    /// Its claim was neither granted nor refused, for example because the owner has other routes.
+    Unanswered,
     Failed(String),
 }
 
@@ -56,6 +72,7 @@ pub(super) struct Relays {
     pub(super) routes: Vec<(RouteConfig, Arc<dyn Publisher>, Arc<SharedRoute>)>,
     pub(super) keeps_history: bool,
     pub(super) sleep_after: Duration,
+    pub(super) load: Load,
     /// Lets only one outbox at a time test whether an event crashes the process.
     isolation_lock: Arc<Mutex<()>>,
     starting: Arc<Semaphore>,
@@ -68,6 +85,7 @@ impl Relays {
             routes: Vec::new(),
             keeps_history: false,
             sleep_after: SLEEP_AFTER,
+            load: Load::default(),
             isolation_lock: Arc::default(),
             starting: Arc::new(Semaphore::new(STARTING)),
         }
@@ -79,10 +97,14 @@ impl Relays {
         name: &Arc<str>,
         (database, schema): (&Database, &SchemaName),
         bell: &Bell,
-        can_deliver: bool,
+        reason: Reason,
         stop: CancellationToken,
     ) -> Result<(RelayHealth, impl Future<Output = End> + use<>), String> {
-        let store = database.shared_store(schema, &self.name);
+        let candidate = self.load.candidate();
+        if reason == Reason::Claim {
+            candidate.set_usage(Usage::Claimed);
+        }
+        let store = database.shared_store(schema, &self.name).with_candidate(Arc::clone(&candidate));
         let mut relay = Relay::builder(Arc::new(if self.keeps_history { store.with_history() } else { store }));
         for (config, publisher, _) in &self.routes {
             let wakeup = bell.route(config.poll_interval.min(MAX_POLL_INTERVAL));
@@ -93,7 +115,7 @@ impl Relays {
         let relay = relay.build_for_outbox(name, &self.isolation_lock, &shared, bell.scheduled());
         let relay = relay.map_err(|errors| errors.to_string())?;
         let (health, span) = (relay.health(), tracing::error_span!("outbox", outbox = &**name));
-        let task = run(relay, Arc::clone(&self.starting), self.sleep_after, can_deliver, stop);
+        let task = run(relay, Arc::clone(&self.starting), candidate, self.sleep_after, reason, stop);
         Ok((health, task.instrument(span)))
     }
 }
@@ -101,11 +123,12 @@ impl Relays {
 async fn run(
     relay: Relay,
     starting: Arc<Semaphore>,
+    candidate: Arc<Candidate>,
     sleep_after: Duration,
-    can_deliver: bool,
+    reason: Reason,
     stop: CancellationToken,
 ) -> End {
-    if !can_deliver {
+    if reason == Reason::LastResort {
         stop.run_until_cancelled(sleep(HEAD_START)).await;
     }
     let Some(permit) = stop.run_until_cancelled(starting.acquire()).await else { return End::Left };
@@ -116,10 +139,15 @@ async fn run(
                 sleep(STARTING_TICK).await;
             }
         };
-        // A relay that is slow to start carries on, but no longer holds up the others.
-        let _ = timeout(TICK, owns).await;
+        // A relay that is slow to start carries on, but no longer holds up the others. A claim takes no buckets yet.
+        if reason != Reason::Claim {
+            let _ = timeout(TICK, owns).await;
+        }
         drop(permit);
-        finished(&health, sleep_after).await
+        if reason == Reason::Claim && !is_claim_answered(&health, &candidate).await {
+            return End::Unanswered;
+        }
+        finished(&health, &candidate, Activity::new(reason), sleep_after).await
     };
     match Box::pin(relay.run(async { end = stop.run_until_cancelled(watch).await })).await {
         Ok(()) => end.unwrap_or(End::Left),
@@ -127,11 +155,39 @@ async fn run(
     }
 }
 
+/// Waits until the relay owns buckets or is outranked. Returns `false` if it cannot expect either.
+async fn is_claim_answered(health: &RelayHealth, candidate: &Candidate) -> bool {
+    let deadline = Instant::now() + CLAIM_TIMEOUT;
+    while !is_owner(health) && !candidate.is_outranked() {
+        if Instant::now() >= deadline || health.routes().iter().any(|route| route.status().standby.is_some()) {
+            return false;
+        }
+        sleep(TICK / 4).await;
+    }
+    true
+}
+
+/// One bit for each of the last 32 ticks: whether the relay published an event, or tried to.
+struct Activity(u32);
+
+impl Activity {
+    /// A claimed outbox was busy in its previous process.
+    fn new(reason: Reason) -> Self {
+        Self(if reason == Reason::Claim { u32::MAX } else { 0 })
+    }
+
+    /// Records a tick. One burst does not make an outbox busy.
+    fn record(&mut self, is_active: bool) -> Usage {
+        self.0 = self.0 << 1 | u32::from(is_active);
+        if self.0.count_ones() >= 2 { Usage::Busy } else { Usage::Quiet }
+    }
+}
+
 /// Waits until the relay has no reason to run. One with a problem keeps running: it alone remembers ambiguous failures,
 /// and without its database it could not release its leases.
 ///
 /// No event depends on this being exact, because the watcher probes the outbox afterwards.
-async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
+async fn finished(health: &RelayHealth, candidate: &Candidate, mut activity: Activity, sleep_after: Duration) -> End {
     let (mut seen, mut quiet_since, mut unowned_since) = (0, Instant::now(), Instant::now());
     let mut had_yielded = false;
     // Getting a share back takes a renewal of each relay, which can be longer than `LEAVE_AFTER`.
@@ -144,15 +200,16 @@ async fn finished(health: &RelayHealth, sleep_after: Duration) -> End {
         }
         had_yielded = has_yielded;
         let is_standby = health.routes().iter().any(|route| route.status().standby.is_some());
-        awaits_return = !is_standby && (has_yielded || awaits_return && !is_owner(health));
+        awaits_return = !is_standby && (has_yielded || awaits_return && !is_owner(health) && !candidate.is_outranked());
         if awaits_return || is_owner(health) || health.routes().iter().any(may_get_buckets) {
             unowned_since = Instant::now();
         } else if unowned_since.elapsed() >= LEAVE_AFTER {
             return End::Left;
         }
         let outcomes = health.routes().iter().map(outcomes).sum();
-        let is_busy = health.routes().iter().any(is_busy) || has_yielded || problem(health).is_some();
-        if std::mem::replace(&mut seen, outcomes) != outcomes || is_busy {
+        let is_active = std::mem::replace(&mut seen, outcomes) != outcomes;
+        candidate.set_usage(activity.record(is_active));
+        if is_active || health.routes().iter().any(is_busy) || has_yielded || problem(health).is_some() {
             quiet_since = Instant::now();
         } else if quiet_since.elapsed() >= sleep_after.max(TICK) {
             return End::Idle;

@@ -27,6 +27,7 @@
 
 mod awake;
 mod builder;
+mod claims;
 mod discovery;
 mod health;
 mod jobs;

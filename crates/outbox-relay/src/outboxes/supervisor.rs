@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::awake::{End, Id, Relays};
+use super::awake::{End, Id, Reason, Relays};
+use super::claims::Claims;
 use super::discovery::{DatabaseKey, Found, merge};
 use super::health::{CauseLog, PgOutboxesHealth};
 use crate::RouteConfig;
@@ -64,6 +65,7 @@ pub(super) struct Supervisor {
     running: HashMap<Id, (task::Id, CancellationToken)>,
     /// Whether no route of this process is known to fail. Only then does it compete for outboxes.
     can_deliver: bool,
+    claims: Claims,
 }
 
 /// Omits the databases' keys, which contain passwords.
@@ -93,6 +95,7 @@ impl Supervisor {
             tasks: JoinSet::new(),
             running: HashMap::new(),
             can_deliver: true,
+            claims: Claims::new(Instant::now()),
         }
     }
 
@@ -139,6 +142,9 @@ impl Supervisor {
 
     fn check_routes(&mut self) {
         let can_deliver = self.health.board().can_deliver();
+        if !can_deliver {
+            self.claims.pause(Instant::now());
+        }
         if self.can_deliver != can_deliver {
             self.can_deliver = can_deliver;
             self.sites.values().for_each(|site| site.watcher.replace_failing_owners(can_deliver));
@@ -156,13 +162,28 @@ impl Supervisor {
                 self.health.board().set_discovery(source, problem, self.found[source].is_empty());
             }
             Message::Notice(site, schema, notice) => {
-                let Some(id) = self.sites.get(&site).and_then(|site| site.members.get(&schema)) else { return };
-                if notice == Notice::Ready {
-                    self.wake(*id);
-                } else {
-                    self.health.board().on_notice(*id, notice);
+                let Some(&id) = self.sites.get(&site).and_then(|site| site.members.get(&schema)) else { return };
+                match &notice {
+                    Notice::Ready => {
+                        self.check_routes();
+                        self.wake(id, if self.can_deliver { Reason::Work } else { Reason::LastResort });
+                    }
+                    Notice::Seen { backlog, is_leased: true } => self.consider_claim(id, backlog.rank),
+                    Notice::Seen { .. } | Notice::Failed(_) => {}
                 }
+                self.health.board().on_notice(id, notice);
             }
+        }
+    }
+
+    /// Starts a relay on an outbox that a busier process owns. `rank` counts that process's other busy outboxes.
+    fn consider_claim(&mut self, id: Id, rank: Option<u32>) {
+        let Some(rank) = rank.filter(|_| !self.running.contains_key(&id)) else { return };
+        let Relays { routes, load, .. } = &self.relays;
+        let is_due = self.claims.is_due(rank, load.busy(), load.claims(), Instant::now());
+        if is_due && !routes.is_empty() && self.health.board().has_checked_destinations() {
+            tracing::debug!(outbox = &*self.members[&id].name, "claiming the outbox from a busier process");
+            self.wake(id, Reason::Claim);
         }
     }
 
@@ -231,20 +252,13 @@ impl Supervisor {
         self.health.board().remove(id);
     }
 
-    fn wake(&mut self, id: Id) {
-        self.check_routes();
+    fn wake(&mut self, id: Id, reason: Reason) {
         let Member { name, site, schema } = &self.members[&id];
         let (Site { database, watcher, .. }, stop) = (&self.sites[site], CancellationToken::new());
         if self.running.contains_key(&id) {
             return;
         }
-        match self.relays.start(
-            name,
-            (database, schema),
-            &watcher.attach(schema.clone()),
-            self.can_deliver,
-            stop.clone(),
-        ) {
+        match self.relays.start(name, (database, schema), &watcher.attach(schema.clone()), reason, stop.clone()) {
             Ok((health, task)) => {
                 self.health.board().on_started(id, health);
                 self.running.insert(id, (self.tasks.spawn(task).id(), stop));
@@ -261,7 +275,10 @@ impl Supervisor {
         }
     }
 
-    fn finish(&self, id: Id, end: End) {
+    fn finish(&mut self, id: Id, end: End) {
+        if end == End::Unanswered {
+            self.claims.pause(Instant::now());
+        }
         if let Some(Member { name, site, schema }) = self.members.get(&id) {
             tracing::debug!(outbox = &**name, ?end, "the outbox's relay has stopped");
             let delay = if matches!(end, End::Failed(_)) { RESTART_DELAY } else { Duration::ZERO };

@@ -1,5 +1,5 @@
--- Called by: probe::probe. Returns one outbox's counts, whether a relay owns it, whether an owner reports a fault, and
--- when its next event is due.
+-- Called by: probe::probe. Returns one outbox's counts, whether a relay owns it, whether an owner reports a fault, the
+-- best rank of its relays, and when its next event is due.
 -- `work` changes whenever a relay might be able to publish something that it could not before: an event is added or
 -- removed, a retry or scheduled event becomes due, an operator unblocks an event or resumes a route, or the routes
 -- change. Each count stops at 10,000 rows.
@@ -12,6 +12,8 @@ SELECT e.pending, ((extract(epoch FROM now()) - extract(epoch FROM e.oldest)) * 
        EXISTS (SELECT FROM {schema}.relays AS relay
                 WHERE relay.lease_end >= now() AND strpos(relay.condition::text, '"fault":"') > 0
                   AND strpos(relay.condition::text, '"has_yielded":true') = 0) AS has_failing_owner,
+       (SELECT min(substring(relay.condition::text FROM '"rank":([0-9]{1,9})')::integer)
+          FROM {schema}.relays AS relay WHERE relay.lease_end >= now()) AS rank,
        ceil((extract(epoch FROM least(r.next, (SELECT min(due_at) FROM {schema}.scheduled WHERE due_at > now())))
              - extract(epoch FROM now())) * 1000)::bigint AS due_ms,
        CASE WHEN e.pending > 0 OR s.due > 0

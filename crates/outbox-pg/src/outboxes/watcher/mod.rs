@@ -92,8 +92,7 @@ impl Watcher {
         self.send(Command::Remove(schema));
     }
 
-    /// Returns the wakeup sources for the relay of an outbox that was reported as ready. They work until
-    /// [`resume`](Self::resume) is called.
+    /// Returns the wakeup sources for an outbox's relay. They work until [`resume`](Self::resume) is called.
     #[must_use]
     pub fn attach(&self, schema: SchemaName) -> Bell {
         let bell = Bell::new(Arc::clone(&self.pollers), self.interval);

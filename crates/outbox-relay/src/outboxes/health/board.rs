@@ -210,6 +210,11 @@ impl Board {
         !self.routes.iter().any(fails) && !self.relays.values().flat_map(RelayHealth::routes).any(awake::has_fault)
     }
 
+    /// Whether each route's destination has been checked since the process started.
+    pub(in crate::outboxes) fn has_checked_destinations(&self) -> bool {
+        !self.routes.iter().flat_map(|route| &route.problem).any(|problem| problem.is_start_up)
+    }
+
     pub(super) fn is_discovering(&self) -> bool {
         self.discovery.iter().all(|source| source.error.is_none())
     }

@@ -6,6 +6,7 @@
 //! | `Asleep`, `Elsewhere` | A probe finds new work, and no lease or an owner to replace | `Awake` |
 //! | `Asleep` | A probe finds a lease | `Elsewhere` |
 //! | `Elsewhere` | A probe finds no lease and no new work | `Asleep` |
+//! | `Elsewhere` | This process claims it from a busier one | `Awake` |
 //! | `Awake` | Its relay stops | `Asleep` |
 
 use std::time::Duration;
@@ -63,6 +64,13 @@ impl State {
             _ => Self::Asleep { leftover },
         };
         self.is_awake()
+    }
+
+    /// Records that the outbox has a relay in this process, also if it was not reported as ready.
+    pub(super) fn relay_started(&mut self) {
+        if !self.is_awake() {
+            *self = Self::Awake { woken_for: None };
+        }
     }
 
     /// Records that the outbox's relay has stopped. `is_complete` means that it published everything that it could.

@@ -112,6 +112,7 @@ impl Sleepers {
 
     pub(super) fn attach(&mut self, schema: &SchemaName, bell: Bell) {
         if let Some(entry) = self.entries.get_mut(schema) {
+            entry.state.relay_started();
             entry.bell = Some(bell);
             entry.wake_routes();
         }
@@ -242,7 +243,7 @@ impl Sleepers {
         if entry.state.probed(work.as_deref(), is_leased && !replaces_owner, may_wake, now) {
             self.notices.push((schema, Notice::Ready));
         }
-        let has_events = work.is_some() || due_in.is_some() || backlog != Backlog::default();
+        let has_events = work.is_some() || due_in.is_some() || Backlog { rank: None, ..backlog } != Backlog::default();
         entry.is_empty = !has_events && !entry.state.is_elsewhere();
         if !self.wakes {
             entry.next_probe = sweep.max(now + OBSERVE_INTERVAL);

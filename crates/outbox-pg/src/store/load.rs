@@ -1,0 +1,211 @@
+//! Moves a busy outbox to the process that has the fewest others.
+//!
+//! Each relay of a busy outbox stores a *rank* with its lease: the number of its process's other busy outboxes. A
+//! process with a lower rank claims the outbox by starting a relay on it. A relay that sees a better rank gets a share
+//! of zero, so it drains and releases its buckets as in any rebalance. Fencing does not depend on ranks.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Counts a process's busy outboxes and its claims. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Load {
+    busy: Arc<AtomicU32>,
+    claims: Arc<AtomicU32>,
+}
+
+impl Load {
+    /// Returns the number of busy outboxes.
+    #[must_use]
+    pub fn busy(&self) -> u32 {
+        self.busy.load(Relaxed)
+    }
+
+    /// Returns the number of claims that have no answer yet.
+    #[must_use]
+    pub fn claims(&self) -> u32 {
+        self.claims.load(Relaxed)
+    }
+
+    /// Adds an outbox, which is quiet at first.
+    #[must_use]
+    pub fn candidate(&self) -> Arc<Candidate> {
+        Arc::new(Candidate { load: self.clone(), state: Mutex::default() })
+    }
+
+    /// Claims count only against other claims. Otherwise asking for outboxes could cost a process those that it has.
+    fn rank(&self, usage: Usage) -> Option<u32> {
+        match usage {
+            Usage::Quiet => None,
+            Usage::Claimed => Some((self.busy() + self.claims()).saturating_sub(1)),
+            Usage::Busy => Some(self.busy().saturating_sub(1)),
+        }
+    }
+
+    fn counter(&self, usage: Usage) -> Option<&AtomicU32> {
+        match usage {
+            Usage::Quiet => None,
+            Usage::Claimed => Some(&self.claims),
+            Usage::Busy => Some(&self.busy),
+        }
+    }
+}
+
+/// What an outbox adds to the load of a process.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Usage {
+    /// Nothing. It has too few events to be worth moving.
+    #[default]
+    Quiet,
+    /// The process has asked for it.
+    Claimed,
+    /// The process delivers its events.
+    Busy,
+}
+
+/// The best rank among a route's other relays.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rival {
+    pub(super) rank: u32,
+    /// It joined first, so it wins a tie.
+    pub(super) is_older: bool,
+}
+
+/// One process's candidacy for one outbox.
+#[derive(Debug)]
+pub struct Candidate {
+    load: Load,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    usage: Usage,
+    /// The routes that it leaves to a rival.
+    outranked: HashSet<String>,
+}
+
+impl State {
+    fn counted_as(&self) -> Usage {
+        if self.outranked.is_empty() { self.usage } else { Usage::Quiet }
+    }
+}
+
+impl Candidate {
+    /// Sets what the outbox adds to the load while it is not outranked.
+    pub fn set_usage(&self, usage: Usage) {
+        self.change(|state| state.usage = usage);
+    }
+
+    /// Whether it leaves any route to another process.
+    #[must_use]
+    pub fn is_outranked(&self) -> bool {
+        !self.lock().outranked.is_empty()
+    }
+
+    pub(super) fn is_outranked_on(&self, route: &str) -> bool {
+        self.lock().outranked.contains(route)
+    }
+
+    pub(super) fn rank(&self) -> Option<u32> {
+        self.load.rank(self.lock().counted_as())
+    }
+
+    /// Compares ranks after a renewal. A candidate that has lost stores no rank, and stays out while the route has a
+    /// rival. So the outbox does not move back when loads change, nor stay without an owner if both lose or the winner
+    /// fails.
+    pub(super) fn compare(&self, route: &str, rival: Option<Rival>) {
+        self.change(|state| {
+            let own = self.load.rank(state.usage);
+            let wins = |rival: Rival| own.is_some_and(|own| rival.rank < own || rival.rank == own && rival.is_older);
+            if rival.is_some_and(|rival| !state.outranked.is_empty() || wins(rival)) {
+                state.outranked.insert(route.to_owned());
+            } else {
+                state.outranked.remove(route);
+            }
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.lock();
+        let before = state.counted_as();
+        change(&mut state);
+        let after = state.counted_as();
+        if before == after {
+            return;
+        }
+        if let Some(counter) = self.load.counter(after) {
+            counter.fetch_add(1, Relaxed);
+        }
+        if let Some(counter) = self.load.counter(before) {
+            counter.fetch_sub(1, Relaxed);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // No update can panic halfway, so poisoning is ignored.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Candidate {
+    fn drop(&mut self) {
+        self.set_usage(Usage::Quiet);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn busy(load: &Load, count: usize) -> Vec<Arc<Candidate>> {
+        (0..count).map(|_| load.candidate()).inspect(|candidate| candidate.set_usage(Usage::Busy)).collect()
+    }
+
+    const fn claim(rank: u32) -> Rival {
+        Rival { rank, is_older: false }
+    }
+
+    #[test]
+    fn owner_gives_up_outboxes_only_until_the_loads_are_level() {
+        let load = Load::default();
+        let outboxes = busy(&load, 9);
+        outboxes.iter().for_each(|outbox| outbox.compare("orders", Some(claim(3))));
+        assert_eq!(outboxes.iter().filter(|outbox| outbox.is_outranked()).count(), 5);
+        assert_eq!(load.busy(), 4);
+        drop(outboxes);
+        assert_eq!(load.busy(), 0);
+    }
+
+    #[test]
+    fn claims_do_not_raise_the_rank_of_owned_outboxes() {
+        let load = Load::default();
+        let outboxes = busy(&load, 5);
+        outboxes[3..].iter().for_each(|outbox| outbox.set_usage(Usage::Claimed));
+        assert_eq!((load.busy(), load.claims()), (3, 2));
+        assert_eq!((outboxes[0].rank(), outboxes[4].rank()), (Some(2), Some(4)));
+    }
+
+    #[test]
+    fn tie_goes_to_the_older_relay() {
+        let outboxes = busy(&Load::default(), 2);
+        outboxes[0].compare("orders", Some(claim(1)));
+        assert_eq!(outboxes[0].rank(), Some(1));
+        outboxes[0].compare("orders", Some(Rival { rank: 1, is_older: true }));
+        assert_eq!(outboxes[0].rank(), None);
+    }
+
+    #[test]
+    fn loser_leaves_every_route_that_has_a_rival_and_returns_when_none_has() {
+        let outboxes = busy(&Load::default(), 2);
+        let outbox = &outboxes[0];
+        outbox.compare("orders", Some(claim(0)));
+        outbox.compare("audit", Some(claim(7)));
+        assert!(outbox.is_outranked_on("orders") && outbox.is_outranked_on("audit"));
+        outbox.compare("orders", None);
+        assert!(!outbox.is_outranked_on("orders") && outbox.is_outranked_on("audit"));
+        outbox.compare("audit", None);
+        assert_eq!(outbox.rank(), Some(1));
+    }
+}

@@ -1,0 +1,62 @@
+//! Decides when this process asks a busier one for an outbox. Pure.
+//!
+//! The owner decides whether the outbox moves, with current loads: see `outbox_pg::outboxes::Candidate`. The loads here
+//! are a few seconds old, so they only limit how often it is asked.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// How long a process must have run. One that crashes at every start then takes nothing from the others.
+const WARM_UP: Duration = Duration::from_secs(5);
+
+/// How long a process waits after it could not deliver, or after a claim that got no answer.
+const PAUSE: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(super) struct Claims {
+    not_before: Instant,
+}
+
+impl Claims {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { not_before: now + WARM_UP }
+    }
+
+    pub(super) fn pause(&mut self, now: Instant) {
+        self.not_before = now + PAUSE;
+    }
+
+    /// Whether to claim an outbox whose owner has `others` busy outboxes beside it. This process has `busy` outboxes
+    /// and `pending` claims.
+    pub(super) fn is_due(&self, others: u32, busy: u32, pending: u32, now: Instant) -> bool {
+        let difference = others.saturating_sub(busy);
+        // A difference within an eighth is tolerated, because tenants become busy and quiet all the time. Only a third
+        // is claimed at once, because other processes may be claiming too.
+        now >= self.not_before && difference > others / 8 && pending < difference.div_ceil(3)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_claims_a_third_of_a_difference_that_matters() {
+        let start = Instant::now();
+        let claims = Claims::new(start);
+        for (owner_load, own_load, expected) in [(12, 0, 4), (2, 0, 1), (1, 0, 0), (5, 4, 0), (6, 4, 1), (100, 90, 0)] {
+            let is_due = |pending: &u32| claims.is_due(owner_load - 1, own_load, *pending, start + WARM_UP);
+            assert_eq!((0..).take_while(is_due).count(), expected, "{owner_load} against {own_load}");
+        }
+    }
+
+    #[test]
+    fn new_or_failing_process_claims_nothing() {
+        let start = Instant::now();
+        let mut claims = Claims::new(start);
+        assert!(!claims.is_due(11, 0, 0, start));
+        claims.pause(start + WARM_UP);
+        assert!(!claims.is_due(11, 0, 0, start + PAUSE) && claims.is_due(11, 0, 0, start + WARM_UP + PAUSE));
+    }
+}
