@@ -201,6 +201,16 @@ groups:
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The broker deleted messages before a consumer received them"
           description: Receiving continues. `outbox-relay gaps list` gives the range, and `gaps acknowledge` ends the alert.
 
+      - alert: OutboxUnsafeDatabase
+        # A restarted relay reads the catalogs again, which must not end the alert and page again.
+        expr: |
+          max by (job) (max_over_time(outbox_problems{code="unsafe_database"}[2m])) > 0
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxUnsafeDatabase.md
+          summary: The database can lose or reorder events
+          description: Delivery continues. `outbox-relay status` gives the cause. On Citus, run `outbox-relay migrate up`.
+
       - alert: OutboxPositionsUntracked
         expr: |
           max by (job, outbox) (outbox_problems{code="positions_untracked"}) > 0
@@ -399,13 +409,13 @@ groups:
           description: Run `outbox-relay status`, which names the publication and the steps.
 
       - alert: OutboxQueueStranded
-        expr: max by (job, outbox) (outbox_problems{code="queue_stranded"}) > 0
+        expr: max by (job, outbox) (outbox_problems{code=~"queue_stranded|outbox_stranded"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxQueueStranded.md
-          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The queue of a former destination is not empty"
-          description: Nothing delivers or expires its events. `outbox-relay status` names the queue.
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A removed outbox or destination still has events"
+          description: Nothing delivers or expires them. `outbox-relay status` names a destination's queue, and the console an outbox.
 
       - alert: OutboxDiscoveryFailing
         expr: min by (job) (outbox_discovery_up) == 0

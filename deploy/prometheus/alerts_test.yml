@@ -164,6 +164,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="OutboxReplicationAtRisk",job="published"}', value: 1 }
 
+  - name: an unsafe database alerts once for all its outboxes, and so does a removed outbox
+    interval: 15s
+    input_series:
+      - { series: 'outbox_problems{job="citus",instance="a",route="*",code="unsafe_database",severity="error"}', values: '1x36 stale _x2 1x40' }
+      - { series: 'outbox_problems{job="citus",instance="a",outbox="billing",route="*",code="unsafe_database",severity="error"}', values: '1x36 stale _x2 1x40' }
+      - { series: 'outbox_problems{job="fixed",instance="a",route="*",code="unsafe_database",severity="error"}', values: '1x20 0x60' }
+      - { series: 'outbox_problems{job="removed",instance="a",route="*",code="outbox_stranded",severity="warning"}', values: '1x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 9m30s
+        exp_samples:
+          - { labels: '{alertname="OutboxUnsafeDatabase",job="citus"}', value: 1 }
+          - { labels: '{alertname="OutboxQueueStranded",job="removed"}', value: 1 }
+
   - name: a consumer that cannot receive alerts once, and one that restarts does not
     interval: 15s
     input_series:

@@ -62,6 +62,8 @@ pub mod adopt;
 mod db;
 mod doorbell;
 pub mod inbox;
+#[doc(hidden)]
+pub mod layout;
 mod maintenance;
 pub mod migrate;
 pub mod outboxes;

@@ -1,5 +1,6 @@
-//! PostgreSQL failover, locks, poolers, server settings and schema changes.
+//! PostgreSQL failover, locks, poolers, Citus, server settings and schema changes.
 
+mod citus;
 mod deadlocks;
 mod failover;
 mod locked_rows;

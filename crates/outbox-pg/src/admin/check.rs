@@ -7,6 +7,7 @@ use sqlx::{Connection as _, PgConnection, Row as _};
 
 use crate::SchemaName;
 use crate::db::{sequence, session};
+use crate::layout::{self, Layout};
 use crate::migrate::{self, MigrateError, MigrationStatus};
 
 /// The supported major versions of PostgreSQL.
@@ -45,6 +46,7 @@ pub struct Facts {
     pub data_problems: Vec<String>,
     /// `config_in_force` has lost its row.
     lacks_config_row: bool,
+    layout: Layout,
 }
 
 /// Properties of the outbox tables.
@@ -188,8 +190,10 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
             data_problems.push(empty_config_problem(schema.quoted()));
         }
     }
+    let layout = layout::read(conn, schema).await?;
     tx.commit().await?;
     Ok(Facts {
+        layout,
         data_problems,
         lacks_config_row,
         server_major: u32::try_from(version / 10_000).unwrap_or(0),
@@ -272,6 +276,9 @@ impl Facts {
             add(error, format!("PostgreSQL {major} is too old: {low} to {high} are supported"));
         } else if major > *high {
             add(warning, format!("PostgreSQL {major} is newer than the tested versions ({low} to {high})"));
+        }
+        if let Some(problem) = self.layout.problem() {
+            add(error, problem);
         }
         if self.in_recovery {
             add(error, "the server is a replica: connect to the primary".to_owned());

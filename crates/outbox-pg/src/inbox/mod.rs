@@ -41,9 +41,9 @@ pub use self::pool::{HandlerHost, HandlerPool};
 pub use self::positions::{Advance, Positions, SubscriptionKey, has_asynchronous_standby};
 pub use self::queue::LocalQueue;
 pub use self::replicas::{Replicas, SchemaClaim};
-use crate::SchemaName;
 pub use crate::db::primary::FailoverWatch;
 use crate::db::sqlstate;
+use crate::{SchemaName, migrate};
 
 /// The minimum retention for [`Inbox::purge`]: two weeks.
 ///
@@ -159,7 +159,7 @@ impl Inbox {
     }
 
     /// Creates the table and schema if missing. Safe to call concurrently and at every startup: if the table exists,
-    /// this changes nothing and needs no privileges.
+    /// this changes nothing and needs no privileges. On Citus, it also sets up two-phase commit, as [`migrate::up`] does.
     ///
     /// # Errors
     /// [`InboxError::Create`] and [`InboxError::Database`]; nothing was changed. The connection must not be inside a
@@ -186,7 +186,8 @@ impl Inbox {
             let table = self.schema.sql(include_str!("sql/inbox_create.sql"));
             sqlx::raw_sql(AssertSqlSafe(table)).execute(&mut *tx).await.map_err(refused)?;
         }
-        Ok(tx.commit().await?)
+        tx.commit().await?;
+        Ok(migrate::force_two_phase_commit(conn, &self.schema).await?)
     }
 
     /// Returns the SQL that creates the table in an existing schema, for use with your own migration tool.

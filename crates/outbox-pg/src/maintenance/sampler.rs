@@ -19,6 +19,7 @@ use crate::db::connect::Connector;
 use crate::db::primary::{self, CheckTimer};
 use crate::db::schema::SchemaName;
 use crate::db::{dedicated, session};
+use crate::layout::{self, Layout};
 
 /// The sampling interval, which matches a typical scrape interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
@@ -68,6 +69,9 @@ pub struct Figures {
     pub routing: Option<Routing>,
     /// The warnings of [`check::partition_publications`]. Empty unless a relay keeps a history.
     pub partition_publications: Vec<String>,
+    /// Where the outbox's tables are.
+    #[doc(hidden)]
+    pub layout: Layout,
     /// The capture position and its replication slot, even if this process does not capture.
     #[cfg(feature = "wal")]
     pub capture: Option<crate::wal::CaptureStatus>,
@@ -214,6 +218,7 @@ impl Sampler {
             let warnings = tolerate(check::partition_publications(&mut tx, &self.schema).await, &mut first_error)?;
             figures.partition_publications = warnings.unwrap_or_default();
         }
+        figures.layout = tolerate(layout::read(&mut tx, &self.schema).await, &mut first_error)?.unwrap_or_default();
         #[cfg(feature = "wal")]
         if tolerate(may_read_capture(&mut tx, &self.schema).await, &mut first_error)? == Some(true) {
             match crate::wal::status(&mut tx, &self.schema).await {

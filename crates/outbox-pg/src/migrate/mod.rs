@@ -18,9 +18,10 @@ use thiserror::Error;
 
 pub use self::script::{sql, sql_from, sql_from_no_transaction, sql_no_transaction};
 use self::steps::{STEPS, Step};
-use crate::SchemaName;
+use crate::db::error::RedactedError;
 use crate::db::session;
 use crate::db::sqlstate::LOCK_TIMEOUT;
+use crate::{SchemaName, layout};
 
 /// How long to wait for a concurrent migration run. Migrations take far less than this.
 const RUN_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,6 +46,7 @@ const APPLIED: &str = include_str!("sql/migrate_applied.sql");
 const RECORD: &str = include_str!("sql/migrate_record.sql");
 const DELETE_RECORD: &str = include_str!("sql/migrate_delete_record.sql");
 const DROP_COPIED: &str = include_str!("sql/migrate_drop_copied.sql");
+const TWO_PHASE_COMMIT: &str = include_str!("sql/two_phase_commit.sql");
 const DOORBELL_READY: &str = include_str!("../doorbell/sql/doorbell_ready.sql");
 const DOORBELL_ON: &str = include_str!("sql/doorbell_on.sql");
 const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
@@ -154,8 +156,8 @@ pub enum MigrateError {
 /// Runs [`up`] unless the schema has every migration of this release. Returns the versions that it applied.
 ///
 /// Call this when a program starts. It accepts a schema that a newer release has migrated, so the program also starts
-/// during a rolling upgrade and after a rollback. If nothing is pending, it only reads the [`status`] and verifies no
-/// checksums.
+/// during a rolling upgrade and after a rollback. If nothing is pending, it verifies no checksums, and changes nothing
+/// except to set up Citus as [`up`] does.
 ///
 /// # Errors
 /// As [`up`], but never [`MigrateError::Unknown`].
@@ -167,6 +169,7 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
         return Err(MigrateError::InTransaction);
     }
     if status(conn, schema).await?.is_current() {
+        force_two_phase_commit(conn, schema).await?;
         return Ok(Vec::new());
     }
     match up(conn, schema).await {
@@ -184,6 +187,9 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
 /// schema and restores the records. On a logical subscriber it creates the missing objects but writes no records,
 /// because those arrive from the publisher.
 ///
+/// On Citus, it then makes the transactions that write or handle events use two-phase commit. If the cluster refuses
+/// that, it logs a warning and succeeds, and [`check`](crate::check) reports the problem.
+///
 /// Idempotent. The connection must not be in a transaction. Producers are blocked for about two seconds at most.
 /// A large history from before release 0.1.4 is first indexed, which can take minutes but blocks nothing.
 ///
@@ -195,7 +201,33 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
 pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
     history_key::prepare(conn, schema).await?;
     let done = apply(conn, schema).await;
-    finish(conn, schema, done).await
+    let applied = finish(conn, schema, done).await?;
+    force_two_phase_commit(conn, schema).await?;
+    Ok(applied)
+}
+
+/// Installs the trigger that Citus needs, if it is missing. This is not a migration, because Citus can be added at any
+/// time. A refusal is only logged, so that a service whose role may not install it still starts.
+pub(crate) async fn force_two_phase_commit(conn: &mut PgConnection, schema: &SchemaName) -> Result<(), sqlx::Error> {
+    if !layout::read(conn, schema).await?.needs_trigger() {
+        return Ok(());
+    }
+    let install = async {
+        let mut tx = begin(conn, schema).await?;
+        sqlx::raw_sql(TWO_PHASE_COMMIT).execute(&mut *tx).await?;
+        Ok(tx.commit().await?)
+    };
+    let done = install.await;
+    let error = match finish(conn, schema, done).await {
+        Ok(()) => {
+            tracing::info!(%schema, "set up two-phase commit for Citus");
+            return Ok(());
+        }
+        Err(MigrateError::Database(error)) => RedactedError(error).to_string(),
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(%schema, error, "cannot set up two-phase commit, so a Citus coordinator crash can lose events");
+    Ok(())
 }
 
 async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {

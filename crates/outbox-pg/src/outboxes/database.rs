@@ -15,6 +15,7 @@ use crate::db::cache::Server;
 use crate::db::error::store_error;
 use crate::db::primary::ServerId;
 use crate::db::session::{self, FAILOVER_GRACE, Pool};
+use crate::layout::{self, Layout};
 use crate::{PgConfig, PgStore, SchemaName};
 
 /// The timeout for connecting to a database that has not failed yet. It is short because the attempt delays the
@@ -110,6 +111,18 @@ impl Database {
             let backlog = routes::backlog(&mut tx, &schema).await.map_err(failed)?;
             tx.commit().await.map_err(failed)?;
             Ok((routing, backlog))
+        };
+        self.call(false, FIRST_CONNECT_TIMEOUT, call).await
+    }
+
+    /// Returns the layout of each of these outboxes.
+    ///
+    /// # Errors
+    /// Fails if the database does not respond within 2 s.
+    #[doc(hidden)]
+    pub async fn layouts(&self, schemas: Vec<SchemaName>) -> Result<Vec<Layout>, StoreError> {
+        let call = async move |connection: &mut PgConnection| {
+            layout::read_all(connection, &schemas).await.map_err(|error| store_error("reading the catalogs", error))
         };
         self.call(false, FIRST_CONNECT_TIMEOUT, call).await
     }

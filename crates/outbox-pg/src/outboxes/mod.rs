@@ -8,6 +8,7 @@ mod budget;
 mod database;
 mod discovery;
 mod probe;
+mod remains;
 mod watcher;
 
 #[allow(deprecated, reason = "released API")]
@@ -16,6 +17,8 @@ pub use self::budget::{Budget, Reservation};
 pub use self::database::Database;
 pub use self::discovery::{MAX_OUTBOXES, Row};
 pub use self::probe::Backlog;
+#[doc(hidden)]
+pub use self::remains::Remains;
 pub use self::watcher::{Bell, Notice, Watcher, WatcherOptions};
 #[doc(hidden)]
 pub use crate::store::load::{Candidate, Load, Usage};

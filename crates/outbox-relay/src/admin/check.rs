@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_pg::adopt::check_cutovers;
 use outbox_pg::check::{Facts, Severity, facts, is_same_database, partition_publications};
 use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
-use outbox_pg::{Doorbell, PgConfig, SchemaName};
+use outbox_pg::{Doorbell, PgConfig, SchemaName, layout};
 use serde::Serialize;
 use sqlx::PgConnection;
 
@@ -21,6 +21,7 @@ const MAX_FINDINGS: usize = 4;
 pub(crate) struct Requirements<'a> {
     pub(crate) keeps_history: bool,
     pub(crate) expires_dead_letters: bool,
+    pub(crate) captures: bool,
     /// The fallback poll interval if the relay waits for the doorbell, or `None` if it only polls.
     pub(crate) doorbell_fallback: Option<Duration>,
     pub(crate) relay_login: Option<&'a PgConfig>,
@@ -63,7 +64,8 @@ pub(crate) fn shorten(findings: &mut Vec<Finding>, hint: &str) {
 pub(super) async fn database(database: &mut Database, needs: &Requirements<'_>, listens: bool) -> Result<Vec<Finding>> {
     let config = database.config.clone();
     let (connection, name) = database.open().await?;
-    let facts = query(name, facts(connection, name)).await?;
+    let layout = query(name, layout::read(connection, name)).await?;
+    let facts = query(name, facts(connection, name)).await.map_err(|error| error.explained_by(&layout))?;
     let Facts { server_major, database, schema, role, .. } = &facts;
     let summary = format!("PostgreSQL {server_major}, database {database}, schema {schema}, role {role}");
     let mut findings = vec![Finding::new("database", "ok", summary)];
@@ -75,6 +77,9 @@ pub(super) async fn database(database: &mut Database, needs: &Requirements<'_>, 
             Severity::Error => Finding::new("database", "error", finding.text),
         }
     }));
+    if needs.captures {
+        findings.extend(layout.capture_problem().map(|text| Finding::new("database", "error", text)));
+    }
     if needs.keeps_history {
         findings.extend(query(name, partition_publications(connection, name)).await?.into_iter().map(warning));
     }

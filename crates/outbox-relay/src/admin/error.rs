@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fmt;
 
+use outbox_pg::layout::Layout;
 use outbox_pg::migrate::MigrateError;
 use outbox_pg::{Role, SchemaName};
 use serde::Serialize;
@@ -59,6 +60,14 @@ impl AdminError {
         };
         let needs_fix = error.is::<sqlx::Error>() || (is_migration && code == ErrorCode::Denied);
         Self::new(code, with_causes(error) + if needs_fix { fix } else { "" })
+    }
+
+    /// Names an unsupported product first, because its own errors do not say why a statement failed.
+    pub(super) fn explained_by(self, layout: &Layout) -> Self {
+        match layout.unsupported() {
+            Some(reason) => Self { message: format!("{reason} ({})", self.message), ..self },
+            None => self,
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::{Receipt, Search};
+use outbox_pg::layout::{self, Layout};
 use outbox_pg::migrate::{self, MigrationStatus};
 use outbox_pg::operator::{self, Operator, Selector};
 use outbox_pg::queues::{self, Contents, Queue, RecordedQueue};
@@ -76,8 +77,10 @@ impl AdminService {
         &mut self,
         capture: Option<Result<Option<CaptureStatus>>>,
     ) -> Result<(Status, RouteList)> {
-        let status = read!(self.database, status::status);
+        let layout = self.layout().await?;
+        let status = self.counts().await.map_err(|error| error.explained_by(&layout))?;
         let (mut routes, mut stored) = self.read_routes().await?;
+        stored.layout = layout;
         if stored.routing.as_ref().is_some_and(Routing::keeps_history) {
             stored.partition_publications = read!(self.database, check::partition_publications);
         }
@@ -111,6 +114,11 @@ impl AdminService {
     /// Returns the counts alone, which costs less than [`status`](Self::status).
     pub(crate) async fn counts(&mut self) -> Result<status::Status> {
         Ok(read!(self.database, status::status))
+    }
+
+    pub(crate) async fn layout(&mut self) -> Result<Layout> {
+        let (connection, schema) = self.database.open().await?;
+        query(schema, layout::read(connection, schema)).await
     }
 
     pub(crate) async fn connect(&mut self) -> Result<()> {
@@ -338,8 +346,11 @@ impl AdminService {
 
     /// Applies pending migrations, without a client-side timeout, and returns their versions.
     pub(crate) async fn migrate(&mut self) -> Result<Vec<i64>> {
+        let layout = self.layout().await?;
         let (connection, schema) = self.database.open().await?;
-        migrate::up(connection, schema).await.map_err(|error| AdminError::database(&error, schema))
+        migrate::up(connection, schema)
+            .await
+            .map_err(|error| AdminError::database(&error, schema).explained_by(&layout))
     }
 
     /// Adds or removes the doorbell trigger. Returns whether anything changed.

@@ -15,6 +15,11 @@ use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
 use crate::cli::settings::{Outbox, OutboxKind, for_admin};
 
+/// The library has logged the cause.
+const NO_TWO_PHASE_COMMIT: &str = "Citus refused to set up two-phase commit, so a coordinator crash can lose events; \
+    register the coordinator with citus_set_coordinator_host, and run this as an owner of the outbox's tables that can \
+    log in to the workers";
+
 #[derive(Debug, Args)]
 pub(crate) struct SqlArgs {
     /// Print only the upgrade from VERSION, the latest applied migration in `migrate status`
@@ -77,6 +82,13 @@ async fn apply(outbox: &Outbox, doorbell: Option<bool>) -> Result<Migrated, Comm
             summary.push_str("; the inbox is up to date");
         }
         _ => {}
+    }
+    let layout = admin.layout().await?;
+    if layout.one_phase_commit().is_some() {
+        return Err(CommandError::Failed(format!("{summary}, but {NO_TWO_PHASE_COMMIT}")));
+    }
+    if let Some(problem) = layout.problem() {
+        tracing::warn!("{problem}");
     }
     Ok(Migrated { applied, summary })
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use outbox_core::{ConfigError, ErrorKind, Publisher};
+use outbox_pg::outboxes::{Database, Remains};
 use outbox_pg::{Partition, PgConfig, Retention};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
@@ -23,6 +24,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A round of inspections is followed by a pause of this many times its duration, which bounds its load.
 const INSPECTION_PAUSE: u32 = 9;
+
+const LAYOUT_INTERVAL: Duration = Duration::from_secs(30);
 
 const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
 const RETENTION_RETRY: Duration = Duration::from_secs(60);
@@ -69,6 +72,43 @@ pub(super) async fn inspect(health: PgOutboxesHealth) {
         for (id, (_, database, schema)) in waiting {
             let result = Box::pin(database.inspect(&schema)).await;
             health.board().on_inspected(id, result.map_err(|error| error.to_string()));
+        }
+        sleep(RECHECK_INTERVAL.max(started.elapsed() * INSPECTION_PAUSE)).await;
+    }
+}
+
+/// Looks for databases that cannot keep the guarantees, with one call for all outboxes of a database.
+pub(super) async fn check_layouts(health: PgOutboxesHealth) {
+    sleep(RECHECK_INTERVAL).await;
+    loop {
+        let (started, readable) = (Instant::now(), health.board().readable());
+        let mut databases = HashMap::new();
+        for (id, (_, database, schema)) in readable {
+            let key = Database::key(&database.config(&schema));
+            let (_, ids, schemas) = databases.entry(key).or_insert_with(|| (database, Vec::new(), Vec::new()));
+            ids.push(id);
+            schemas.push(schema);
+        }
+        for (database, ids, schemas) in databases.into_values() {
+            // The watcher reports a database that cannot be read.
+            let layouts = Box::pin(database.layouts(schemas)).await.unwrap_or_default();
+            for (id, layout) in ids.into_iter().zip(layouts) {
+                health.board().set_layout(id, layout);
+            }
+        }
+        sleep(LAYOUT_INTERVAL.max(started.elapsed() * INSPECTION_PAUSE)).await;
+    }
+}
+
+/// Counts the events that removed and moved outboxes have left behind, in one outbox at a time.
+pub(super) async fn check_removed(health: PgOutboxesHealth) {
+    loop {
+        let started = Instant::now();
+        let due = health.board().removed.due(started);
+        for (id, name, former) in due {
+            let current = health.board().successor(&name, &former);
+            let remains = Box::pin(Remains::read(health.budget(), &former, current.as_ref())).await;
+            health.board().removed.on_read(id, remains, Instant::now());
         }
         sleep(RECHECK_INTERVAL.max(started.elapsed() * INSPECTION_PAUSE)).await;
     }

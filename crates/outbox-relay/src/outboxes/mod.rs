@@ -99,6 +99,8 @@ impl PgOutboxes {
             ));
         }
         jobs.spawn(jobs::inspect(self.health.clone()));
+        jobs.spawn(jobs::check_layouts(self.health.clone()));
+        jobs.spawn(jobs::check_removed(self.health.clone()));
         jobs.spawn(jobs::expire(self.retention, self.health.clone()));
         let stop = self.health.shutdown();
         let stopping = pin!(async {

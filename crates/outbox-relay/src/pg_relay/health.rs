@@ -74,6 +74,7 @@ impl PgRelayHealth {
         let stored = Stored {
             routing: figures.routing,
             partition_publications: figures.partition_publications,
+            layout: figures.layout,
             backlog: figures.backlog,
             overdue: figures.overdue.unwrap_or_default(),
             oldest_age: counts.oldest_pending_age.unwrap_or_default(),

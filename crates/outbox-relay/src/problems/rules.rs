@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use outbox_core::Buckets;
+use outbox_pg::layout::Layout;
 use outbox_pg::routes::{Backlog, Member, Routing};
 use outbox_pg::status::COUNT_LIMIT;
 
@@ -32,6 +33,7 @@ pub(crate) struct Stored {
     pub(crate) capture: Option<outbox_pg::wal::CaptureStatus>,
     /// A warning for each publication that a new history partition would break.
     pub(crate) partition_publications: Vec<String>,
+    pub(crate) layout: Layout,
     /// The outbox is one of many, so it has a relay only while it has work.
     pub(crate) may_sleep: bool,
 }
@@ -83,6 +85,7 @@ pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Pro
     if !stored.partition_publications.is_empty() {
         problems.push(Problem::new(Code::ReplicationAtRisk, stored.partition_publications.join(" ")));
     }
+    problems.extend(stored.layout.problem().map(|cause| Problem::new(Code::UnsafeDatabase, cause)));
     #[cfg(feature = "wal")]
     problems.extend(of_capture(stored, local, &problems));
     problems.extend(of_waiting(stored, &problems, now));
@@ -297,7 +300,12 @@ fn of_capture(stored: &Stored, local: &Local, reported: &[Problem]) -> Vec<Probl
     let is_explained = local.captures || has(Code::CaptureHalted);
     let code = if capture.gap_reason.is_some() { Code::CaptureHalted } else { Code::CaptureStopped };
     let problem = capture.problem.as_ref().filter(|_| code == Code::CaptureHalted || !is_explained);
-    let causes = [(code, problem), (Code::CleanupFailing, capture.cleanup_problem.as_ref())];
+    let on_citus = stored.layout.capture_problem().filter(|_| capture.state != outbox_pg::wal::CaptureState::Off);
+    let causes = [
+        (code, problem),
+        (Code::CleanupFailing, capture.cleanup_problem.as_ref()),
+        (Code::UnsafeDatabase, on_citus.as_ref()),
+    ];
     causes
         .into_iter()
         .filter(|(code, _)| !has(*code))

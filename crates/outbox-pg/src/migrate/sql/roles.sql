@@ -101,12 +101,14 @@ BEGIN
        WHERE n.nspname = current_schema()
          AND (c.relname IN ('events', 'retries', 'dead_letters', 'history', 'scheduled', 'buckets', 'relays',
                             'config_in_force', 'audit', 'all_events', '_sqlx_migrations', 'capture_position',
+                            'two_phase_commit',
                             'capture_copied', 'replay_order')
               OR c.oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = 'history'::regclass))
       UNION ALL
       SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner
         FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n ON n.oid = p.pronamespace
        WHERE n.nspname = current_schema() AND p.proname IN ('enqueue', 'enqueue_jsonb', 'cancel', 'redrive', 'ring_doorbell', 'history_partitions', 'extend_history',
+                                                           'force_two_phase_commit',
                                                            'purge_history')
     ) AS ours
      WHERE owner <> (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = migrator)

@@ -28,6 +28,7 @@ pub(crate) fn requirements<'a>(settings: &'a Settings, outbox: &Outbox) -> Requi
     Requirements {
         keeps_history: outbox.history.is_some(),
         expires_dead_letters: settings.dead_letters.is_some(),
+        captures: settings.capture.is_some(),
         doorbell_fallback: match settings.wakeup {
             Wakeup::Doorbell { fallback } => Some(fallback),
             Wakeup::Poll => None,

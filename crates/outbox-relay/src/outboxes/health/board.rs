@@ -6,11 +6,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::Publisher;
+use outbox_pg::layout::Layout;
 use outbox_pg::outboxes::{Backlog, Budget, Database, Notice};
 use outbox_pg::{PgConfig, SchemaName};
 use tokio::time::Instant;
 
 use super::entry::{Entry, Inspection};
+use super::removed::Removed;
 use super::shortage::Shortage;
 use super::status::{OutboxState, OutboxStatus};
 use crate::metrics::RetentionFigures;
@@ -56,6 +58,7 @@ pub(in crate::outboxes) struct Board {
     heartbeat: Option<Instant>,
     shortage: Shortage,
     log: LogLimit,
+    pub(in crate::outboxes) removed: Removed,
     pub(in crate::outboxes) has_crashed: bool,
     pub(in crate::outboxes) retention: Option<RetentionFigures>,
 }
@@ -88,6 +91,7 @@ impl Board {
             heartbeat: None,
             shortage: Shortage::default(),
             log: LogLimit::new(LINES),
+            removed: Removed::new(),
             has_crashed: false,
             retention: None,
         }
@@ -109,7 +113,9 @@ impl Board {
     }
 
     pub(in crate::outboxes) fn remove(&mut self, id: Id) {
-        self.entries.remove(&id);
+        if let Some(Entry { name, database, schema, .. }) = self.entries.remove(&id) {
+            self.removed.add(id, name, database.config(&schema), Instant::now());
+        }
     }
 
     pub(in crate::outboxes) fn set_invalid(&mut self, invalid: Vec<(String, String)>) {
@@ -162,6 +168,10 @@ impl Board {
         self.entries.entry(id).and_modify(|entry| entry.on_inspected(inspection));
     }
 
+    pub(in crate::outboxes) fn set_layout(&mut self, id: Id, layout: Layout) {
+        self.entries.entry(id).and_modify(|entry| entry.layout = layout);
+    }
+
     pub(in crate::outboxes) fn on_started(&mut self, id: Id, health: RelayHealth) {
         self.entries.entry(id).and_modify(|entry| entry.state = OutboxState::Running);
         self.relays.insert(id, health);
@@ -197,6 +207,13 @@ impl Board {
 
     pub(super) fn config(&self, name: &str) -> Option<PgConfig> {
         self.entries.values().find(|entry| &*entry.name == name).map(|entry| entry.database.config(&entry.schema))
+    }
+
+    /// Returns the settings of the outbox that has replaced a removed one: in the same place, or else by the same name.
+    pub(in crate::outboxes) fn successor(&self, name: &str, former: &PgConfig) -> Option<PgConfig> {
+        let same_schema = self.entries.values().filter(|entry| entry.schema == former.schema);
+        let mut configs = same_schema.map(|entry| entry.database.config(&entry.schema));
+        configs.find(|config| Database::key(config) == Database::key(former)).or_else(|| self.config(name))
     }
 
     pub(super) fn is_live(&self, stuck_after: Duration) -> bool {
@@ -256,17 +273,17 @@ impl Board {
         Some(problem.on_route(route.ended.name()).on_relay(&self.relay))
     }
 
-    /// Returns the problems of discovery, the destinations and the budget.
+    /// Returns the problems of discovery, the destinations, the budget and removed outboxes.
     fn own_problems(&self) -> impl Iterator<Item = Problem> {
         let sources = self.discovery.iter().filter_map(|source| match &source.error {
             Some(error) => Some(error.clone()),
             None => source.is_empty.then(|| Problem::new(Code::DiscoveryEmpty, &source.found_nothing)),
         });
         let destinations = (0..self.routes.len()).filter_map(|index| self.problem_of_route(index));
-        sources.chain(destinations).chain(self.shortage.problem())
+        sources.chain(destinations).chain(self.shortage.problem()).chain(self.removed.problems())
     }
 
-    /// Returns the problems that belong to no single outbox, as they are listed.
+    /// Returns the problems that belong to no outbox that is served, as they are listed.
     pub(super) fn shared_problems(&self) -> Vec<Problem> {
         let listed =
             |problem: Problem| if problem.is_start_up { Problem { code: Code::Stale, ..problem } } else { problem };

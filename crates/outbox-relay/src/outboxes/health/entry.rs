@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outbox_pg::SchemaName;
+use outbox_pg::layout::Layout;
 use outbox_pg::outboxes::{Backlog, Database};
 use outbox_pg::routes::{self, Routing};
 use tokio::time::Instant;
@@ -24,6 +25,7 @@ pub(super) struct Entry {
     pub(super) schema: SchemaName,
     pub(super) state: OutboxState,
     pub(super) backlog: Backlog,
+    pub(super) layout: Layout,
     pub(super) unreadable: Option<String>,
     /// The reason why its last relay failed.
     pub(super) undeliverable: Option<String>,
@@ -40,6 +42,7 @@ impl Entry {
             schema,
             state: OutboxState::Starting,
             backlog: Backlog::default(),
+            layout: Layout::default(),
             unreadable: None,
             undeliverable: None,
             counted: None,
@@ -73,6 +76,7 @@ impl Entry {
         let Backlog { oldest_age, overdue, retrying, blocked, dead_letters, .. } = self.backlog;
         let mut stored =
             Stored { oldest_age, overdue, retrying, blocked, dead_letters, may_sleep: true, ..Stored::default() };
+        stored.layout = self.layout.clone();
         if self.unreadable.is_none() {
             match self.current_inspection(stale_after) {
                 Ok(Some((routing, backlog))) => {

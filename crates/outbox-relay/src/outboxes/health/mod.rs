@@ -3,6 +3,7 @@
 mod board;
 mod cause_log;
 mod entry;
+mod removed;
 mod shortage;
 mod status;
 

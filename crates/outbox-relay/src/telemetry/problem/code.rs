@@ -96,7 +96,9 @@ codes! {
         "Look for a hanging destination or a locked table, and read the relays' logs.";
     Blocked = "blocked", Error, "Blocked events",
         "Fix the cause and retry them, or skip them so that their aggregates can continue.";
-    Stale = "stale", Warning, "Health is unknown",
+    UnsafeDatabase(33) = "unsafe_database", Error, "The database can lose or reorder events",
+        "Apply the remedy in the cause. Delivery continues meanwhile.";
+    Stale(10) = "stale", Warning, "Health is unknown",
         "If this persists, run `outbox-relay check --connect`.";
     DiscoveryEmpty = "discovery_empty", Warning, "A source lists no outboxes",
         "Check the patterns, query or list in `[outboxes]`.";
@@ -130,6 +132,8 @@ codes! {
         "Events are being published. If the backlog does not shrink, look for a slow route.";
     QueueStranded(27) = "queue_stranded", Warning, "A former queue is not empty",
         "Restore the destination to deliver its events, or drop the queue's schema. `--outbox NAME` selects the queue.";
+    OutboxStranded(34) = "outbox_stranded", Warning, "A removed outbox is not empty",
+        "List the outbox again to deliver its events, or drop its former schema if they were copied or are not needed.";
     ReplicationAtRisk(22) = "replication_at_risk", Warning, "Logical replication is at risk",
         "Pause writes, set `publish_via_partition_root` on the publication, and refresh its subscriptions.";
     ConnectionsScarce(24) = "connections_scarce", Warning, "Too few connections",
