@@ -7,7 +7,8 @@ use crate::fixtures::pages::page;
 fn median(scenario: &str, case: &str, name: &str, measure: &str) -> f64 {
     let report: Value = serde_json::from_str(&page(&format!("performance/{scenario}.json"))).unwrap();
     let mut results = report["results"].as_array().unwrap().iter();
-    let result = results.find(|result| result["case"] == case && result["name"] == name).unwrap();
+    let result =
+        results.find(|result| result["case"].as_str().unwrap_or_default() == case && result["name"] == name).unwrap();
     result["median"][measure].as_f64().unwrap()
 }
 
@@ -31,5 +32,18 @@ fn readme_figures_match_the_published_results() {
         format!("{:.0}% of Debezium's memory", 100.0 * memory("direct") / memory("debezium")),
     ] {
         assert!(readme.contains(&expected), "the README lacks: {expected}");
+    }
+}
+
+#[test]
+fn sizing_table_multiplies_the_published_cost_per_event() {
+    let database = median("producers", "", "doorbell", "postgres_cpu_us_per_event");
+    let wal = median("tenants", "", "one", "wal_bytes_per_event");
+    let relay = median("kafka", "", "relay", "cpu_us_per_event");
+    let guide = page("guides/scaling-out.md");
+    for (label, millions) in [("1,000", 0.001), ("10,000", 0.01), ("100,000", 0.1), ("1,000,000", 1.0)] {
+        let [database, wal, relay] = [database, wal, relay].map(|cost| cost * millions);
+        let row = format!("| {label} | {database:.1} | {wal:.1} | {relay:.2} |");
+        assert!(guide.contains(&row), "the guide lacks: {row}");
     }
 }

@@ -10,4 +10,5 @@ mod journal_relay;
 mod modular_monolith;
 mod producers;
 mod saga;
+mod scaling_out;
 mod walkthrough;
