@@ -261,7 +261,8 @@ async fn crash_coordinator(has_triggers: bool) -> Faults {
     }
 
     let commits = Arc::new(AtomicU64::new(0));
-    let mut producers: JoinSet<()> = (1..=3).map(|seed| produce(cluster.url("app"), seed, commits.clone())).collect();
+    let mut producers: JoinSet<()> =
+        (1..=3).map(|seed| produce(cluster.url("app"), seed, Arc::clone(&commits))).collect();
     let db = &mut cluster.db;
     for crash in 0..CRASHES {
         let (handled, committed) = (db.number(HANDLED).await, commits.load(SeqCst));
