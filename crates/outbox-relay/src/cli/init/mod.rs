@@ -99,6 +99,11 @@ pub(super) fn init(
     }
     let verb = if existing.is_some() { "extended" } else { "created" };
     let parts = parts.join(" and ");
-    let text = format!("{verb} {path:?} with {parts}\nedit the addresses in it, then run `outbox-relay migrate up`");
+    let mut text =
+        format!("{verb} {path:?} with {parts}\nedit the addresses in it, then run `outbox-relay migrate up`");
+    if args.source.as_deref() == Some(destination) {
+        text +=
+            "\nthe route's address or topic must differ from the source's, or the consumer receives what it publishes";
+    }
     print_report(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": destination }))
 }

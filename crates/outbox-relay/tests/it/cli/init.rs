@@ -74,6 +74,16 @@ fn publisher_and_consumers_are_appended_to_one_valid_file_in_any_order() {
     }
 }
 
+#[cfg(feature = "nats")]
+#[test]
+fn bridge_within_one_broker_warns_of_a_loop() {
+    for (broker, warns) in [("nats", true), ("stdout", false)] {
+        let directory = tempfile::tempdir().unwrap();
+        let done = relay(directory.path(), &["init", "--source", "nats", "--broker", broker], &[], "");
+        assert_eq!((done.code, done.stdout.contains("receives what it publishes")), (Some(0), warns), "{done:?}");
+    }
+}
+
 #[cfg(all(feature = "nats", feature = "webhook"))]
 #[test]
 fn consumer_is_not_appended_to_a_file_that_it_would_break() {
