@@ -35,6 +35,10 @@ const TABLES: &str = "
     SELECT create_distributed_table('ledger', 'account', colocate_with => 'accounts');
     GRANT SELECT, UPDATE ON accounts TO PUBLIC";
 
+const DISTRIBUTED_OUTBOX: &str = "
+    CREATE TABLE outboxevent (id uuid PRIMARY KEY, aggregatetype text, aggregateid text, type text, payload jsonb);
+    SELECT create_distributed_table('outboxevent', 'id')";
+
 const LOGINS: &str = "
     CREATE ROLE app LOGIN IN ROLE outbox_producer;
     CREATE ROLE relay LOGIN IN ROLE outbox_relay;
@@ -183,6 +187,10 @@ async fn inbox_is_set_up_and_other_layouts_are_reported() {
 
     let capturing = admin.clone().with("capture.slot", "outbox").with("capture.message_prefix", "outbox");
     expect(call(&capturing, "check --connect"), 1, &["capture is not supported on Citus"]);
+    cluster.db.psql(DISTRIBUTED_OUTBOX);
+    let capturing = admin.clone().with("capture.slot", "outbox").with("capture.table.0.name", "public.outboxevent");
+    cluster.db.psql(&call(&capturing, "wal sql").1);
+    expect(call(&capturing, "wal init"), 1, &["Citus keeps the rows of", "outboxevent in shards"]);
     let on_worker = RelayConfig::new(&cluster.workers[0].url()).with("database.schema", "own");
     expect(call(&on_worker, "migrate up"), 0, &["the outbox is on a Citus worker"]);
     cluster.db.psql("SELECT citus_add_local_table_to_metadata('outbox.retries')");

@@ -91,14 +91,18 @@ impl Layout {
     /// Returns why capture can lose events here.
     #[must_use]
     pub fn capture_problem(&self) -> Option<String> {
-        let text = "capture is not supported on Citus, because it reads only the coordinator's WAL, and a crash can \
-                    lose a row that a transaction wrote there: write events to the outbox directly";
+        let text = "capture is not supported on Citus, because it misses every row of a distributed table, and a crash \
+                    can lose a row of any other: write events to the outbox directly";
         self.has_workers().then(|| text.to_owned())
     }
 
     /// Whether to force two-phase commit. A cluster without workers gets the trigger too, for when it has some.
     pub(crate) fn needs_trigger(&self) -> bool {
         self.citus.as_ref().is_some_and(|citus| citus.lacks_trigger && !citus.is_worker && citus.managed.is_empty())
+    }
+
+    pub(crate) fn is_citus(&self) -> bool {
+        self.citus.is_some()
     }
 
     fn has_workers(&self) -> bool {

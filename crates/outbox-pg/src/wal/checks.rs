@@ -10,6 +10,7 @@ use crate::admin::check::{Finding, Severity};
 use crate::db::schema::SchemaName;
 use crate::db::session::begin_query;
 use crate::db::sqlstate::REJECTED_VALUE;
+use crate::layout;
 
 /// The operation for which the checks run. It decides which findings are errors and which are only warnings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +89,8 @@ pub(super) async fn run(
     })
     .await?;
     rows.extend(within(CALL_TIMEOUT, unknown_zone(conn, config)).await?.map(|text| ("error".to_owned(), text)));
+    let in_shards = within(CALL_TIMEOUT, citus_tables(conn, schema, config)).await?;
+    rows.extend(in_shards.into_iter().map(|text| ("setup".to_owned(), text)));
     let lacks_column = rows.iter().any(|(level, _)| level == "column");
     let finding = |(level, text): (String, String)| Finding {
         severity: purpose.severity(&level),
@@ -114,6 +117,18 @@ async fn unknown_zone(conn: &mut PgConnection, config: &CaptureConfig) -> Result
             .map(|error| format!("capture.table has an unknown time_zone: {}", error.message()))),
         result => Ok(result.map(|_| None)?),
     }
+}
+
+/// Describes the published tables whose rows never reach this server's WAL under their own name.
+async fn citus_tables(conn: &mut PgConnection, schema: &SchemaName, config: &CaptureConfig) -> Result<Vec<String>> {
+    if !layout::read(conn, schema).await?.is_citus() {
+        return Ok(Vec::new());
+    }
+    let query = sqlx::query_scalar(include_str!("sql/check_citus.sql")).persistent(false).bind(&config.slot);
+    let mut transaction = begin_query(conn).await?;
+    let findings = query.fetch_all(&mut *transaction).await?;
+    transaction.commit().await?;
+    Ok(findings)
 }
 
 /// Lists every mapped column, and again with each use that may restrict its type, as `checks.sql` expects them.
