@@ -133,7 +133,7 @@ codes! {
     QueueStranded(27) = "queue_stranded", Warning, "A former queue is not empty",
         "Restore the destination to deliver its events, or drop the queue's schema. `--outbox NAME` selects the queue.";
     OutboxStranded(34) = "outbox_stranded", Warning, "A removed outbox is not empty",
-        "List the outbox again to deliver its events, or drop its former schema if they were copied or are not needed.";
+        "Drop the former schema if its events were moved or are not needed. Otherwise list it again to deliver them.";
     ReplicationAtRisk(22) = "replication_at_risk", Warning, "Logical replication is at risk",
         "Pause writes, set `publish_via_partition_root` on the publication, and refresh its subscriptions.";
     ConnectionsScarce(24) = "connections_scarce", Warning, "Too few connections",
