@@ -6,6 +6,7 @@ use super::families::{FAMILIES, Family, FamilyKind};
 use super::text::Text;
 use super::{MAX_EVENT_TYPES, families, intake};
 use crate::telemetry::histogram::Histogram;
+use crate::telemetry::problem::Code;
 
 fn file(path: &str) -> (PathBuf, String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path);
@@ -77,7 +78,8 @@ fn unknown(query: &str) -> Vec<String> {
             || family.is_some_and(|family| family.kind == FamilyKind::Histogram && label == "le")
     };
     let (mut unknown, mut families) = (Vec::new(), Vec::new());
-    for name in words(query).filter(|word| word.starts_with("outbox_")).collect::<BTreeSet<_>>() {
+    let is_metric = |word: &&str| word.starts_with("outbox_") && Code::ALL.iter().all(|code| code.as_str() != *word);
+    for name in words(query).filter(is_metric).collect::<BTreeSet<_>>() {
         families.push(family(name));
         if family(name).is_none() {
             unknown.push(name.to_owned());
