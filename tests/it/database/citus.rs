@@ -188,7 +188,8 @@ async fn inbox_is_set_up_and_other_layouts_are_reported() {
     let capturing = admin.clone().with("capture.slot", "outbox").with("capture.message_prefix", "outbox");
     expect(call(&capturing, "check --connect"), 1, &["capture is not supported on Citus"]);
     cluster.db.psql(DISTRIBUTED_OUTBOX);
-    let capturing = admin.clone().with("capture.slot", "outbox").with("capture.table.0.name", "public.outboxevent");
+    let capturing = admin.clone().with("capture.slot", "outbox");
+    let capturing = capturing.with("capture.table", r#"[{"name": "public.outboxevent"}]"#);
     cluster.db.psql(&call(&capturing, "wal sql").1);
     expect(call(&capturing, "wal init"), 1, &["Citus keeps the rows of", "outboxevent in shards"]);
     let on_worker = RelayConfig::new(&cluster.workers[0].url()).with("database.schema", "own");
