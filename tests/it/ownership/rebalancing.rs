@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use outbox_testkit::proxy::{FaultProxy, Mode};
-
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, seconds, until, within};
 use crate::fixtures::load::{self, Background};
@@ -164,17 +162,16 @@ async fn relay_that_takes_over_buckets_starts_publishing_before_it_has_read_thei
     within(seconds(150), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
-        let (_, rest) = url.split_once('@').unwrap();
-        let proxy = FaultProxy::start(rest.split('/').next().unwrap()).await.unwrap();
-        proxy.set_mode(Mode::Refuse);
         load::prepare(&db).await;
-        // Use a 10 s lease, so that neither relay loses it before the kill while the backlog keeps the database busy.
-        let config = config.with("relay.lease", "10s");
-        // The first relay cannot reach the broker, so its buckets accumulate a backlog.
-        let stalled = config.clone().with_rabbitmq(&proxy.url_for(&url), &queue.name).start().await;
+        // The first relay keeps its lease while it is frozen. Crash detection ends it after the kill.
+        let config = config.with("relay.lease", "60s").with_rabbitmq(&url, &queue.name);
+        let stalled = config.start().await;
         until(seconds(20), "the first relay owns all buckets", || async { stalled.buckets().await == 64 }).await;
-        let healthy = config.with_rabbitmq(&url, &queue.name).with("log.level", "debug").start().await;
-        wait_balanced(&[&stalled, &healthy], seconds(20)).await;
+        let healthy = config.with("log.level", "debug").start().await;
+        // A new relay gets a share only after a third of its lease.
+        wait_balanced(&[&stalled, &healthy], seconds(60)).await;
+        // A relay that runs but cannot deliver would yield its buckets before they have a backlog.
+        stalled.signal("STOP");
         let events = if is_full() { 200_000 } else { 40_000 };
         load::fill(&db, events, 5_000).await;
         let stalled_backlog = "SELECT count(*) FROM outbox.events e JOIN outbox.buckets b USING (bucket)
@@ -184,7 +181,7 @@ async fn relay_that_takes_over_buckets_starts_publishing_before_it_has_read_thei
         })
         .await;
         let waiting = db.count("events").await;
-        assert!(waiting > events / 5 * 2, "{waiting}");
+        assert!(waiting > events / 5 * 2 && waiting < events / 5 * 3, "{waiting}");
         let before = healthy.log().len();
         stalled.kill9().await;
         until(seconds(60), "the backlog is taken over", async || db.count("events").await < waiting).await;
