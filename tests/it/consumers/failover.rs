@@ -19,6 +19,12 @@ const ACCOUNTS: i64 = 7;
 const HANDLED: &str = "SELECT count(*) FROM ledger";
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
 
+/// Shows where missing events are, if the test fails.
+const STATE: &str = "
+    SELECT format('%s received, %s queued, %s handled, positions %s', (SELECT count(*) FROM inbox.processed_events),
+                  (SELECT count(*) FROM consumer_ledger.all_events), (SELECT count(*) FROM ledger),
+                  (SELECT json_agg(p) FROM consumer_ledger.positions AS p))";
+
 struct Producer {
     broker: Connected,
     sent: AtomicI64,
@@ -38,7 +44,16 @@ impl Producer {
 
     async fn expect_exact_ledger(&self, db: &Database) {
         let sent = self.sent.load(SeqCst);
-        until(seconds(120), "every event is handled", async || db.number(HANDLED).await >= sent).await;
+        let mut last = String::new();
+        until(seconds(120), "every event is handled", async || {
+            let state = db.psql(STATE);
+            if state != last {
+                println!("{sent} sent, {state}");
+            }
+            last = state;
+            db.number(HANDLED).await >= sent
+        })
+        .await;
         assert_eq!((db.number(HANDLED).await, db.number(MISPLACED).await), (sent, 0));
         assert_eq!(db.number("SELECT count(gap_from) FROM consumer_ledger.positions").await, 0);
     }
