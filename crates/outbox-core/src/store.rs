@@ -171,7 +171,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails on a database error. The events may or may not have been deleted; retry the call. Returns
     /// [`StoreErrorKind::HistoryRefused`](crate::StoreErrorKind::HistoryRefused) if only the history insert failed, in
-    /// which case nothing was deleted.
+    /// which case nothing was deleted. A store may return
+    /// [`StoreErrorKind::Restarted`](crate::StoreErrorKind::Restarted) to have the events read and published again.
     #[doc(alias = "delete")]
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError>;
 

@@ -78,6 +78,8 @@ pub mod wal;
 
 pub use admin::{audit, blocked, check, dead_letters, events, history, operator, retries, routes, scheduled, status};
 pub use db::config::PgConfig;
+#[doc(hidden)]
+pub use db::fence::ServerFence;
 pub use db::password::{Login, PasswordSource};
 pub use db::schema::{InvalidSchemaName, SchemaName};
 pub use doorbell::{Doorbell, DoorbellError, DoorbellHealth};

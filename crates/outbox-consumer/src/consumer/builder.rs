@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use outbox_core::{ConfigError, Decode, Errors, Subscriber, TypeNames};
 use outbox_pg::inbox::{HandlerPool, Inbox, LocalQueue};
-use outbox_pg::{Outbox, PgConfig, SchemaName};
+use outbox_pg::{Outbox, PgConfig, SchemaName, ServerFence};
 use outbox_relay::source::{IntakeHealth, Source, SourceConfig};
 use outbox_relay::{HandlerError, PgRelay, PgRelayBuilder, RouteConfig};
 use sqlx::PgPool;
@@ -363,7 +363,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let schema = schema.map_err(|error| vec![ConfigError::new("name", error.to_string())])?;
         let outbox = Outbox::new(self.database.schema.clone());
         let database = self.database.with_schema(schema.clone());
-        let queue = LocalQueue::new(&self.source.inbox, &name, schema.clone());
+        let fence = ServerFence::default();
+        let queue = LocalQueue::new(&self.source.inbox, &name, schema.clone()).with_server_fence(fence.clone());
         let types = Arc::new(TypeRecord::new(self.handlers.names(), self.retired, schema, self.handler_wait));
         let default_size = if self.handlers.has_batch_handler() { DEFAULT_BATCH_SIZE } else { 1 };
         let group_size = self.group_size.unwrap_or(default_size);
@@ -394,6 +395,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let relay = PgRelay::builder(database)
             .with_name(self.replica_name.unwrap_or(name))
             .with_source(source)
+            .with_server_fence(fence)
             .publish(route, Arc::new(dispatcher));
         Ok(Parts { relay: relay.for_consumer().with_component(metrics), intake, types })
     }

@@ -26,7 +26,7 @@ pub(crate) async fn placed(event: Placed, cx: &mut Context) -> HandlerResult {
     write(cx, &event.0.to_string()).await
 }
 
-pub(crate) async fn write(cx: &mut Context, entry: &str) -> HandlerResult {
+pub(crate) async fn write<S>(cx: &mut Context<S>, entry: &str) -> HandlerResult {
     sqlx::query("INSERT INTO ledger (entry) VALUES ($1)").persistent(false).bind(entry).execute(cx.db()).await?;
     Ok(())
 }

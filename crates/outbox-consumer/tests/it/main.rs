@@ -3,6 +3,7 @@
 
 mod connections;
 mod deploys;
+mod failover;
 mod fixture;
 mod groups;
 mod handlers;

@@ -7,6 +7,7 @@ pub(crate) mod connect;
 pub(crate) mod dedicated;
 pub(crate) mod digest;
 pub(crate) mod error;
+pub(crate) mod fence;
 pub(crate) mod lock_wait;
 pub(crate) mod password;
 pub(crate) mod prepared;

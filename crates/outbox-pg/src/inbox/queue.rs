@@ -6,6 +6,7 @@ use std::sync::Arc;
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, Position, Span, StoreError, Undecodable};
 use serde_json::{Value, json};
+use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction, Row as _};
 use uuid::Uuid;
 
@@ -14,6 +15,7 @@ use super::{Advance, Inbox, Positions, undecodable};
 use crate::SchemaName;
 use crate::admin::operator::micros;
 use crate::db::error::store_error;
+use crate::db::fence::{REPLACED, ServerFence};
 use crate::db::row::DEFECT_HEADER;
 use crate::db::schema::filled;
 use crate::db::{session, sqlstate};
@@ -38,6 +40,7 @@ pub struct LocalQueue {
     record: Arc<str>,
     named: bool,
     is_direct: bool,
+    fence: Option<ServerFence>,
 }
 
 /// What a batch of messages is, besides its rows.
@@ -82,6 +85,7 @@ impl LocalQueue {
             inbox: inbox.schema.clone(),
             named: true,
             is_direct: false,
+            fence: None,
         }
     }
 
@@ -90,6 +94,14 @@ impl LocalQueue {
     #[must_use]
     pub const fn without_named_statements(mut self) -> Self {
         self.named = false;
+        self
+    }
+
+    /// Makes [`Self::complete`] fail like a lost connection on a server that `fence` does not admit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_server_fence(mut self, fence: ServerFence) -> Self {
+        self.fence = Some(fence);
         self
     }
 
@@ -360,7 +372,7 @@ impl LocalQueue {
     pub async fn complete(&self, tx: &mut PgConnection, event: &Envelope) -> Result<bool, sqlx::Error> {
         let query =
             sqlx::query(AssertSqlSafe(Arc::clone(&self.complete))).bind(event.id).bind(event.event_id.as_uuid());
-        Ok(tx.execute(query.persistent(self.named)).await?.rows_affected() > 0)
+        Ok(self.removed(&tx.fetch_one(query.persistent(self.named)).await?)? > 0)
     }
 
     /// Like [`complete`](Self::complete), for several events. Returns how many of them were still queued.
@@ -372,7 +384,16 @@ impl LocalQueue {
         let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
         let event_ids: Vec<Uuid> = events.iter().map(|event| event.event_id.as_uuid()).collect();
         let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.complete_all))).bind(ids).bind(event_ids);
-        Ok(tx.execute(query.persistent(false)).await?.rows_affected())
+        self.removed(&tx.fetch_one(query.persistent(false)).await?)
+    }
+
+    /// Returns how many events a transaction has removed, provided that it may commit on its server.
+    fn removed(&self, row: &PgRow) -> Result<u64, sqlx::Error> {
+        let (count, started): (i64, &[u8]) = (row.try_get(0)?, row.try_get(1)?);
+        if self.fence.as_ref().is_some_and(|fence| !fence.admits(started)) {
+            return Err(std::io::Error::other(REPLACED).into());
+        }
+        Ok(count.unsigned_abs())
     }
 
     /// Limits how long a transaction for several events waits for locks. With `is_serial`, returns `false` if another

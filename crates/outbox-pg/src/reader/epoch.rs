@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use crate::SchemaName;
 use crate::db::error::replica;
+use crate::db::fence::{REPLACED, ServerFence};
 use crate::db::sequence;
 use crate::db::session::{CallError, Session};
 
@@ -18,9 +19,15 @@ pub(super) struct Epoch {
     table_files: String,
     highest_id: i64,
     lag_logged: bool,
+    fence: Option<ServerFence>,
 }
 
 impl Epoch {
+    /// Keeps `fence` at the server from which the lane reads.
+    pub(super) fn new(fence: Option<ServerFence>) -> Self {
+        Self { fence, ..Self::default() }
+    }
+
     /// Whether the connection predates the lane's last check of the server's process list. A crash ends all sessions, so
     /// such a connection proves that none has happened since. Another route may have opened a newer one after a crash.
     pub(super) fn has_verified(&self, session: &Session<'_>) -> bool {
@@ -58,6 +65,7 @@ impl Epoch {
         if let Some(detail) = self.identity.as_ref().and_then(|before| before.discontinuity(&identity)) {
             return Err(StoreError::new(StoreErrorKind::Restarted, detail).into());
         }
+        self.fence.iter().for_each(|fence| fence.set(&identity.started));
         let value = identity.value;
         self.table_files = sample.try_get("table_files")?;
         if self.highest_id > value && !std::mem::replace(&mut self.lag_logged, true) {
@@ -93,7 +101,7 @@ impl Identity {
     /// Returns the reason if the server was restarted or the sequence was reset between this sample and `later`.
     fn discontinuity(&self, later: &Self) -> Option<String> {
         if self.started != later.started {
-            return Some("the database server was restarted or replaced".to_owned());
+            return Some(REPLACED.to_owned());
         }
         let both_listed = !self.processes.is_empty() && !later.processes.is_empty();
         if both_listed && !self.processes.iter().any(|pid| later.processes.contains(pid)) {

@@ -15,6 +15,7 @@ use sqlx::{AssertSqlSafe, Executor as _, Postgres, Row as _};
 use tokio::time::Instant;
 
 use crate::db::error::{replica, server_error};
+use crate::db::fence::ServerFence;
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 use crate::reader::cursor::{Bounds, Cursor, QuickBounds, ReadEnd};
@@ -67,7 +68,13 @@ impl fmt::Debug for PgLane {
 }
 
 impl PgLane {
-    pub(crate) fn new(sessions: Arc<Sessions>, sql: Arc<ReadSql>, matching: Matching, buckets: Buckets) -> Self {
+    pub(crate) fn new(
+        sessions: Arc<Sessions>,
+        sql: Arc<ReadSql>,
+        matching: Matching,
+        buckets: Buckets,
+        fence: Option<ServerFence>,
+    ) -> Self {
         Self {
             sessions,
             sql,
@@ -76,7 +83,7 @@ impl PgLane {
             cursor: Cursor::default(),
             planner: Planner::new(Instant::now()),
             max_payload: i64::MAX,
-            epoch: Epoch::default(),
+            epoch: Epoch::new(fence),
         }
     }
 

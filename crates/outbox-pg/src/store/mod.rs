@@ -45,6 +45,7 @@ use self::reports::Reports;
 use self::settle::{History, SettleSql};
 use self::write_back::WriteBackSql;
 use crate::db::config::{PgConfig, default_connections, min_connections};
+use crate::db::fence::ServerFence;
 use crate::db::session::{Begin, Pool, Sessions};
 use crate::queues::{Configured, Queues};
 use crate::reader::lane::PgLane;
@@ -72,6 +73,7 @@ pub struct PgStore {
     connections_allocated: AtomicBool,
     relay_name: String,
     destinations: HashMap<String, Destination>,
+    fences: HashMap<String, ServerFence>,
     pauses: Pauses,
     /// `None` if the relay has not said what its destinations are. It then cannot take over from one with queues.
     queues: Option<Arc<Queues>>,
@@ -107,6 +109,7 @@ impl PgStore {
             connections_allocated: AtomicBool::new(false),
             relay_name,
             destinations: HashMap::new(),
+            fences: HashMap::new(),
             pauses: Pauses::default(),
             queues: None,
             reports: Reports::default(),
@@ -153,6 +156,14 @@ impl PgStore {
     #[must_use]
     pub fn with_destination(mut self, route: impl Into<String>, description: &str) -> Self {
         self.destinations.insert(route.into(), Destination::new(description));
+        self
+    }
+
+    /// Makes a route's deletions fail with [`StoreErrorKind::Restarted`] on a server that it has not read from.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_server_fence(mut self, route: impl Into<String>, fence: ServerFence) -> Self {
+        self.fences.insert(route.into(), fence);
         self
     }
 
@@ -217,7 +228,7 @@ impl PgStore {
         if let Some(queues) = &self.queues {
             queues.secure_copies(route).await?;
         }
-        settle::settle(&self.sessions(route), &self.settle, confirmed, history).await
+        settle::settle(&self.sessions(route), &self.settle, confirmed, history, self.fences.get(route)).await
     }
 
     async fn lane(
@@ -225,6 +236,7 @@ impl PgStore {
         sessions: Arc<Sessions>,
         matching: Matching,
         buckets: Buckets,
+        fence: Option<ServerFence>,
     ) -> Result<Box<dyn Lane>, StoreError> {
         let ready = async {
             let mut session = sessions.open().await?;
@@ -243,7 +255,7 @@ impl PgStore {
             }
         };
         sessions.within("opening a reader", OPEN_DEADLINE, ready).await?;
-        Ok(Box::new(PgLane::new(sessions, Arc::clone(&self.read), matching, buckets)))
+        Ok(Box::new(PgLane::new(sessions, Arc::clone(&self.read), matching, buckets, fence)))
     }
 }
 
@@ -290,12 +302,12 @@ impl Store for PgStore {
     }
 
     async fn open_lane(&self, ownership: &Ownership) -> Result<Box<dyn Lane>, StoreError> {
-        let sessions = self.sessions(ownership.route());
-        self.lane(sessions, Matching::of(&ownership.selection), ownership.buckets()).await
+        let (sessions, fence) = (self.sessions(ownership.route()), self.fences.get(ownership.route()).cloned());
+        self.lane(sessions, Matching::of(&ownership.selection), ownership.buckets(), fence).await
     }
 
     async fn open_unrouted_lane(&self, routes: &Routes) -> Result<Box<dyn Lane>, StoreError> {
-        self.lane(Arc::clone(&self.unrouted), Matching::left_over(routes), Buckets::ALL).await
+        self.lane(Arc::clone(&self.unrouted), Matching::left_over(routes), Buckets::ALL, None).await
     }
 
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {

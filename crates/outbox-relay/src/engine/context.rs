@@ -6,6 +6,7 @@ use outbox_core::{Envelope, StoreError};
 use tokio::time::Instant;
 
 use super::backoff::StoreBackoff;
+use super::command::Stop;
 use super::event::Event;
 use super::queue::Queue;
 use super::recovery::Recovery;
@@ -68,6 +69,13 @@ impl<'a> Context<'a> {
     pub(super) fn store_failed(&mut self, call: StoreCall, error: &StoreError) {
         self.reporter.store_failed(call, error);
         self.store_ready_at = self.now + self.backoff.failed(self.now, Duration::MAX, self.rng.f64());
+    }
+
+    /// Logs that the store has found another server.
+    pub(super) fn restarted(&self, reason: &StoreError) -> Stop {
+        let route = &self.config.name;
+        tracing::warn!(route, %reason, "the database was restarted or replaced; rescanning the outbox");
+        Stop::Restarted
     }
 
     /// Logs a failure of one event, subject to the rate limit.

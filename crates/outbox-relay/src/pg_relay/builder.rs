@@ -11,7 +11,7 @@ use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher, Routes};
 use outbox_pg::queues::Queue;
 #[cfg(feature = "wal")]
 use outbox_pg::wal::{Capture, CaptureConfig};
-use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, SharedConnections};
+use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, ServerFence, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;
@@ -58,6 +58,8 @@ pub struct PgRelayBuilder {
     shared: Option<SharedConnections>,
     /// Set if the relay calls the handlers of a Rust consumer.
     calls_handlers: bool,
+    /// The fence that those handlers share with their route.
+    handlers_fence: Option<ServerFence>,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
     #[cfg(feature = "source")]
@@ -84,6 +86,7 @@ impl PgRelayBuilder {
             components: Components::default(),
             shared: None,
             calls_handlers: false,
+            handlers_fence: None,
             #[cfg(feature = "wal")]
             capture: None,
             #[cfg(feature = "source")]
@@ -203,6 +206,14 @@ impl PgRelayBuilder {
     #[must_use]
     pub const fn for_consumer(mut self) -> Self {
         self.calls_handlers = true;
+        self
+    }
+
+    /// Keeps `fence` at the server from which a Rust consumer's route reads.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_server_fence(mut self, fence: ServerFence) -> Self {
+        self.handlers_fence = Some(fence);
         self
     }
 
@@ -382,6 +393,11 @@ impl PgRelayBuilder {
         };
         for (route, description) in &self.destinations {
             store = store.with_destination(route, description);
+        }
+        if self.options.schema_claimed.is_some() {
+            for (route, _) in &self.routes {
+                store = store.with_server_fence(&route.name, self.handlers_fence.clone().unwrap_or_default());
+            }
         }
         if self.options.crash_detection {
             store = store.with_crash_detection();

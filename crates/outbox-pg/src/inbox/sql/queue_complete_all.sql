@@ -3,6 +3,9 @@
 -- Index: retries_pkey, events_pkey. Locks: the retry rows, then the events'.
 WITH handled AS MATERIALIZED (SELECT * FROM unnest($1::bigint[], $2::uuid[]) AS n (id, event_id)), tried AS (
   DELETE FROM {schema}.retries WHERE id = ANY ($1) AND ((id, event_id) IN (SELECT * FROM handled)) IS TRUE RETURNING id
+), gone AS (
+  DELETE FROM {schema}.events
+   WHERE (SELECT count(*) FROM tried) >= 0 AND id = ANY ($1) AND ((id, event_id) IN (SELECT * FROM handled)) IS TRUE
+  RETURNING 1
 )
-DELETE FROM {schema}.events
- WHERE (SELECT count(*) FROM tried) >= 0 AND id = ANY ($1) AND ((id, event_id) IN (SELECT * FROM handled)) IS TRUE
+SELECT count(*), timestamptz_send(pg_postmaster_start_time()) FROM gone

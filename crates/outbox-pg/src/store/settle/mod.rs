@@ -1,7 +1,9 @@
-//! Settles (deletes) acknowledged events. This needs no fence, because it is correct under any owner of the bucket.
+//! Settles (deletes) acknowledged events. This needs no fencing token, because it is correct under any owner of the
+//! bucket.
 //!
 //! The first attempt sends the whole transaction in one message, with a short `lock_timeout`. If that expires, a second
-//! attempt locks the rows with `SKIP LOCKED` and deletes only those that it could lock.
+//! attempt locks the rows with `SKIP LOCKED` and deletes only those that it could lock. A [`ServerFence`] adds a round
+//! trip before the deletion.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,6 +14,7 @@ use sqlx::{AssertSqlSafe, Executor as _};
 use uuid::Uuid;
 
 use crate::db::error::server_error;
+use crate::db::fence::ServerFence;
 use crate::db::lock_wait::LockWait;
 use crate::db::schema::{SchemaName, array_literal, filled};
 use crate::db::session::{Begin, Sessions};
@@ -89,6 +92,7 @@ pub(crate) async fn settle(
     sql: &SettleSql,
     confirmed: &[Confirmed],
     history: History,
+    fence: Option<&ServerFence>,
 ) -> Result<Vec<i64>, StoreError> {
     if confirmed.is_empty() {
         return Ok(Vec::new());
@@ -101,7 +105,10 @@ pub(crate) async fn settle(
         let mut session = sessions.open().await?;
         let mut rollback = "";
         if waits {
-            let (begin, delete) = (sql.begin.sql(sql.deadline), sql.delete(confirmed, history));
+            let (mut begin, delete) = (sql.begin.sql(sql.deadline), sql.delete(confirmed, history));
+            if let Some(fence) = fence {
+                fence.begin(session.connection(), &std::mem::take(&mut begin)).await?;
+            }
             let message = format!("{begin};\n{SET_LOCK_TIMEOUT};\n{delete};\nCOMMIT");
             match session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await {
                 Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => rollback = "ROLLBACK;\n",
@@ -116,7 +123,10 @@ pub(crate) async fn settle(
         // table. Such a lock blocks all events, and must not be reported as individual locked rows.
         copying = false;
         let begin = format!("{rollback}{}", sql.begin.sql(sql.deadline.saturating_sub(started.elapsed())));
-        session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
+        match fence {
+            Some(fence) => fence.begin(session.connection(), &begin).await?,
+            None => drop(session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?),
+        }
         let events = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
         let locked = lock_available(session.connection(), &sql.locked, retried(confirmed), events).await?;
         copying = history == History::Kept;

@@ -73,9 +73,9 @@ async fn timed_out_store_calls_do_not_pile_up_as_server_sessions_waiting_for_a_l
     conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
     let mut max_waiting = 0;
     for _ in 0..8 {
-        let timed_out = settle(&sessions, &sql, &plain, History::Off).await.unwrap_err();
+        let timed_out = settle(&sessions, &sql, &plain, History::Off, None).await.unwrap_err();
         assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable, "{timed_out}");
-        settle(&sessions, &sql, &retried, History::Off).await.unwrap_err();
+        settle(&sessions, &sql, &retried, History::Off, None).await.unwrap_err();
         retry_states(&sessions, &write_back_sql, &[(1, event_id)]).await.unwrap_err();
         max_waiting = max_waiting.max(waiting(&mut watch).await);
     }
@@ -83,7 +83,7 @@ async fn timed_out_store_calls_do_not_pile_up_as_server_sessions_waiting_for_a_l
     assert!(max_waiting <= 3, "{max_waiting} backends wait after 24 calls");
     conn.execute("COMMIT").await.unwrap();
     sql.deadline = DEADLINE;
-    settle(&sessions, &sql, &plain, History::Off).await.unwrap();
+    settle(&sessions, &sql, &plain, History::Off, None).await.unwrap();
     assert!(!sql.last_failed.load(Ordering::Relaxed));
     await_no_lock_waiters(&mut watch).await;
 }
@@ -150,14 +150,14 @@ async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enable
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.history IN ACCESS EXCLUSIVE MODE").await.unwrap();
     for expected in [StoreErrorKind::Unavailable, StoreErrorKind::HistoryRefused] {
-        let error = settle(&sessions, &sql, &event, History::Kept).await.unwrap_err();
+        let error = settle(&sessions, &sql, &event, History::Kept, None).await.unwrap_err();
         assert_eq!(error.kind(), expected, "{error}");
         // Only the first call is expected to time out.
         sql.deadline = DEADLINE;
     }
-    settle(&sessions, &sql, &event, History::Off).await.unwrap();
+    settle(&sessions, &sql, &event, History::Off, None).await.unwrap();
     conn.execute("ROLLBACK").await.unwrap();
-    settle(&sessions, &sql, &event, History::Kept).await.unwrap();
+    settle(&sessions, &sql, &event, History::Kept, None).await.unwrap();
 }
 
 #[test]
@@ -195,7 +195,7 @@ async fn settling_a_range_of_row_ids_keeps_the_unacknowledged_events_in_that_ran
         };
         let own = |index: usize| confirmed(index, events[index].1);
         let gone = [own(5), own(0), confirmed(3, Uuid::now_v7()), own(1)];
-        assert!(settle(&sessions, &sql, &gone, history).await.unwrap().is_empty());
+        assert!(settle(&sessions, &sql, &gone, history, None).await.unwrap().is_empty());
         let left = "DELETE FROM outbox.events RETURNING id";
         let mut left: Vec<i64> = sqlx::query_scalar(left).fetch_all(&mut conn).await.unwrap();
         left.sort_unstable();
@@ -219,13 +219,13 @@ async fn locked_events_table_is_reported_as_unavailable() {
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(event_id), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
     for history in [History::Kept, History::Kept, History::Off] {
-        let error = settle(&sessions, &sql, &event, history).await.unwrap_err();
+        let error = settle(&sessions, &sql, &event, history, None).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
     }
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     await_no_lock_waiters(&mut watch).await;
     let sql = SettleSql::new(&SchemaName::default(), LockWait::Unlimited);
-    let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept), async {
+    let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept, None), async {
         let end = tokio::time::Instant::now() + Duration::from_secs(10);
         // Wait until the first attempt has timed out and the second is blocked on the table lock.
         let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' \

@@ -1,4 +1,4 @@
--- Called by: Store::settle. Deletes acknowledged events. This is correct under any owner, so it is not fenced.
+-- Called by: Store::settle. Deletes acknowledged events. This is correct under any owner, so it needs no token.
 -- $1 row IDs, $2 event IDs. Both must match, because a row ID can be reused after a restore.
 -- Index: events_pkey. Locks: RowExclusiveLock, and the deleted rows in ID order.
 DELETE FROM {schema}.events

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use self::settle_queue::SettleQueue;
 use self::write_queue::WriteQueue;
-use super::command::{Acked, Command, History, KIND_CRASH, Purpose, Record, StoreResult, Write};
+use super::command::{Acked, Command, History, KIND_CRASH, Purpose, Record, Stop, StoreResult, Write};
 use super::context::Context;
 use super::event::{Event, MAX_CRASHES, due_at};
 use super::window::InFlight;
@@ -140,7 +140,7 @@ impl Completion {
         mut events: Vec<Acked>,
         history: History,
         result: StoreResult<Vec<i64>>,
-    ) {
+    ) -> Result<(), Stop> {
         let route = &cx.config.name;
         match result {
             Ok(mut locked) => {
@@ -174,13 +174,21 @@ impl Completion {
                     self.lock(cx, acked);
                 }
             }
+            // The next pipeline reads these events again, if the new server has them.
+            Err(error) if error.kind() == StoreErrorKind::Restarted => {
+                self.settles.failed(Vec::new());
+                events.into_iter().for_each(|acked| cx.window.release(acked.permit));
+                return Err(cx.restarted(&error));
+            }
             Err(error) => {
                 self.settles.failed(events);
-                return cx.store_failed(StoreCall::Settle, &error);
+                cx.store_failed(StoreCall::Settle, &error);
+                return Ok(());
             }
         }
         cx.store_succeeded(StoreCall::Settle);
         self.report_locked(cx);
+        Ok(())
     }
 
     fn lock(&mut self, cx: &mut Context<'_>, mut event: Acked) {

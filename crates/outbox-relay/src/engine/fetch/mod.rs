@@ -308,8 +308,7 @@ impl Fetch {
 
 fn failed(cx: &mut Context<'_>, call: StoreCall, reason: &StoreError) -> Result<(), Stop> {
     if reason.kind() == StoreErrorKind::Restarted {
-        tracing::warn!(route = cx.config.name, %reason, "the database was restarted or replaced; rescanning the outbox");
-        return Err(Stop::Restarted);
+        return Err(cx.restarted(reason));
     }
     cx.store_failed(call, reason);
     Ok(())

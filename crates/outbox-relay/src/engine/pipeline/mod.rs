@@ -185,7 +185,7 @@ impl<'a> Pipeline<'a> {
             Response::Published(batch, purpose, result) => dispatch.on_published(cx, batch, &purpose, result),
             Response::Probed(result) => dispatch.on_probed(cx, result),
             Response::Locked(lock) => dispatch.on_locked(cx, grant, lock),
-            Response::Settled(events, history, result) => completion.on_settled(cx, events, history, result),
+            Response::Settled(events, history, result) => completion.on_settled(cx, events, history, result)?,
             Response::WroteBack(writes, result) => {
                 let written = completion.on_wrote_back(cx, writes, result);
                 grant.may_publish &= !written.fenced;

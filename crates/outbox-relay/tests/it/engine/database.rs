@@ -53,6 +53,19 @@ async fn settle_is_retried_after_a_lost_response() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn events_are_published_again_if_their_settle_finds_another_server() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new());
+    store.script(Call::Settle, Fault::Refuse(StoreErrorKind::Restarted));
+    insert(&store, ["a", "a"]);
+    let running = run(config(), &store, &publisher);
+    settled(&store).await;
+    let delivered: Vec<i64> = publisher.view(|view| view.delivered().iter().map(|event| event.id).collect());
+    assert_eq!(delivered, [1, 2, 1, 2]);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_publish_is_counted_as_one_attempt_even_if_its_write_back_is_retried() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
