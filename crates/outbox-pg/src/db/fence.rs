@@ -5,11 +5,6 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use outbox_core::{StoreError, StoreErrorKind};
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
-
-use crate::db::session::CallError;
-
 pub(crate) const REPLACED: &str = "the database server was restarted or replaced";
 
 /// The server of a route's latest read, identified by its start time. Clones share it.
@@ -26,15 +21,10 @@ impl ServerFence {
         *self.started() == started
     }
 
-    /// Runs `begin`, and fails if that transaction is on another server.
-    pub(crate) async fn begin(&self, connection: &mut PgConnection, begin: &str) -> Result<(), CallError> {
-        let message = format!("{begin};\n{}", include_str!("sql/fence.sql"));
-        let rows = connection.fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await?;
-        let started: Vec<u8> = rows.last().ok_or(sqlx::Error::RowNotFound)?.try_get(0)?;
-        if self.admits(&started) {
-            return Ok(());
-        }
-        Err(StoreError::new(StoreErrorKind::Restarted, REPLACED).into())
+    /// Returns a statement that fails on any other server.
+    pub(crate) fn check(&self) -> String {
+        let started = self.started().iter().fold(0_u64, |value, byte| value << 8 | u64::from(*byte));
+        include_str!("sql/fence.sql").replace("{started}", &format!("{started:016x}"))
     }
 
     fn started(&self) -> MutexGuard<'_, Vec<u8>> {

@@ -1,5 +1,6 @@
 -- Called by: LocalQueue::complete, in the handler's transaction. Only one transaction can delete the event, so its
--- effects commit once. $1 row ID, $2 event ID. Returns the number of deleted events, and the server as fence.sql does.
+-- effects commit once. $1 row ID, $2 event ID.
+-- Returns the number of deleted events and the server's start time, encoded as in identity.sql.
 -- Index: retries_pkey, events_pkey. Locks: the retry row, then the event's, which the always-true count(*) condition
 -- enforces, as in settle_retried.sql.
 WITH tried AS (DELETE FROM {schema}.retries WHERE id = $1 AND event_id = $2 RETURNING id), gone AS (

@@ -2,8 +2,7 @@
 //! bucket.
 //!
 //! The first attempt sends the whole transaction in one message, with a short `lock_timeout`. If that expires, a second
-//! attempt locks the rows with `SKIP LOCKED` and deletes only those that it could lock. A [`ServerFence`] adds a round
-//! trip before the deletion.
+//! attempt locks the rows with `SKIP LOCKED` and deletes only those that it could lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -101,14 +100,15 @@ pub(crate) async fn settle(
     // Do not wait again for a row that the previous call found locked.
     let waits = !history_suspect && !confirmed.iter().any(|event| event.locked);
     let (started, mut copying) = (Instant::now(), history == History::Kept);
+    let begin_sql = |limit| match fence {
+        Some(fence) => format!("{};\n{}", sql.begin.sql(limit), fence.check()),
+        None => sql.begin.sql(limit),
+    };
     let work = async {
         let mut session = sessions.open().await?;
         let mut rollback = "";
         if waits {
-            let (mut begin, delete) = (sql.begin.sql(sql.deadline), sql.delete(confirmed, history));
-            if let Some(fence) = fence {
-                fence.begin(session.connection(), &std::mem::take(&mut begin)).await?;
-            }
+            let (begin, delete) = (begin_sql(sql.deadline), sql.delete(confirmed, history));
             let message = format!("{begin};\n{SET_LOCK_TIMEOUT};\n{delete};\nCOMMIT");
             match session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await {
                 Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => rollback = "ROLLBACK;\n",
@@ -122,11 +122,8 @@ pub(crate) async fn settle(
         // This attempt skips locked rows but has the store's own `lock_timeout`, so it fails on a lock on the whole
         // table. Such a lock blocks all events, and must not be reported as individual locked rows.
         copying = false;
-        let begin = format!("{rollback}{}", sql.begin.sql(sql.deadline.saturating_sub(started.elapsed())));
-        match fence {
-            Some(fence) => fence.begin(session.connection(), &begin).await?,
-            None => drop(session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?),
-        }
+        let begin = format!("{rollback}{}", begin_sql(sql.deadline.saturating_sub(started.elapsed())));
+        session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
         let events = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
         let locked = lock_available(session.connection(), &sql.locked, retried(confirmed), events).await?;
         copying = history == History::Kept;
