@@ -128,13 +128,16 @@ impl Provisioner<'_> {
             settings["num_replicas"] = json!(1);
             response = self.call(&api, &settings).await?;
         }
+        // Another process may have created it. The error is then often that it has taken the remaining storage.
+        if error_code(&response).is_some()
+            && let Ok(Some(stream)) = self.find(name).await
+        {
+            return Ok(self.describe(&stream, ObjectState::Exists));
+        }
         let mentions = |part| response["error"]["description"].as_str().is_some_and(|text| text.contains(part));
         let advice = match error_code(&response) {
             None => return Ok(self.describe(&response, ObjectState::Created)),
-            Some(NAME_IN_USE) => match self.find(name).await? {
-                Some(stream) => return Ok(self.describe(&stream, ObjectState::Exists)),
-                None => "; try again",
-            },
+            Some(NAME_IN_USE) => "; try again",
             Some(SUBJECTS_OVERLAP) => "; choose narrower subjects with `stream_subjects`",
             Some(MAX_BYTES_REQUIRED) => "; set `max_bytes`",
             Some(NO_STORAGE | MAX_BYTES_EXCEEDED) => "; lower `max_bytes`",

@@ -97,7 +97,8 @@ async fn init_and_provision_deliver_on_empty_rabbitmq() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn init_and_provision_deliver_on_empty_nats() {
-    let server = nats::private_server_with(Version::New, "");
+    // The server reserves a stream's 1 GiB before it shows the stream, and checks each concurrent request on top.
+    let server = nats::private_server_with(Version::New, "jetstream { store_dir: store, max_file: 4GB }\n");
     let edits = [("nats://localhost:4222", &*server.url())];
     delivers_from_nothing("nats", &edits, &edits).await;
 }
