@@ -76,8 +76,6 @@ pub(crate) fn is_in_function(error: &StoreError) -> bool {
 /// Maps an SQLSTATE to an error kind and, if an operator must act, a remedy.
 pub(crate) fn classify(state: &str) -> (StoreErrorKind, &'static str) {
     match state {
-        // Raised by fence.sql.
-        "OB001" => (StoreErrorKind::Restarted, ""),
         "42P01" | "3F000" | "42703" | "42883" => {
             (StoreErrorKind::Unprepared, "the outbox's tables are missing or too old; run `outbox-relay migrate up`")
         }

@@ -5,6 +5,11 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use outbox_core::{StoreError, StoreErrorKind};
+
+use super::error::server_error;
+use super::schema::filled;
+
 pub(crate) const REPLACED: &str = "the database server was restarted or replaced";
 
 /// The server of a route's latest read, identified by its start time. Clones share it.
@@ -23,8 +28,16 @@ impl ServerFence {
 
     /// Returns a statement that fails on any other server.
     pub(crate) fn check(&self) -> String {
-        let started = self.started().iter().fold(0_u64, |value, byte| value << 8 | u64::from(*byte));
-        include_str!("sql/fence.sql").replace("{started}", &format!("{started:016x}"))
+        let started: String = self.started().iter().map(|byte| format!("{byte:02x}")).collect();
+        filled(include_str!("sql/fence.sql"), &[("{started}", &started), ("{replaced}", REPLACED)])
+    }
+
+    /// Converts the failure of [`Self::check`] into `Restarted`. Other errors are returned unchanged.
+    pub(crate) fn classify(error: StoreError) -> StoreError {
+        if server_error(&error).is_some_and(|cause| cause.to_string().contains(REPLACED)) {
+            return StoreError::new(StoreErrorKind::Restarted, REPLACED);
+        }
+        error
     }
 
     fn started(&self) -> MutexGuard<'_, Vec<u8>> {

@@ -134,7 +134,7 @@ pub(crate) async fn settle(
         session.keep();
         Ok(locked.into_iter().collect())
     };
-    let settled = sessions.within("settling confirmed events", sql.deadline, work).await;
+    let settled = sessions.within("settling confirmed events", sql.deadline, work).await.map_err(ServerFence::classify);
     sql.last_failed.store(settled.is_err(), Ordering::Relaxed);
     settled.map_err(|error| if copying { history_error(error) } else { error })
 }

@@ -205,6 +205,36 @@ async fn settling_a_range_of_row_ids_keeps_the_unacknowledged_events_in_that_ran
     assert_eq!(copies, 3);
 }
 
+/// The role may not use PL/pgSQL, which a hardened database can revoke.
+#[tokio::test]
+async fn fenced_settle_deletes_only_on_the_server_that_was_read() {
+    let (database, mut conn) = migrated("fenced").await;
+    let harden = "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC;
+                  GRANT USAGE ON SCHEMA outbox TO pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA outbox TO pg_monitor";
+    conn.execute(harden).await.unwrap();
+    let separator = if database.url.contains('?') { '&' } else { '?' };
+    let config = PgConfig::new(format!("{}{separator}options[role]=pg_monitor", database.url));
+    let pool = Pool::new(config.connector(), SchemaName::default());
+    pool.share(2);
+    let (sessions, sql) = (Sessions::of_route(&pool), SettleSql::new(&SchemaName::default(), LockWait::Unlimited));
+    let insert =
+        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')
+                  RETURNING id, event_id, timestamptz_send(pg_postmaster_start_time())";
+    let count = "SELECT count(*) FROM outbox.events";
+    for (history, locked) in [(History::Off, false), (History::Kept, false), (History::Off, true)] {
+        let (id, event_id, started): (i64, Uuid, Vec<u8>) = sqlx::query_as(insert).fetch_one(&mut conn).await.unwrap();
+        let event = [Confirmed { id, event_id: EventId::from_uuid(event_id), retried: false, locked }];
+        let fence = ServerFence::default();
+        fence.set(&[0; 8]);
+        let error = settle(&sessions, &sql, &event, history, Some(&fence)).await.unwrap_err();
+        assert_eq!(error.kind(), StoreErrorKind::Restarted, "{error}");
+        assert_eq!(sqlx::query_scalar::<_, i64>(count).fetch_one(&mut conn).await.unwrap(), 1);
+        fence.set(&started);
+        settle(&sessions, &sql, &event, history, Some(&fence)).await.unwrap();
+        assert_eq!(sqlx::query_scalar::<_, i64>(count).fetch_one(&mut conn).await.unwrap(), 0);
+    }
+}
+
 /// A lock on the whole `events` table blocks every settle. It must not be attributed to one event or to `history`.
 #[tokio::test]
 async fn locked_events_table_is_reported_as_unavailable() {
