@@ -395,9 +395,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let relay = PgRelay::builder(database)
             .with_name(self.replica_name.unwrap_or(name))
             .with_source(source)
-            .with_server_fence(fence)
             .publish(route, Arc::new(dispatcher));
-        Ok(Parts { relay: relay.for_consumer().with_component(metrics), intake, types })
+        Ok(Parts { relay: relay.for_consumer(fence).with_component(metrics), intake, types })
     }
 
     fn problems(&self) -> Vec<ConfigError> {

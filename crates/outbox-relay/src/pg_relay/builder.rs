@@ -56,9 +56,7 @@ pub struct PgRelayBuilder {
     has_queue_relays: bool,
     components: Components,
     shared: Option<SharedConnections>,
-    /// Set if the relay calls the handlers of a Rust consumer.
-    calls_handlers: bool,
-    /// The fence that those handlers share with their route.
+    /// Set if the relay calls the handlers of a Rust consumer, which share this fence with their route.
     handlers_fence: Option<ServerFence>,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
@@ -85,7 +83,6 @@ impl PgRelayBuilder {
             has_queue_relays: false,
             components: Components::default(),
             shared: None,
-            calls_handlers: false,
             handlers_fence: None,
             #[cfg(feature = "wal")]
             capture: None,
@@ -201,18 +198,10 @@ impl PgRelayBuilder {
         self
     }
 
-    /// Declares that the relay calls the handlers of a Rust consumer.
+    /// Declares that the relay calls the handlers of a Rust consumer, and keeps `fence` at the server that it reads.
     #[doc(hidden)]
     #[must_use]
-    pub const fn for_consumer(mut self) -> Self {
-        self.calls_handlers = true;
-        self
-    }
-
-    /// Keeps `fence` at the server from which a Rust consumer's route reads.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_server_fence(mut self, fence: ServerFence) -> Self {
+    pub fn for_consumer(mut self, fence: ServerFence) -> Self {
         self.handlers_fence = Some(fence);
         self
     }
@@ -339,7 +328,7 @@ impl PgRelayBuilder {
             };
             let config = RouteConfig { reads_after_failure: self.options.schema_claimed.is_some(), ..config };
             // A consumer has spans of its own.
-            let publisher = if self.calls_handlers { publisher } else { with_spans(publisher, &config.name) };
+            let publisher = if self.handlers_fence.is_some() { publisher } else { with_spans(publisher, &config.name) };
             relay = match &doorbell {
                 Some(doorbell) => relay.route_with_wakeup(config, publisher, doorbell.wakeup()),
                 None => relay.publish(config, publisher),
