@@ -304,8 +304,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Runs the handlers on your own pool, which must lead to the same database. By default the consumer opens one, which
-    /// follows a failover between the hosts of the connection string and uses its password source.
+    /// Runs the handlers on your own pool, which must lead to the same server and database. By default the consumer
+    /// opens one, which follows a failover between the hosts of the connection string and uses its password source.
     #[must_use]
     pub fn with_pool(mut self, pool: PgPool) -> Self {
         self.pool = Some(pool);

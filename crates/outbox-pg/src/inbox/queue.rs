@@ -391,7 +391,9 @@ impl LocalQueue {
     fn removed(&self, row: &PgRow) -> Result<u64, sqlx::Error> {
         let (count, started): (i64, &[u8]) = (row.try_get(0)?, row.try_get(1)?);
         if self.fence.as_ref().is_some_and(|fence| !fence.admits(started)) {
-            return Err(std::io::Error::other(REPLACED).into());
+            return Err(
+                std::io::Error::other(format!("{REPLACED}, or the handlers' pool leads to another server")).into()
+            );
         }
         Ok(count.unsigned_abs())
     }
