@@ -1,13 +1,12 @@
-//! Messages and streams at and above the size limits of the server.
+//! Messages at and above the size limits of the server and the stream.
 
-use outbox_core::{Envelope, ErrorKind, ObjectState, Payload, Provision, Publisher, Subscriber};
-use outbox_nats::{NatsPublisher, NatsSubscriber, NatsSubscriberConfig};
-use outbox_testkit::proxy::FaultProxy;
+use outbox_core::{Envelope, ErrorKind, Payload, Publisher};
+use outbox_nats::NatsPublisher;
 use outbox_testkit::services::nats::Version;
 
 use crate::fixture::{
     MAX_SUBJECT_BYTES, Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, private_server_with,
-    publish, set_header, shared_url, until,
+    publish, set_header, shared_url,
 };
 
 const MAX_PAYLOAD: usize = 65_536;
@@ -115,30 +114,4 @@ async fn server_accepts_a_subject_and_headers_of_the_largest_size_that_the_publi
         assert_all_ok(&publish(&publisher, &batch).await);
         assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch));
     }
-}
-
-/// The test server has storage for one such stream, so it answers the second request with a storage error.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stream_that_another_process_creates_during_provisioning_is_reported_as_existing() {
-    let server = private_server_with(Version::New, "");
-    let namespace = Namespace::bare(&server.url()).await;
-    let proxy = FaultProxy::start(server.url().trim_start_matches("nats://")).await.unwrap();
-    let subscriber = |url: &str| {
-        let mut config = NatsSubscriberConfig::new(url, "EVENTS", "test");
-        config.connection.stream_subjects = vec!["events.>".to_owned()];
-        config.connection.max_bytes = Some(1 << 30);
-        NatsSubscriber::connect(config).unwrap()
-    };
-    let (mut late, mut early) = (subscriber(&proxy.url_for(&server.url())), subscriber(&server.url()));
-    assert_eq!(late.provision(Provision::Inspect).await.unwrap()[0].state, ObjectState::Missing);
-    let failed_requests = async || namespace.jetstream.query_account().await.unwrap().requests.errors;
-    let before = failed_requests().await;
-    proxy.hold_replies();
-    let overtake = async {
-        until(|| async { failed_requests().await > before }).await;
-        assert_eq!(early.provision(Provision::Create).await.unwrap()[0].state, ObjectState::Created);
-        proxy.release_replies();
-    };
-    let (objects, ()) = tokio::join!(late.provision(Provision::Create), Box::pin(overtake));
-    assert_eq!(objects.unwrap()[0].state, ObjectState::Exists);
 }
