@@ -45,7 +45,7 @@ pub(super) static NEEDS: &[Need] = &[
         source: Source::Postgres,
         prerequisite: "PostgreSQL 14 or later",
         tests: Scope(&[
-            ("outbox-pg", "db::session::* store::settle::*"),
+            ("outbox-pg", "db::primary::* db::session::* store::settle::*"),
             (PG, "*"),
             (RELAY, "cli::*"),
             (CONSUMER, "*"),

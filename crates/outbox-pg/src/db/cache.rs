@@ -194,6 +194,14 @@ impl Server {
         }
     }
 
+    /// Like [`check_address`](Self::check_address), but shares the check with the process's other connections.
+    pub(crate) async fn share_address_check(&self) {
+        let Some(known) = *self.primary.borrow() else { return };
+        if let Some(id) = self.address_check.successor(&self.connector, known).await {
+            self.set_primary(id);
+        }
+    }
+
     /// Opens one more connection briefly, as a call does after a failure. Unlike [`check_address`](Self::check_address),
     /// this tries every host.
     pub(crate) async fn reconnect(&self) {

@@ -2,14 +2,16 @@
 //!
 //! After a switch-over the old server can keep its connections, and nothing on them shows that it was replaced. Only a
 //! new connection does, so the owner of each long-lived connection opens one periodically and compares the servers. If
-//! that attempt fails, it keeps the connection that it has.
+//! that attempt fails, it keeps the connection that it has. An owner skips its check if another owner in the process has
+//! just found the same server at the same address.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::{Connection as _, Executor as _, PgConnection, Row as _};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::db::connect::Connector;
 
@@ -19,11 +21,14 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// The timeout for one check, which opens up to two connections.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long an owner waits for another owner's check before it makes its own.
+const SHARE_WAIT: Duration = Duration::from_secs(2);
+
 /// A [`FailoverWatch`] looks for another primary when a call has run for this long, and then at this interval.
 const SLOW_CALL: Duration = Duration::from_secs(2);
 
 /// Identifies a database during one run of its server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct ServerId {
     started: i64,
     database: i64,
@@ -72,9 +77,10 @@ pub(crate) async fn has_moved(connector: &Connector, from: ServerId) -> bool {
 
 /// Completes when the address leads to another primary than `from`. Cancel safe.
 pub(crate) async fn moved(connector: &Connector, from: ServerId) {
+    let timer = CheckTimer::new();
     loop {
-        sleep(CHECK_INTERVAL).await;
-        if has_moved(connector, from).await {
+        sleep_until(timer.due_at()).await;
+        if timer.finds_moved(connector, from).await {
             return;
         }
     }
@@ -133,7 +139,7 @@ impl FailoverWatch {
     }
 }
 
-/// Paces the checks of an owner that has no task of its own, and so checks when it is used.
+/// Paces the checks of one owner.
 #[derive(Debug)]
 pub(crate) struct CheckTimer(Mutex<Instant>);
 
@@ -144,7 +150,7 @@ impl CheckTimer {
 
     /// Returns `true` to one caller per [`CHECK_INTERVAL`].
     pub(crate) fn take_due(&self) -> bool {
-        let mut checked = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut checked = self.checked();
         let is_due = checked.elapsed() >= CHECK_INTERVAL;
         if is_due {
             *checked = Instant::now();
@@ -154,6 +160,135 @@ impl CheckTimer {
 
     /// Like [`has_moved`], but returns `false` without connecting unless a check is due.
     pub(crate) async fn finds_moved(&self, connector: &Connector, from: ServerId) -> bool {
-        self.take_due() && has_moved(connector, from).await
+        self.take_due() && self.successor(connector, from).await.is_some()
+    }
+
+    /// Returns the primary to which the address leads now, if that is another one than `from`.
+    ///
+    /// Does not connect if another owner has found `from` there within [`CHECK_INTERVAL`]. The next check is then due
+    /// one interval after that owner's, so sharing does not delay it. Failures and moves are not shared.
+    pub(crate) async fn successor(&self, connector: &Connector, from: ServerId) -> Option<ServerId> {
+        let sighting = Sighting::of(connector.address()?, from);
+        let Ok(mut seen) = timeout(SHARE_WAIT, sighting.0.lock()).await else {
+            return locate(connector).await.filter(|current| *current != from);
+        };
+        if let Some(at) = seen.filter(|at| at.elapsed() < CHECK_INTERVAL) {
+            *self.checked() = at;
+            return None;
+        }
+        let started = *self.checked();
+        let current = locate(connector).await?;
+        if current == from {
+            *seen = Some(started);
+            return None;
+        }
+        Some(current)
+    }
+
+    fn due_at(&self) -> Instant {
+        *self.checked() + CHECK_INTERVAL
+    }
+
+    fn checked(&self) -> MutexGuard<'_, Instant> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// When a check last found one server at one address. Locked during a check, so that concurrent owners share it.
+#[derive(Debug, Default)]
+struct Sighting(tokio::sync::Mutex<Option<Instant>>);
+
+type Sightings = HashMap<(String, ServerId), Arc<Sighting>>;
+
+impl Sighting {
+    /// The table is global because the store, the doorbell and the sampler are each built from a `PgConfig` alone.
+    fn of(address: String, server: ServerId) -> Arc<Self> {
+        static SIGHTINGS: LazyLock<Mutex<Sightings>> = LazyLock::new(Mutex::default);
+        let mut sightings = SIGHTINGS.lock().unwrap_or_else(PoisonError::into_inner);
+        sightings.retain(|_, sighting| Arc::strong_count(sighting) > 1 || sighting.is_recent());
+        Arc::clone(sightings.entry((address, server)).or_default())
+    }
+
+    fn is_recent(&self) -> bool {
+        self.0.try_lock().is_ok_and(|seen| seen.is_some_and(|at| at.elapsed() < CHECK_INTERVAL))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_testkit::proxy::{FaultProxy, Mode};
+    use outbox_testkit::services::postgres::{TestDb, require_database};
+
+    use super::*;
+    use crate::db::config::PgConfig;
+
+    /// An address of a database, which counts connections.
+    struct Address {
+        proxy: FaultProxy,
+        connector: Connector,
+    }
+
+    impl Address {
+        async fn of(database: &TestDb) -> Self {
+            let direct = PgConfig::new(&database.url).connect_options().unwrap();
+            let proxy = FaultProxy::start(format!("{}:{}", direct.get_host(), direct.get_port())).await.unwrap();
+            let connector = PgConfig::new(proxy.url_for(&database.url)).connector();
+            Self { proxy, connector }
+        }
+
+        /// Checks the address as a new owner would.
+        async fn successor(&self, from: ServerId) -> Option<ServerId> {
+            CheckTimer::new().successor(&self.connector, from).await
+        }
+    }
+
+    async fn server_of(database: &TestDb) -> ServerId {
+        locate(&PgConfig::new(&database.url).connector()).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn owners_share_one_check_and_its_due_time() {
+        let database = require_database("primary_shared");
+        let server = server_of(&database).await;
+        let address = Address::of(&database).await;
+        let first = CheckTimer::new();
+        let second = CheckTimer::new();
+
+        for timer in [&first, &second] {
+            assert_eq!(timer.successor(&address.connector, server).await, None);
+        }
+        assert_eq!(address.proxy.accepted(), 1);
+        assert_eq!(second.due_at(), first.due_at());
+    }
+
+    #[tokio::test]
+    async fn check_is_not_shared_with_another_address_or_server() {
+        let database = require_database("primary_separate");
+        let server = server_of(&database).await;
+        let address = Address::of(&database).await;
+        assert_eq!(address.successor(server).await, None);
+
+        let other = Address::of(&database).await;
+        assert_eq!(other.successor(server).await, None);
+        assert_eq!(other.proxy.accepted(), 1);
+
+        let former = ServerId { started: server.started - 1, ..server };
+        for _ in 0..2 {
+            assert_eq!(address.successor(former).await, Some(server));
+        }
+    }
+
+    #[tokio::test]
+    async fn failed_check_is_not_shared() {
+        let database = require_database("primary_failed");
+        let server = server_of(&database).await;
+        let address = Address::of(&database).await;
+        address.proxy.apply(Mode::Refuse).await;
+        assert_eq!(address.successor(server).await, None);
+
+        address.proxy.apply(Mode::Pass).await;
+        let before = address.proxy.accepted();
+        assert_eq!(address.successor(server).await, None);
+        assert_eq!(address.proxy.accepted(), before + 1);
     }
 }

@@ -76,6 +76,13 @@ impl Connector {
         Ok(target)
     }
 
+    /// Returns the current user and hosts, without the password, or `None` if the connection string is invalid.
+    pub(crate) fn address(&self) -> Option<String> {
+        let hosts = self.target().ok()?.hosts;
+        let logins: Vec<_> = hosts.iter().map(|host| format!("{}@{}", host.get_username(), address(host))).collect();
+        Some(logins.join(","))
+    }
+
     pub(crate) async fn connect(&self) -> Result<PgConnection, StoreError> {
         self.select_host().await.map(|(connection, _)| connection)
     }
