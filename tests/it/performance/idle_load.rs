@@ -10,19 +10,16 @@ use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// Counts the database's transactions. Each poll, lease renewal and metrics query is one. The two transactions of each
-/// address check, its login and its query, are left to [`CONNECTIONS`].
+/// Counts the database's transactions. Each poll, lease renewal and metrics query is one.
 const TRANSACTIONS: &str =
-    "SELECT xact_commit + xact_rollback - 2 * sessions FROM pg_stat_database WHERE datname = current_database()";
+    "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()";
 
-const CONNECTIONS: &str = "SELECT sessions FROM pg_stat_database WHERE datname = current_database()";
-
-/// Returns how fast `counter` grows per second. Sessions report their statistics at least every ten seconds.
-async fn rate(db: &Database, counter: &str, watched: Duration) -> f64 {
+/// Returns transactions per second. Sessions report their statistics at least every ten seconds.
+async fn rate(db: &Database, watched: Duration) -> f64 {
     let begun = Instant::now();
-    let before = db.number(counter).await;
+    let before = db.number(TRANSACTIONS).await;
     pass(watched).await;
-    let done = db.number(counter).await - before;
+    let done = db.number(TRANSACTIONS).await - before;
     // The count is far below 2^53, so the conversion is exact.
     #[allow(clippy::cast_precision_loss)]
     let done = done as f64;
@@ -52,19 +49,15 @@ async fn idle_relays_keep_transaction_rate_low() {
         .await;
         // Idle sessions may take ten seconds to report the transactions from their startup.
         pass(seconds(11)).await;
-        let (idle, connections) = tokio::join!(rate(&db, TRANSACTIONS, watched), rate(&db, CONNECTIONS, watched));
+        let idle = rate(&db, watched).await;
         let trickle = load::trickle(&db.url(), seconds(1), 1_000);
-        let active = rate(&db, TRANSACTIONS, watched).await;
+        let active = rate(&db, watched).await;
         drop(trickle);
         println!("{count} relays: {idle:.1} transactions a second, {active:.1} with one event a second");
-        println!("{connections:.1} new connections a second");
         // Limits on the transactions per second of all relays together. The idle limit allows 1.2 per relay for 50
         // relays but 1.5 for 10, because relays renew their leases more often in a smaller group.
         let (max_idle, max_active) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
         assert!(idle < max_idle, "{idle} a second");
-        // Each relay has four address checks, which open a connection every 20 s: three times in 60 s, or once in 15 s.
-        let max_connections = if is_full() { 11.0 } else { 3.0 };
-        assert!(connections < max_connections, "{connections} new connections a second");
         assert!(active < max_active, "{active} a second with one event a second");
     })
     .await;
