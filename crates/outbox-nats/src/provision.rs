@@ -128,7 +128,8 @@ impl Provisioner<'_> {
             settings["num_replicas"] = json!(1);
             response = self.call(&api, &settings).await?;
         }
-        // Another process may have created it. The error is then often that it has taken the remaining storage.
+        // Another process may have just created the stream. The server does not always answer "name in use" then: if
+        // the new stream has reserved the remaining storage, it reports insufficient storage instead.
         if error_code(&response).is_some()
             && let Ok(Some(stream)) = self.find(name).await
         {
