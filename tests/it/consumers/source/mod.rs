@@ -2,6 +2,7 @@
 
 mod chaos;
 mod commands;
+mod failover;
 mod gaps;
 mod handlers;
 mod mappings;
