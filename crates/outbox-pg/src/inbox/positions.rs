@@ -7,6 +7,7 @@ use outbox_core::{Deletion, Position, Span, StoreError};
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres, Row as _};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::access::{if_accessible, lock};
@@ -112,6 +113,7 @@ impl Positions {
         &self,
         conn: &mut PgConnection,
         advance: Advance<'_>,
+        ends_read_at: Instant,
         inbox: &SchemaName,
         consumer: &str,
     ) -> Result<Vec<(String, Position)>, StoreError> {
@@ -126,7 +128,9 @@ impl Positions {
         let run = async {
             let mut tx = lock(conn, &self.schema).await?;
             tx.execute(expire.bind(id).bind(consumer).persistent(false)).await?;
-            tx.execute(limit.bind(id).bind(partitions).bind(ends).persistent(false)).await?;
+            // Measure this after `BEGIN`, which sets `now()`, so that the ends never seem newer than they are.
+            let age = ends_read_at.elapsed().as_secs_f64();
+            tx.execute(limit.bind(id).bind(partitions).bind(ends).bind(age).persistent(false)).await?;
             let rows = tx.fetch_all(advance.bind(check.bind(self.schema.as_str())).persistent(false)).await?;
             tx.commit().await?;
             rows.iter().map(|row| Ok((row.try_get(0)?, parse(row.try_get(1)?)?))).collect::<sqlx::Result<_>>()

@@ -8,6 +8,7 @@ use outbox_core::{Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, Posit
 use serde_json::{Value, json};
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction, Row as _};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::access::{if_accessible, lock};
@@ -171,7 +172,7 @@ impl LocalQueue {
     }
 
     /// Advances the positions over spans that hold nothing to store. If the database may lack earlier messages, it
-    /// instead returns the positions from which to receive again.
+    /// instead returns the positions from which to receive again. The spans' ends must not be older than `ends_read_at`.
     ///
     /// # Errors
     /// Returns the database error.
@@ -180,8 +181,9 @@ impl LocalQueue {
         &self,
         conn: &mut PgConnection,
         advance: Advance<'_>,
+        ends_read_at: Instant,
     ) -> Result<Vec<(String, Position)>, StoreError> {
-        self.positions().advance(conn, advance, &self.inbox, &self.consumer).await
+        self.positions().advance(conn, advance, ends_read_at, &self.inbox, &self.consumer).await
     }
 
     /// Begins a transaction that excludes the other replicas' changes.

@@ -27,6 +27,7 @@ mod oversized;
 mod payloads;
 mod plans;
 mod plans_matching;
+mod positions;
 mod races;
 mod replication;
 mod resets;

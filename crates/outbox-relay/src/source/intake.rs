@@ -39,6 +39,7 @@ pub(super) struct Intake {
     room: u64,
     store: Store,
     tracker: Tracker,
+    survey_started_at: Instant,
     health: Arc<Subscription>,
 }
 
@@ -50,7 +51,16 @@ impl Intake {
         store: Store,
         health: Arc<Subscription>,
     ) -> Self {
-        Self { subscriber, gate, max_backlog, room: 0, store, tracker: Tracker::default(), health }
+        Self {
+            subscriber,
+            gate,
+            max_backlog,
+            room: 0,
+            store,
+            tracker: Tracker::default(),
+            survey_started_at: Instant::now(),
+            health,
+        }
     }
 
     pub(super) fn subscriber_mut(&mut self) -> &mut dyn Subscriber {
@@ -115,6 +125,7 @@ impl Intake {
     /// deleted messages even if no later one arrives.
     async fn survey(&mut self) -> Result<(), String> {
         if self.tracker.is_survey_due(Instant::now()) {
+            self.survey_started_at = Instant::now();
             let progress = self.subscriber.progress().await;
             self.tracker.on_survey(progress.as_ref().ok(), Instant::now());
             if self.health.on_progress(progress) && self.store.has_asynchronous_standby().await {
@@ -124,7 +135,7 @@ impl Intake {
         if !self.tracker.is_checkpoint_due(Instant::now()) {
             return Ok(());
         }
-        let checkpoint = self.store.checkpoint(&self.tracker.unsaved()).await;
+        let checkpoint = self.store.checkpoint(&self.tracker.unsaved(), self.survey_started_at).await;
         self.tracker.on_checkpoint(checkpoint.is_ok(), Instant::now());
         // Each batch is checked when it is stored, so receiving can go on. The relay reports a database outage.
         let Ok(checkpoint) = checkpoint.inspect_err(|error| tracing::debug!(error, "failed to check the positions"))
@@ -152,7 +163,7 @@ impl Intake {
         let mut failures = 0;
         // The batch's positions would hide a gap before it.
         while let Some(deletions) = self.tracker.deletions() {
-            match self.store.checkpoint(&deletions).await {
+            match self.store.checkpoint(&deletions, self.survey_started_at).await {
                 Ok(checkpoint) => {
                     self.tracker.on_deletions_saved();
                     self.health.on_checkpoint(checkpoint.gaps);

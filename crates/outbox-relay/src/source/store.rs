@@ -120,18 +120,27 @@ impl Store {
         self.call(async |_, connection| has_asynchronous_standby(connection).await).await == Ok(true)
     }
 
-    /// Records deletions, and spans that hold nothing to store.
-    pub(super) async fn checkpoint(&mut self, coverage: &Coverage) -> Result<Checkpoint, String> {
+    /// Records deletions, and spans that hold nothing to store. The spans' ends must not be older than `ends_read_at`.
+    pub(super) async fn checkpoint(
+        &mut self,
+        coverage: &Coverage,
+        ends_read_at: Instant,
+    ) -> Result<Checkpoint, String> {
         let was_connected = self.connected.is_some();
-        let result = self.call(async |store, connection| store.compare(connection, coverage).await).await;
+        let result = self.call(async |store, connection| store.compare(connection, coverage, ends_read_at).await).await;
         if result.is_err() && was_connected {
             // The connection may have been closed while it was idle.
-            return self.call(async |store, connection| store.compare(connection, coverage).await).await;
+            return self.call(async |store, connection| store.compare(connection, coverage, ends_read_at).await).await;
         }
         result
     }
 
-    async fn compare(&mut self, connection: &mut PgConnection, coverage: &Coverage) -> Result<Checkpoint, StoreError> {
+    async fn compare(
+        &mut self,
+        connection: &mut PgConnection,
+        coverage: &Coverage,
+        ends_read_at: Instant,
+    ) -> Result<Checkpoint, StoreError> {
         let positions = self.queue.positions();
         self.has_positions = !positions.is_unusable(connection).await?;
         if !self.has_positions {
@@ -146,7 +155,7 @@ impl Store {
         if !coverage.deletions.is_empty() {
             positions.record_gaps(connection, &self.subscription, &coverage.deletions).await?;
         }
-        let missing = self.advance(connection, &coverage.spans).await?;
+        let missing = self.advance(connection, &coverage.spans, ends_read_at).await?;
         Ok(Checkpoint { missing, gaps: Some(positions.gaps(connection).await?) })
     }
 
@@ -154,9 +163,10 @@ impl Store {
         &self,
         connection: &mut PgConnection,
         spans: &[Span],
+        ends_read_at: Instant,
     ) -> Result<Vec<(String, Position)>, StoreError> {
         match self.advancing(spans) {
-            Some(advance) => self.queue.advance(connection, advance).await,
+            Some(advance) => self.queue.advance(connection, advance, ends_read_at).await,
             None => Ok(Vec::new()),
         }
     }
@@ -201,7 +211,7 @@ impl Store {
             }
             // Nothing is missing if another replica has caught up meanwhile.
             let starts: Vec<Span> = spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
-            let missing = self.advance(connection, &starts).await?;
+            let missing = self.advance(connection, &starts, Instant::now()).await?;
             if !missing.is_empty() {
                 return Ok(Stored::Missing(missing));
             }

@@ -52,6 +52,10 @@ impl Tracker {
         self.progress = progress.cloned().unwrap_or_default();
         self.surveyed_at = Some(now);
         self.activity = Activity::None;
+        // A checkpoint takes every end to be as new as the last survey.
+        for span in self.spans.values_mut() {
+            span.end = None;
+        }
         let coverage = std::mem::take(&mut self.progress.coverage);
         self.add(coverage);
         self.has_positions |= self.progress.can_rewind;
@@ -179,6 +183,17 @@ mod tests {
             assert!(!tracker.on_batch(0, Coverage::default()));
         }
         assert_eq!(checkpoints, 2);
+    }
+
+    #[test]
+    fn end_from_an_earlier_survey_is_dropped() {
+        let mut tracker = Tracker::default();
+        let mut progress = Progress::default();
+        progress.coverage.spans.push(span(3, 3).with_end(Position::new(5)));
+        tracker.on_survey(Some(&progress), Instant::now());
+        assert_eq!(tracker.unsaved().spans, progress.coverage.spans);
+        tracker.on_survey(None, Instant::now());
+        assert_eq!(tracker.unsaved().spans, [span(3, 3)]);
     }
 
     #[test]
