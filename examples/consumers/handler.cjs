@@ -10,8 +10,8 @@ const BILLED = ["order.placed", "order.paid"];
 const BILL = `WITH first AS (INSERT INTO processed_events VALUES ($1) ON CONFLICT DO NOTHING RETURNING event_id)
               INSERT INTO invoices (order_id) SELECT $2 FROM first`;
 
-// The classes of server errors that mean an outage: connections, resources and shutdowns.
-const OUTAGE = /^(08|53|57P)/;
+// The server errors that mean an outage: connections, resources, shutdowns and a read-only server.
+const OUTAGE = /^(08|53|57P|25006)/;
 
 const pool = new Pool({ connectionString: process.env.DATABASE_URL, connectionTimeoutMillis: 5000 });
 pool.on("error", console.error); // an idle connection was closed

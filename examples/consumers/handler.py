@@ -32,8 +32,10 @@ class Handler(BaseHTTPRequestHandler):
             if self.db is None or self.db.closed:
                 self.db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
             bill(self.db, self.headers["event-id"], order)
-        except psycopg.OperationalError:
+        except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction):
             traceback.print_exc()
+            if self.db is not None:
+                self.db.close()  # after a failover, a new connection reaches the new primary
             return 503  # an outage: everything waits, and no attempt is used
         except Exception:
             traceback.print_exc()

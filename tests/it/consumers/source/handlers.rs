@@ -2,6 +2,8 @@
 
 use outbox_fixtures::subscription::{Connected, Subscription};
 use outbox_testkit::subscriber_suite::Subscription as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use super::{Handler, INVOICES, Language, TABLES, call, event, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
@@ -59,6 +61,40 @@ async fn python_on_the_sqs_emulator() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_on_rabbitmq() {
     Box::pin(handler_bills_rejects_and_waits(Language::Node, "rabbitmq")).await;
+}
+
+async fn read_only_database_is_an_outage(language: Language) {
+    let db = Database::shared("source_read_only").await;
+    db.psql(TABLES);
+    let name = db.psql("SELECT quote_ident(current_database())");
+    db.psql(&format!("ALTER DATABASE {name} SET default_transaction_read_only = on"));
+    let handler = Handler::new(language);
+    let _process = handler.start(&db.url());
+    let connect = async || TcpStream::connect(("127.0.0.1", handler.port)).await;
+    until(seconds(60), "the handler listens", async || connect().await.is_ok()).await;
+
+    let body = r#"{"order": 1}"#;
+    let request = format!(
+        "POST /events HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\
+         event-id: {}\r\nevent-type: order.placed\r\n\r\n{body}",
+        body.len(),
+        uuid::Uuid::now_v7()
+    );
+    let mut stream = connect().await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_takes_a_read_only_database_for_an_outage() {
+    read_only_database_is_an_outage(Language::Python).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_takes_a_read_only_database_for_an_outage() {
+    read_only_database_is_an_outage(Language::Node).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
