@@ -5,7 +5,9 @@ use clap::Subcommand;
 use super::change::{ChangeArgs, apply};
 use super::filter::ListArgs;
 use super::list::print_page;
+use super::notes::mention_others;
 use super::output::Output;
+use super::selection::Selection;
 use crate::admin::failure::CommandError;
 use crate::admin::response::{BlockedEvent, EventSummary};
 use crate::admin::{Action, AdminService};
@@ -43,10 +45,16 @@ pub(crate) enum BlockedCommand {
     Skip(ChangeArgs),
 }
 
-pub(super) async fn run(mut admin: AdminService, command: BlockedCommand, output: Output) -> Result<(), CommandError> {
+pub(super) async fn run(
+    mut admin: AdminService,
+    selection: &Selection<'_>,
+    command: BlockedCommand,
+    output: Output,
+) -> Result<(), CommandError> {
     match command {
         BlockedCommand::List(args) => {
             let (filter, page) = args.split();
+            mention_others(selection, output);
             print_page(output, page, &admin.blocked(filter, page).await?, describe)
         }
         BlockedCommand::Retry(args) => apply(admin, Action::RetryBlocked, args.into(), output).await,

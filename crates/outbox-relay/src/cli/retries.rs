@@ -5,7 +5,9 @@ use clap::Subcommand;
 use super::change::{ChangeArgs, apply};
 use super::filter::ListArgs;
 use super::list::print_page;
+use super::notes::mention_others;
 use super::output::Output;
+use super::selection::Selection;
 use crate::admin::failure::CommandError;
 use crate::admin::response::{EventSummary, WaitingEvent};
 use crate::admin::{Action, AdminService};
@@ -25,10 +27,16 @@ pub(crate) enum RetriesCommand {
     Now(ChangeArgs),
 }
 
-pub(super) async fn run(mut admin: AdminService, command: RetriesCommand, output: Output) -> Result<(), CommandError> {
+pub(super) async fn run(
+    mut admin: AdminService,
+    selection: &Selection<'_>,
+    command: RetriesCommand,
+    output: Output,
+) -> Result<(), CommandError> {
     match command {
         RetriesCommand::List(args) => {
             let (filter, page) = args.split();
+            mention_others(selection, output);
             print_page(output, page, &admin.retries(filter, page).await?, describe)
         }
         RetriesCommand::Now(args) => apply(admin, Action::RetryNow, args.into(), output).await,
