@@ -18,7 +18,7 @@ pub(super) struct Release {
     pub(super) runs_end_to_end: bool,
 }
 
-pub(super) const RELEASES: [Release; 5] = [
+pub(super) const RELEASES: [Release; 6] = [
     Release {
         version: "0.1.0",
         commit: "e82dd5c",
@@ -50,6 +50,13 @@ pub(super) const RELEASES: [Release; 5] = [
     Release {
         version: "0.1.4",
         commit: "080a5949",
+        tests: "test(/(^|::)released::/)",
+        has_consumer: true,
+        runs_end_to_end: true,
+    },
+    Release {
+        version: "0.1.5",
+        commit: "32f59e59",
         tests: "test(/(^|::)released::/)",
         has_consumer: true,
         runs_end_to_end: true,
