@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use crate::mapping::MessageMapping;
 use crate::wire::Format;
 use crate::{
-    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Position, Progress, Provision, ProvisionError,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, KnownUse, Position, Progress, Provision, ProvisionError,
     SubscribeError, Subscriber,
 };
 
@@ -70,5 +70,13 @@ impl<S: Subscriber> Subscriber for Mapped<S> {
 
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         self.inner.provision(mode).await
+    }
+
+    async fn provision_with(
+        &mut self,
+        mode: Provision,
+        known: KnownUse<'_>,
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision_with(mode, known).await
     }
 }

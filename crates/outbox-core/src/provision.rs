@@ -1,6 +1,7 @@
 //! What a publisher or subscriber needs at its broker, and whether that exists.
 
 use std::fmt;
+use std::pin::Pin;
 
 use crate::PublishError;
 use crate::error::{MAX_ERROR_BYTES, sanitize};
@@ -92,6 +93,27 @@ impl BrokerObject {
 impl fmt::Display for BrokerObject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} `{}`", self.kind, self.name)
+    }
+}
+
+/// What a service knows about a subscription, for a broker that does not show whether anything feeds it.
+#[doc(hidden)]
+pub struct KnownUse<'a> {
+    /// The objects that the service's routes provision.
+    pub of_routes: &'a [BrokerObject],
+    /// Whether the consumer has received a message. Awaiting it connects to the database.
+    pub has_received: Pin<Box<dyn Future<Output = bool> + Send + 'a>>,
+}
+
+impl Default for KnownUse<'_> {
+    fn default() -> Self {
+        Self { of_routes: &[], has_received: Box::pin(async { false }) }
+    }
+}
+
+impl fmt::Debug for KnownUse<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KnownUse").field("of_routes", &self.of_routes).finish_non_exhaustive()
     }
 }
 

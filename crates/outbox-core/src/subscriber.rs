@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::error::{MAX_ERROR_BYTES, sanitize};
 use crate::mapping::MessageMapping;
 use crate::wire::{Format, Received, Unreadable};
-use crate::{BrokerObject, Coverage, Headers, Position, Progress, Provision, ProvisionError};
+use crate::{BrokerObject, Coverage, Headers, KnownUse, Position, Progress, Provision, ProvisionError};
 
 /// The size at which a [`Subscriber`] ends a batch. A consumer holds several copies of a batch while it stores it.
 pub const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
@@ -260,6 +260,17 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
         let _ = mode;
         Ok(Vec::new())
     }
+
+    /// Like [`provision`](Self::provision), with what the service knows about the subscription.
+    #[doc(hidden)]
+    async fn provision_with(
+        &mut self,
+        mode: Provision,
+        known: KnownUse<'_>,
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+        drop(known);
+        self.provision(mode).await
+    }
 }
 
 #[async_trait]
@@ -302,5 +313,13 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         S::provision(self, mode).await
+    }
+
+    async fn provision_with(
+        &mut self,
+        mode: Provision,
+        known: KnownUse<'_>,
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+        S::provision_with(self, mode, known).await
     }
 }

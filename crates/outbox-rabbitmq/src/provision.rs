@@ -29,6 +29,10 @@ pub(crate) fn split_binding(binding: &str) -> (&str, &str) {
     binding.split_once('=').unwrap_or((binding, ALL_KEYS))
 }
 
+pub(crate) fn binding_name(exchange: &str, queue: &str) -> String {
+    format!("{exchange} -> {queue}")
+}
+
 /// The broker's answer to a request.
 enum Answer {
     Done,
@@ -47,13 +51,14 @@ pub(crate) struct Provisioner<'a> {
 }
 
 impl Provisioner<'_> {
-    /// Provisions exchanges, and binds to each the queues that `bindings` pairs with their binding keys. If the keys are
-    /// only a default, an existing queue keeps its bindings to an existing exchange, which may be narrower.
+    /// Provisions exchanges, and binds to each the queues that `bindings` pairs with their binding keys.
+    ///
+    /// An existing queue is not bound to an existing exchange for which `sign_of_binding` returns a reason.
     pub(crate) async fn exchanges_and_queues(
         &self,
         names: &[String],
         bindings: &[(&str, &str)],
-        are_default: bool,
+        sign_of_binding: &(dyn Fn(&str) -> Option<&'static str> + Sync),
     ) -> Result<Vec<BrokerObject>, ProvisionError> {
         let needs_wildcards = bindings.iter().any(|(_, key)| key.contains(['*', '#']));
         let mut exchanges = Vec::new();
@@ -73,9 +78,11 @@ impl Provisioner<'_> {
             for (queue, key) in bindings {
                 let ends = queues.iter().filter(|object| object.name == *queue).chain([exchange]);
                 let is_new = ends.into_iter().any(|object| object.state != ObjectState::Exists);
-                bound.push(if are_default && !is_new {
-                    BrokerObject::new("binding", format!("{} -> {queue}", exchange.name), ObjectState::Unknown)
-                        .with_detail("the queue keeps its bindings; to add some, set `binding_keys`")
+                bound.push(if let Some(sign) = sign_of_binding(&exchange.name).filter(|_| !is_new) {
+                    let detail =
+                        format!("the queue keeps its bindings, because {sign}; to add some, set `binding_keys`");
+                    BrokerObject::new("binding", binding_name(&exchange.name, queue), ObjectState::Unknown)
+                        .with_detail(detail)
                 } else {
                     self.binding(&exchange.name, queue, key, is_new).await?
                 });
@@ -95,6 +102,21 @@ impl Provisioner<'_> {
             }
         }
         Ok(missing)
+    }
+
+    /// Returns how many messages wait in a queue, or `None` if it cannot be found.
+    #[cfg(feature = "subscriber")]
+    pub(crate) async fn message_count(&self, name: &str) -> Result<Option<u32>, ProvisionError> {
+        let queue = short(name)?;
+        let mut count = None;
+        let found = &mut count;
+        let look_up = |channel: Channel| async move {
+            let passive = QueueDeclareOptions::default().passive();
+            *found = Some(channel.queue_declare(queue, passive, FieldTable::default()).await?.message_count());
+            Ok(())
+        };
+        self.ask(&BrokerObject::new("queue", name, ObjectState::Unknown), look_up).await?;
+        Ok(count)
     }
 
     async fn exchange(&self, name: &str, needs_wildcards: bool) -> Result<BrokerObject, ProvisionError> {
@@ -183,7 +205,7 @@ impl Provisioner<'_> {
             (false, true) => ObjectState::Missing,
             (false, false) => ObjectState::Unknown,
         };
-        let object = BrokerObject::new("binding", format!("{exchange} -> {queue}"), state);
+        let object = BrokerObject::new("binding", binding_name(exchange, queue), state);
         if self.mode == Provision::Create {
             let (queue, exchange, key) = (short(queue)?, short(exchange)?, short(key)?);
             let bind = |channel: Channel| async move {
@@ -197,7 +219,11 @@ impl Provisioner<'_> {
                 answer => created(&object, answer)?,
             };
         }
-        let note = if state == ObjectState::Exists { ", added if it was missing" } else { "" };
+        let note = match state {
+            ObjectState::Exists => ", added if it was missing",
+            ObjectState::Unknown => ", to be added if it is missing",
+            _ => "",
+        };
         Ok(object.with_detail(format!("key `{key}`{note}")))
     }
 

@@ -218,7 +218,7 @@ impl Publisher for RabbitMqPublisher {
         }
         let bindings: Vec<_> = config.bindings.iter().map(|binding| split_binding(binding)).collect();
         let mut objects =
-            provisioner.exchanges_and_queues(std::slice::from_ref(&config.exchange), &bindings, false).await?;
+            provisioner.exchanges_and_queues(std::slice::from_ref(&config.exchange), &bindings, &|_| None).await?;
         if bindings.is_empty() {
             objects.push(by_hand("*", "list the consumers' queues in `bindings`, or provision each from its consumer"));
         }

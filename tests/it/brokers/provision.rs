@@ -67,8 +67,7 @@ async fn delivers_from_nothing(broker: &str, edits: &[(&str, &str)], source_edit
     });
     assert!(applied.iter().any(|state| state == "created"), "{applied:?}");
     for config in [&producer, &consumer] {
-        // RabbitMQ does not show the binding of a source without `binding_keys`.
-        assert!(states(config, &["--apply"]).iter().all(|state| state == "exists" || state == "unknown"));
+        assert!(states(config, &["--apply"]).iter().all(|state| state == "exists"));
         let text = call(config, &["provision"], 0) + &call(config, &["check", "--connect"], 0);
         assert!(
             ["differs", "unsafe", "broker: warning", "source: warning"].iter().all(|part| !text.contains(part)),

@@ -243,6 +243,17 @@ impl LocalQueue {
         Ok(rows.into_iter().map(|(id, aggregate_id)| (EventId::from_uuid(id), aggregate_id)).collect())
     }
 
+    /// Whether the inbox shows that this consumer has received a message.
+    ///
+    /// # Errors
+    /// Returns the database error. A missing inbox is none.
+    #[doc(hidden)]
+    pub async fn has_received(&self, conn: &mut PgConnection) -> Result<bool, StoreError> {
+        let query = sqlx::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/queue_has_received.sql"))));
+        let found = if_accessible("reading the inbox", session::fetch_one(conn, query.bind(&self.consumer)).await)?;
+        Ok(found == Some((true,)))
+    }
+
     /// Records `ids` as received, without queueing events.
     ///
     /// # Errors

@@ -21,7 +21,7 @@ pub struct RabbitMqSubscriberConfig {
     /// The name of an existing classic or quorum queue, 1 to 255 bytes.
     pub queue: String,
     /// The keys with which `provision` binds the queue. Default: those that the connection's `bindings` have for this
-    /// queue. Without any, only a new queue or exchange is bound, with `#`, which matches every event.
+    /// queue. Without any, the key is `#`, which matches every event, but a queue that is in use keeps its bindings.
     pub binding_keys: Vec<String>,
     /// The message format. Default [`Format::Plain`].
     pub format: Format,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use lapin::types::ShortString;
 use outbox_core::wire::Format;
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Headers, Origin, Progress, Provision, ProvisionError,
+    BrokerObject, ConfigError, Decoding, Delivery, Headers, KnownUse, Origin, Progress, Provision, ProvisionError,
     SubscribeError, Subscriber,
 };
 use tokio::time::timeout;
@@ -138,10 +138,18 @@ impl Subscriber for RabbitMqSubscriber {
     }
 
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.provision_with(mode, KnownUse::default()).await
+    }
+
+    async fn provision_with(
+        &mut self,
+        mode: Provision,
+        known: KnownUse<'_>,
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
         let config = &self.config.connection;
         let (connection, _socket) = Box::pin(self.nodes.connect(config)).await?;
         let provisioner = Provisioner { connection: &connection, mode, limit: config.connect_timeout };
-        let objects = Box::pin(exchanges::provision(&provisioner, &self.config)).await;
+        let objects = Box::pin(exchanges::provision(&provisioner, &self.config, known)).await;
         // Errors can be ignored: dropping the guard shuts down the socket.
         let _ = timeout(config.connect_timeout, connection.close(200, "OK".into())).await;
         objects

@@ -50,7 +50,7 @@ fn bound_to(broker: &Broker, exchanges: &str) -> RabbitMqSubscriber {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn provisioning_without_keys_does_not_widen_existing_bindings() {
+async fn provisioning_without_keys_does_not_widen_the_bindings_of_a_queue_with_messages() {
     let broker = Broker::bound(&shared_url(), Kind::Classic).await;
     let narrow = format!("{}-narrow", broker.exchange);
     let subscriber = |keys: &[&str]| {
@@ -60,11 +60,12 @@ async fn provisioning_without_keys_does_not_widen_existing_bindings() {
     bound_to(&broker, &broker.exchange).provision(Provision::Create).await.unwrap();
     subscriber(&["nothing.*"]).provision(Provision::Create).await.unwrap();
     let mut subscriber = subscriber(&[]);
+    send(&broker, &broker.exchange, BasicProperties::default(), b"waiting").await;
     let binding = subscriber.provision(Provision::Create).await.unwrap().pop().unwrap();
     assert!(binding.detail.contains("set `binding_keys`"), "{binding:?}");
     send(&broker, &narrow, BasicProperties::default(), b"unwanted").await;
     send(&broker, &broker.exchange, BasicProperties::default(), b"wanted").await;
-    assert_eq!(receive_raw(&mut subscriber, 1).await[0].body, "wanted");
+    assert_eq!(receive_raw(&mut subscriber, 2).await[1].body, "wanted");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -54,7 +54,7 @@ pub(super) async fn run(selection: &Selection<'_>, apply: bool, output: Output) 
                 report.targets.push(Target::new(
                     outbox,
                     source.label(consumer),
-                    super::source::provision(source, mode).await?,
+                    super::source::provision(selection.settings, outbox, source, mode).await?,
                 ));
             }
         }

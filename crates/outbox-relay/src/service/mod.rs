@@ -87,18 +87,17 @@ impl Service {
     async fn provision(&mut self) -> Result<(), ServiceError> {
         let Some(publishers) = self.to_provision.take() else { return Ok(()) };
         // Publishers go first, because they know the subjects of a NATS stream.
+        let mut of_routes = Vec::new();
         for (route, publisher) in publishers {
             let failed = |error| ServiceError::caused(format!("cannot provision route `{route}`"), error);
-            publisher.provision(Provision::Create).await.map_err(failed)?;
+            of_routes.extend(publisher.provision(Provision::Create).await.map_err(failed)?);
         }
         #[cfg(feature = "source")]
         for (relay, member) in self.relays.iter_mut().zip(self.health.members()) {
             let Some(source) = relay.source_mut() else { continue };
             let failed =
                 |error| ServiceError::caused(format!("cannot provision the subscription of `{}`", member.name), error);
-            for subscriber in source.subscribers_mut() {
-                subscriber.provision(Provision::Create).await.map_err(failed)?;
-            }
+            source.provision(&of_routes).await.map_err(failed)?;
         }
         Ok(())
     }

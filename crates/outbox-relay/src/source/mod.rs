@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use outbox_core::{ConfigError, Publisher, Subscriber, TypeNames};
+use outbox_core::{BrokerObject, ConfigError, KnownUse, Provision, ProvisionError, Publisher, Subscriber, TypeNames};
 use outbox_pg::PgConfig;
 use outbox_pg::inbox::{
     DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION, Replicas, SchemaClaim, SubscriptionKey,
@@ -212,8 +212,19 @@ impl Source {
         self.upkeep.tables.clone()
     }
 
-    pub(crate) fn subscribers_mut(&mut self) -> Vec<&mut dyn Subscriber> {
-        self.intakes.get_mut().unwrap_or_else(PoisonError::into_inner).iter_mut().map(Intake::subscriber_mut).collect()
+    /// Creates what the subscriptions need. `of_routes` is what the service's routes have provisioned.
+    pub(crate) async fn provision(&mut self, of_routes: &[BrokerObject]) -> Result<(), ProvisionError> {
+        for intake in self.intakes.get_mut().unwrap_or_else(PoisonError::into_inner) {
+            // This runs at every start, so a database outage must not widen a binding.
+            let has_received = Box::pin(async { store::has_received(&self.pool, &self.queue).await.unwrap_or(true) });
+            intake.subscriber_mut().provision_with(Provision::Create, KnownUse { of_routes, has_received }).await?;
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "cli")]
+    pub(crate) async fn has_received(&self) -> Result<bool, String> {
+        store::has_received(&self.pool, &self.queue).await
     }
 
     fn subscriptions(&self) -> impl Iterator<Item = &String> {

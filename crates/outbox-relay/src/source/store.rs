@@ -300,6 +300,11 @@ impl Store {
     }
 }
 
+/// Whether the consumer has received a message, on a connection of its own.
+pub(super) async fn has_received(pool: &HandlerPool, queue: &LocalQueue) -> Result<bool, String> {
+    bounded(async { queue.has_received(&mut pool.connect().await?).await }).await
+}
+
 pub(super) async fn commit(tx: PgTransaction<'_>) -> Result<(), StoreError> {
     tx.commit().await.map_err(|error| StoreError::new(StoreErrorKind::Unavailable, format!("committing: {error}")))
 }

@@ -53,7 +53,8 @@ pub(super) async fn run(
         for outbox in selection.configured() {
             for source in outbox.consumer().into_iter().flat_map(|consumer| &consumer.sources) {
                 report.findings.extend(Box::pin(source::check(source, outbox.pg()?)).await?);
-                let warnings = object_warnings(source::provision(source, Provision::Inspect).await?);
+                let warnings =
+                    object_warnings(source::provision(selection.settings, outbox, source, Provision::Inspect).await?);
                 report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", "warning", text)));
             }
         }

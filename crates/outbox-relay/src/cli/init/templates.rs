@@ -9,7 +9,7 @@ pub(super) const HEADER: &str = include_str!("header.toml");
 
 /// The brokers that can be a source, each with a URL that receives what the broker's own template publishes.
 const SOURCES: [(&str, &str); 5] = [
-    ("rabbitmq", "amqp://localhost?queue={name}&exchange=events"),
+    ("rabbitmq", "amqp://localhost?queue={name}&exchange=events&binding_keys=%23"),
     ("nats", "nats://localhost:4222?stream=EVENTS&consumer={name}&stream_subjects=events.>&max_age=7d&max_bytes=1GiB"),
     ("kafka", "kafka://localhost:9092?topic=events&group={name}"),
     ("redis", "redis://localhost:6379?stream=events:order&group={name}"),

@@ -138,6 +138,14 @@ impl Table {
         }
     }
 
+    /// The items of a list. It is empty if the key is not set.
+    pub(crate) fn list(&self, name: &str) -> &[String] {
+        match self.values.get(name) {
+            Some(Value::List(items)) => items,
+            _ => &[],
+        }
+    }
+
     /// Returns a copy with another value for a text key.
     pub(crate) fn with_text(&self, name: &'static str, text: &str) -> Self {
         let mut copy = self.clone();

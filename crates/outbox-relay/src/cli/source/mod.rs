@@ -2,14 +2,14 @@
 
 mod reloading;
 
-use outbox_core::{BrokerObject, Mapped, Progress, Provision, ProvisionError, Subscriber};
+use outbox_core::{BrokerObject, KnownUse, Mapped, ObjectState, Progress, Provision, ProvisionError, Subscriber};
 use outbox_pg::inbox::{Inbox, Positions, Replicas, has_asynchronous_standby};
 use outbox_pg::{PgConfig, Role, SchemaName};
 
 use self::reloading::Reloading;
 use crate::admin::check::Finding;
 use crate::admin::failure::{CommandError, with_causes};
-use crate::cli::settings::{self, InvalidInput, RouteSettings};
+use crate::cli::settings::{self, InvalidInput, Outbox, RouteSettings, Settings};
 use crate::source::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE, Source, SourceConfig, derived_id};
 
 fn subscriber(settings: &settings::Source) -> Result<Reloading, CommandError> {
@@ -82,15 +82,38 @@ pub(super) fn roles_sql(schema: &SchemaName) -> String {
     tables_sql(schema) + &inbox + &Positions::new(schema.clone()).grants_sql()
 }
 
-/// Provisions the subscription. The outer error is an invalid URL.
+/// Provisions a subscription of the consumer `outbox`. The outer error is an invalid URL.
 pub(super) async fn provision(
-    settings: &settings::Source,
+    settings: &Settings,
+    outbox: &Outbox,
+    source: &settings::Source,
     mode: Provision,
 ) -> Result<Result<Vec<BrokerObject>, ProvisionError>, CommandError> {
-    let mut subscriber = subscriber(settings)?;
-    let result = subscriber.provision(mode).await;
+    let known = KnownUse { of_routes: &bindings_of_routes(settings), has_received: Box::pin(has_received(outbox)) };
+    let mut subscriber = subscriber(source)?;
+    let result = subscriber.provision_with(mode, known).await;
     subscriber.close().await;
     Ok(result)
+}
+
+/// Reads the configuration, because a command may leave a route out or fail to provision it.
+fn bindings_of_routes(settings: &Settings) -> Vec<BrokerObject> {
+    let mut objects = Vec::new();
+    for table in settings.destinations().map(|destination| &destination.broker) {
+        let Some(exchange) = table.text("exchange") else { continue };
+        for binding in table.list("bindings") {
+            let queue = binding.split('=').next().unwrap_or_default();
+            objects.push(BrokerObject::new("binding", format!("{exchange} -> {queue}"), ObjectState::Unknown));
+        }
+    }
+    objects
+}
+
+/// Returns `false` without a database, which provisioning does not require.
+async fn has_received(outbox: &Outbox) -> bool {
+    let (Some(consumer), Ok(database)) = (outbox.consumer(), outbox.pg()) else { return false };
+    let Ok(source) = build(consumer, &outbox.routes, database) else { return false };
+    source.has_received().await == Ok(true)
 }
 
 /// Checks the inbox and the schema's owner.

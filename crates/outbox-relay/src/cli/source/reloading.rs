@@ -4,8 +4,8 @@ use std::fmt;
 
 use async_trait::async_trait;
 use outbox_core::{
-    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Errors, Position, Progress, Provision, ProvisionError,
-    SecretSource, SubscribeError, Subscriber,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Errors, KnownUse, Position, Progress, Provision,
+    ProvisionError, SecretSource, SubscribeError, Subscriber,
 };
 
 use crate::url;
@@ -98,6 +98,14 @@ impl Subscriber for Reloading {
 
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         self.inner.provision(mode).await
+    }
+
+    async fn provision_with(
+        &mut self,
+        mode: Provision,
+        known: KnownUse<'_>,
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision_with(mode, known).await
     }
 
     fn subscription(&self) -> Option<String> {
