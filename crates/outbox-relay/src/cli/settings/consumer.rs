@@ -8,6 +8,7 @@ use outbox_pg::SchemaName;
 use outbox_pg::inbox::DEFAULT_RETENTION;
 
 use super::RouteSettings;
+use super::aliases::Aliases;
 use super::keys::Value;
 use super::layers::Layers;
 use super::lookup::Lookup;
@@ -64,6 +65,15 @@ impl Source {
 /// Returns a key of a top-level section, if any is set.
 pub(super) fn key_of<'a>(layers: &'a Layers, section: &str) -> Option<&'a Path> {
     layers.values.keys().find(|path| path.consumer.is_none() && path.key.split('.').next() == Some(section))
+}
+
+/// Returns a file with one `[[consumer]]`, prepared for variables and flags that use the names of `[source]`.
+pub(super) fn with_aliases(file: &Layers) -> Option<Layers> {
+    if file.consumers().count() != 1 {
+        return None;
+    }
+    let aliases = Aliases { source: file.sources_of(0).count() <= 1, outbox: file.routes_of(None).next().is_none() };
+    Some(Layers { aliases, ..file.clone() })
 }
 
 /// A consumer's webhook is the service's own handler unless it says otherwise.

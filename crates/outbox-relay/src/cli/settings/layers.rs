@@ -8,6 +8,7 @@ use outbox_core::units::parse_duration;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
+use super::aliases::Aliases;
 use super::keys::{Key, Kind, Place, reserved_key};
 use super::path::{CONSUMER_KEYS, DESTINATION_KEYS, Path, QUEUE_KEY, Scope};
 use super::registry::Registry;
@@ -48,8 +49,9 @@ pub(crate) struct Found {
 }
 
 /// The highest-precedence value of each key.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Layers {
+    pub(super) aliases: Aliases,
     pub(super) registry: Registry,
     pub(crate) values: BTreeMap<Path, Found>,
     /// The origin of each broker table, keyed by its route or destination and the broker's name.
@@ -173,7 +175,7 @@ impl Layers {
             let Some(rest) = name.strip_prefix(ENV_PREFIX) else { continue };
             let origin = Origin::Env(name.clone());
             let path = match env_path(&self.registry, rest) {
-                Ok(path) => path,
+                Ok(path) => self.resolve_alias(path),
                 Err(problem) => {
                     self.problems.push(problem);
                     continue;
@@ -203,7 +205,7 @@ impl Layers {
             let mut path = Path::parse(path);
             if path.route.is_none() && path.key.starts_with("route.") {
                 // `route.KEY` without an index is accepted only if there is at most one route.
-                if self.routes_of(None).count() > 1 {
+                if self.routes_of(self.aliases.outbox.then_some(0)).count() > 1 {
                     let problem = InvalidInput::new(path.to_string(), "needs a route index").at(&Origin::Flag);
                     let below = path.key.trim_start_matches("route");
                     self.problems.push(problem.remedy(format!("write `route[0]{below}`, counted from 0")));
@@ -217,9 +219,23 @@ impl Layers {
                 self.problems.push(problem.at(&Origin::Flag).remedy(format!("set `{path}_file` or a variable")));
                 continue;
             }
-            layer.push((path, Found { raw: bare(value.to_owned()), origin: Origin::Flag }));
+            layer.push((self.resolve_alias(path), Found { raw: bare(value.to_owned()), origin: Origin::Flag }));
         }
         self.add_layer(layer);
+    }
+
+    /// Returns the path that a variable or flag sets. Unlike a consumer's `name`, `source.name` does not choose the
+    /// schema, so that keeps the value which the file gives it.
+    fn resolve_alias(&mut self, written: Path) -> Path {
+        let path = self.aliases.resolve(written.clone());
+        if written.key == "source.name"
+            && path != written
+            && let Some(Found { raw: Raw::Quoted(name), origin }) = self.values.get(&path).cloned()
+        {
+            let schema = Found { raw: Raw::Quoted(format!("consumer_{name}")), origin };
+            self.values.entry(path.sibling("consumer.schema")).or_insert(schema);
+        }
+        path
     }
 
     /// Reports gaps in the indexes of consumers, sources and routes.

@@ -1,5 +1,6 @@
 //! Loads typed settings from a TOML file, the environment and `--set`, in increasing precedence.
 
+mod aliases;
 mod capture;
 mod combination;
 mod consumer;
@@ -248,6 +249,21 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
             true
         }
     };
+    let aliased = consumer::with_aliases(&layers);
+    let problems = match complete(layers, has_file, inputs, needs) {
+        Ok(settings) => return Ok(settings),
+        Err(problems) => problems,
+    };
+    // Variables can also add a publishing route beside the consumer, so aliases are only the second reading.
+    match aliased.map(|layers| complete(layers, has_file, inputs, needs)) {
+        Some(Ok(settings)) => Ok(settings),
+        Some(Err(fewer)) if fewer.len() < problems.len() => Err(fewer),
+        _ => Err(problems),
+    }
+}
+
+/// Adds the variables and flags to the file, and validates the result.
+fn complete(mut layers: Layers, has_file: bool, inputs: &Inputs, needs: Needs) -> Result<Settings, Vec<InvalidInput>> {
     layers.add_env(inputs.env.iter().cloned());
     layers.add_flags(&inputs.flags);
     layers.check_indexes();

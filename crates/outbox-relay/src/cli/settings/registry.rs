@@ -8,7 +8,7 @@ use super::path::Path;
 use super::table::{Broker, State};
 use crate::admin::failure::problem::{InvalidInput, list, nearest};
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Registry {
     brokers: &'static [Broker],
     pub(super) compiled_in: Vec<&'static str>,

@@ -58,13 +58,42 @@ fn mistake_is_refused_with_its_key_and_reason() {
         (one.clone(), "consumer.0.source.0.max_backlog=1", "consumer[0].source[0].max_backlog", "per source"),
         (one.clone(), "consumer.0.route.0.windw=1", "consumer[0].route[0].windw", "`consumer[0].route[0].window`"),
         (one.clone(), "consumer.0.route.0.match.event_type=a", "consumer[0].route", "`[consumer.route.discard]`"),
-        (one.clone(), "database.schema=consumer_old", "database.schema", "set `schema` in the `[[consumer]]`"),
+        (format!("schema = 'consumer_old'\n{one}"), "", "database.schema", "set `schema` in the `[[consumer]]`"),
         (one.clone(), "outboxes.schemas=tenant_*", "outboxes.schemas", "cannot be combined"),
-        (one.clone(), "source.name=b", "source.name", "cannot be combined"),
+        (one.clone() + &consumer("c", ""), "source.name=b", "source.name", "cannot be combined"),
         (one.clone(), "capture.slot=app", "capture.slot", "needs a `[[route]]`"),
     ] {
         let problems = load(&text, &[], &Vec::from_iter(flag.split_whitespace())).unwrap_err();
         let is_expected = |problem: &String| problem.split([' ', ':']).next() == Some(key) && problem.contains(reason);
         assert!(problems.iter().any(is_expected), "{key}: {problems:#?}");
     }
+}
+
+#[test]
+fn names_of_a_source_file_address_the_only_consumer() {
+    let source = ("OUTBOX__SOURCE__URL", "nats://localhost?stream=OTHER&consumer=a");
+    let handler = ("OUTBOX__ROUTE__0__WEBHOOK__URL", "http://localhost/other");
+    let only = |env: &[(&str, &str)], flags: &[&str]| {
+        let [outbox] = load(&consumer("a", ""), env, flags).unwrap().served.try_into().unwrap();
+        outbox
+    };
+    let has_source = |outbox: &Outbox| outbox.consumer().unwrap().sources[0].subscription.contains("OTHER");
+    let has_handler = |outbox: &Outbox| outbox.routes[0].destinations[0].broker.text("url").unwrap() == handler.1;
+    assert!(has_source(&only(&[source], &[])));
+    assert!(has_handler(&only(&[handler], &[])));
+    assert_eq!(only(&[], &["route.max_attempts=4"]).routes[0].config.max_attempts, 4);
+    assert_eq!(only(&[], &["source.max_backlog=7"]).consumer().unwrap().max_backlog, 7);
+    assert_eq!(only(&[], &["source.name=b"]).name, "consumer_a");
+    assert_eq!(only(&[], &["database.schema=consumer_c", "source.name=b"]).name, "consumer_c");
+
+    // A complete route is a publishing route, unless `source` shows which names are meant.
+    let signing = ("OUTBOX__ROUTE__0__WEBHOOK__SIGNING", "none");
+    assert!(has_handler(&only(&[source, handler, signing], &[])));
+    let added = load(&consumer("a", ""), &[handler, signing], &[]).unwrap();
+    assert_eq!(added.served.iter().map(has_handler).collect::<Vec<_>>(), [true, false]);
+
+    let publishing = format!("[[route]]\n[route.webhook]\n{WEBHOOK}{}", consumer("a", ""));
+    let both = load(&publishing, &[source, handler], &[]).unwrap();
+    assert_eq!(both.served.iter().map(has_handler).collect::<Vec<_>>(), [true, false]);
+    assert!(has_source(&both.served[1]));
 }

@@ -1,0 +1,26 @@
+//! Lets variables and flags address a file's only `[[consumer]]` by the names of a file with `[source]`.
+
+use super::path::{CONSUMER_KEYS, Path};
+
+/// Which top-level names stand for those of the consumer. The default is none.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Aliases {
+    /// `source.*`, if the consumer has at most one source.
+    pub(super) source: bool,
+    /// `route.*` and `database.schema`, if the file has no `[[route]]`.
+    pub(super) outbox: bool,
+}
+
+impl Aliases {
+    pub(super) fn resolve(self, path: Path) -> Path {
+        let consumer = Path::within(Some(0), "consumer");
+        match path.key.split_once('.') {
+            _ if path.consumer.is_some() => path,
+            Some(("source", name)) if self.source && CONSUMER_KEYS.contains(&name) => consumer.child(name),
+            Some(("source", _)) if self.source => Path { consumer: Some(0), source: Some(0), ..path },
+            Some(("route", _)) if self.outbox => Path { consumer: Some(0), ..path },
+            Some(("database", "schema")) if self.outbox => consumer.child("schema"),
+            _ => path,
+        }
+    }
+}
