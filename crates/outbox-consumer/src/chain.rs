@@ -3,7 +3,6 @@
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -20,13 +19,11 @@ use crate::context::Context;
 use crate::failure::unreadable;
 use crate::handler::{Erased, HandlerResult};
 use crate::options::HandlerOptions;
+use crate::sharing::Sharing;
 use crate::span;
 
 /// How long wrappers may run after the handlers have timed out, to report that.
 const WRAPPER_GRACE: Duration = Duration::from_secs(1);
-
-/// A handler whose last call took this long is left out of groups. It gains nothing, and would delay the other events.
-const SLOW: Duration = Duration::from_millis(50);
 
 pub(crate) type Wrapper<S> = dyn for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync;
 
@@ -37,7 +34,7 @@ pub(crate) struct Chain<S> {
     pub(crate) handlers: Vec<Box<Erased<S>>>,
     /// Identifies the type's batch handler, which is then its only one. Its events may be of several types.
     pub(crate) batch_handler: Option<usize>,
-    pub(crate) is_slow: AtomicBool,
+    pub(crate) sharing: Sharing,
     pub(crate) consumer: Arc<str>,
     /// The name under which the relay pauses and limits this type.
     pub(crate) topic: String,
@@ -55,7 +52,7 @@ impl<S: Send + Sync + 'static> Chain<S> {
         let deadline = started + self.timeout;
         let first = Next { chain: Arc::clone(self), position: 0, deadline };
         let result = self.guarded(deadline + WRAPPER_GRACE, first.call(cx)).await;
-        self.is_slow.store(started.elapsed() >= SLOW, Relaxed);
+        self.sharing.on_call(started.elapsed());
         if result.is_err() && Instant::now() >= deadline {
             // A statement may still be running. Keeping the slot until the server ends it prevents this type's next
             // events from taking the connections of other types.

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -46,8 +45,6 @@ pub(crate) struct Dispatcher<S> {
     pub(crate) state: Arc<S>,
     pub(crate) transactions: Transactions,
     pub(crate) groups: Groups,
-    /// Whether events of handlers other than batch handlers may share a transaction.
-    pub(crate) groups_all: bool,
     pub(crate) types: Arc<TypeRecord>,
     pub(crate) named: Statements,
     /// For connections through a transaction pooler.
@@ -152,8 +149,10 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             Err(failure) => {
                 // An event that ends its own session looks like an outage, so there are suspects in that case too.
                 self.groups.on_failure(events, &failure);
-                tracing::debug!(events = events.len(), error = %failure.error, "a group has rolled back");
-                let Some(cause) = outage(&failure.error) else { return Ok(Vec::new()) };
+                let Some(cause) = outage(&failure.error) else {
+                    failure.report(chains);
+                    return Ok(Vec::new());
+                };
                 ticket.host.report_outage();
                 Err(unavailable(cause))
             }
@@ -230,7 +229,7 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
         let chain = self.chains.get(&event.aggregate_type, &event.event_type);
-        chain.is_some_and(|chain| chain.batch_handler.is_some() || (self.groups_all && !chain.is_slow.load(Relaxed)))
+        chain.is_some_and(|chain| chain.sharing.joins_groups())
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {

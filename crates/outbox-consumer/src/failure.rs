@@ -82,17 +82,22 @@ pub(crate) fn classify(error: HandlerError, topic: &str) -> PublishError {
         Ok(classified) => return confine(*classified),
         Err(error) => error,
     };
-    let mut detail = "the handler failed".to_owned();
-    for cause in causes(&error).map(ToString::to_string) {
-        if !detail.contains(&cause) {
-            detail = format!("{detail}: {cause}");
-        }
-    }
+    let detail = with_causes("the handler failed", &error);
     match (PublishError::find_in(&*error), outage(&error)) {
         (Some(classified), _) => confine(classified.with_detail(detail)),
         (None, Some(outage)) => unavailable(outage),
         (None, None) => PublishError::new(ErrorKind::Failed, detail),
     }
+}
+
+pub(crate) fn with_causes(summary: &str, error: &HandlerError) -> String {
+    let mut detail = summary.to_owned();
+    for cause in causes(error).map(ToString::to_string) {
+        if !detail.contains(&cause) {
+            detail = format!("{detail}: {cause}");
+        }
+    }
+    detail
 }
 
 /// Rejects a payload that does not match its type. If a later version may accept it, it is first retried for `wait`. The

@@ -60,6 +60,7 @@ mod message;
 mod options;
 mod outbox;
 mod registry;
+mod sharing;
 mod skipped;
 mod span;
 mod transactions;

@@ -20,6 +20,10 @@ pub struct HandlerOptions {
     pub timeout: Option<Duration>,
     /// The attempts per event, at least 1. Default: [the consumer's](crate::ConsumerBuilder::with_route).
     pub max_attempts: Option<u32>,
+    /// Whether events may share a transaction with others. Turn it off for a handler that needs its own `now()`,
+    /// settings or isolation level. Default: on for a batch handler, and for every handler with a
+    /// [group size](crate::ConsumerBuilder::with_group_size).
+    pub grouping: Option<bool>,
 }
 
 impl HandlerOptions {
@@ -44,12 +48,20 @@ impl HandlerOptions {
         self
     }
 
+    /// Sets [`Self::grouping`].
+    #[must_use]
+    pub const fn with_grouping(mut self, grouping: bool) -> Self {
+        self.grouping = Some(grouping);
+        self
+    }
+
     /// Takes the values that are not set from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         Self {
             concurrency: self.concurrency.or(other.concurrency),
             timeout: self.timeout.or(other.timeout),
             max_attempts: self.max_attempts.or(other.max_attempts),
+            grouping: self.grouping.or(other.grouping),
         }
     }
 }

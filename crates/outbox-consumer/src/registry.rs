@@ -11,6 +11,7 @@ use crate::chain::{Chain, Next, Wrapper};
 use crate::context::Context;
 use crate::handler::{Erased, HandlerResult};
 use crate::options::{HandlerOptions, TIMEOUTS};
+use crate::sharing::{Mode, Sharing};
 
 /// The handlers of one event type, in the order of their registration.
 struct Registered<S> {
@@ -76,10 +77,6 @@ impl<S: 'static> Registry<S> {
         registered
     }
 
-    pub(crate) const fn has_batch_handler(&self) -> bool {
-        self.batch_handlers > 0
-    }
-
     pub(crate) fn wrap(
         &mut self,
         wrapper: impl for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync + 'static,
@@ -118,22 +115,35 @@ impl<S: 'static> Registry<S> {
         problems
     }
 
-    pub(crate) fn into_chains(self, consumer: &str, timeout: Duration, handler_wait: Duration) -> Chains<S> {
+    /// `groups_all` is the default of [`HandlerOptions::grouping`] for handlers of single events.
+    pub(crate) fn into_chains(
+        self,
+        consumer: &str,
+        timeout: Duration,
+        handler_wait: Duration,
+        groups_all: bool,
+    ) -> Chains<S> {
         let names = self.names();
         let mut chains = Chains(BTreeMap::new());
         for ((aggregate_type, event_type), Registered { handlers, batch_handler, options, .. }) in self.by_names {
             let is_unique = names.iter().filter(|other| other.1 == event_type).count() == 1;
+            let mode = match batch_handler {
+                Some(_) if options.grouping.unwrap_or(true) => Mode::Batched,
+                None if options.grouping.unwrap_or(groups_all) => Mode::Grouped,
+                _ => Mode::Alone,
+            };
+            let calls = Arc::default();
             let chain = Chain {
                 wrappers: self.wrappers.clone(),
                 handlers,
                 batch_handler,
-                is_slow: false.into(),
+                sharing: Sharing::new(consumer, event_type, mode, Arc::clone(&calls)),
                 consumer: consumer.into(),
                 topic: if is_unique { event_type.to_owned() } else { format!("{aggregate_type}/{event_type}") },
                 options,
                 timeout: options.timeout.unwrap_or(timeout),
                 handler_wait,
-                calls: Arc::default(),
+                calls,
             };
             chains.0.entry(aggregate_type).or_default().insert(event_type, Arc::new(chain));
         }

@@ -41,8 +41,8 @@ const DEFAULT_CONCURRENCY: u32 = 8;
 /// The connections that the default concurrency leaves to other types, beside the handler with the highest of its own.
 const RESERVED_CONNECTIONS: u32 = 2;
 
-/// The default size of a group if there is a batch handler. Eight such groups fill the route's window.
-const DEFAULT_BATCH_SIZE: u32 = 250;
+/// Eight groups of this size fill the route's window.
+const DEFAULT_GROUP_SIZE: u32 = 250;
 
 const GROUP_SIZES: RangeInclusive<u32> = 1..=1_000;
 
@@ -133,7 +133,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self.handle_with::<E, Error, F>(HandlerOptions::default(), handler)
     }
 
-    /// Like [`handle`](Self::handle), with the handler's own concurrency, timeout or attempts.
+    /// Like [`handle`](Self::handle), with the handler's own options.
     #[must_use]
     pub fn handle_with<E, Error, F>(mut self, options: HandlerOptions, handler: F) -> Self
     where
@@ -179,8 +179,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self.handle_batch_with::<E, Error, F>(HandlerOptions::default(), handler)
     }
 
-    /// Like [`handle_batch`](Self::handle_batch), with the handler's own concurrency, timeout or attempts. Its
-    /// concurrency counts calls.
+    /// Like [`handle_batch`](Self::handle_batch), with the handler's own options. Its concurrency counts calls.
     #[must_use]
     pub fn handle_batch_with<E, Error, F>(mut self, options: HandlerOptions, handler: F) -> Self
     where
@@ -199,8 +198,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// Lets up to this many waiting events share a transaction, from 1 to 1,000. By default only those of a
     /// [batch handler](Self::handle_batch) do. A *group* never waits for more events, and ends at about 1 MiB or 100 ms.
     ///
-    /// Handlers need no change, but share their locks, `now()` and `SET LOCAL` settings, and cannot choose an isolation
-    /// level. If one fails, the others of its group run again, without using an attempt.
+    /// Its handlers share their locks, `now()` and `SET LOCAL` settings, and cannot choose an isolation level.
+    /// [`HandlerOptions::with_grouping`] leaves one out. If one fails, the others run again, without using an attempt.
     #[must_use]
     pub const fn with_group_size(mut self, events: u32) -> Self {
         self.group_size = Some(events);
@@ -366,9 +365,10 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let fence = ServerFence::default();
         let queue = LocalQueue::new(&self.source.inbox, &name, schema.clone()).with_server_fence(fence.clone());
         let types = Arc::new(TypeRecord::new(self.handlers.names(), self.retired, schema, self.handler_wait));
-        let default_size = if self.handlers.has_batch_handler() { DEFAULT_BATCH_SIZE } else { 1 };
-        let group_size = self.group_size.unwrap_or(default_size);
-        let chains = self.handlers.into_chains(&name, self.timeout, self.handler_wait);
+        let groups_all = self.group_size.is_some_and(|size| size > 1);
+        let chains = self.handlers.into_chains(&name, self.timeout, self.handler_wait, groups_all);
+        let has_groups = chains.iter().any(|(_, chain)| chain.sharing.joins_groups());
+        let group_size = self.group_size.unwrap_or(if has_groups { DEFAULT_GROUP_SIZE } else { 1 });
         let concurrency = self.concurrency.unwrap_or_else(|| default_concurrency(&chains));
         let pool = HandlerPool::new(&database, self.pool, concurrency, 2 * self.timeout);
         let route = fit_route(self.route, &chains).with_group_size(group_size as usize);
@@ -380,7 +380,6 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             state: Arc::new(self.state),
             transactions: Transactions::new(pool.map_err(|error| vec![error])?),
             groups: Groups::default(),
-            groups_all: self.group_size.is_some(),
             types: Arc::clone(&types),
             named: Statements { queue: queue.clone(), outbox: Arc::new(outbox.clone()) },
             unnamed: Statements {
@@ -481,7 +480,7 @@ mod tests {
     fn limits_follow_the_handlers_unless_they_are_set() {
         let minute = Duration::from_secs(60);
         let consumer = builder(&[HandlerOptions::default().with_timeout(minute).with_concurrency(20)]);
-        let chains = consumer.handlers.into_chains("test", consumer.timeout, consumer.handler_wait);
+        let chains = consumer.handlers.into_chains("test", consumer.timeout, consumer.handler_wait, false);
         assert_eq!(default_concurrency(&chains), 22);
         let route = fit_route(consumer.route, &chains);
         assert!(route.shutdown_grace > minute && route.publish_timeout > 2 * minute);

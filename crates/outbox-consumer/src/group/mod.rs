@@ -12,12 +12,13 @@ use std::time::Duration;
 use outbox_core::{Envelope, Receipt};
 use outbox_pg::inbox::LocalQueue;
 use outbox_relay::HandlerError;
+use outbox_relay::metrics::handlers::Fallback;
 use tokio::time::Instant;
 
 use self::suspects::Suspects;
 use crate::chain::Chain;
 use crate::context::Context;
-use crate::failure::{is_aborted, is_contention};
+use crate::failure::{is_aborted, is_contention, with_causes};
 
 /// No call starts later than this in a group, because all its events and locks wait for the commit.
 const MAX_DURATION: Duration = Duration::from_millis(100);
@@ -31,6 +32,15 @@ pub(crate) struct GroupFailure {
     pub(crate) error: HandlerError,
     /// The indexes of the events that may have caused it.
     pub(crate) suspects: Vec<usize>,
+}
+
+impl GroupFailure {
+    /// Reports the rollback for the type of the last suspect. `chains` has one entry per event.
+    pub(crate) fn report<S>(&self, chains: &[&Arc<Chain<S>>]) {
+        let reason = if is_contention(&self.error) { Fallback::Contention } else { Fallback::Error };
+        let suspect = self.suspects.last().copied().unwrap_or_default();
+        chains[suspect].sharing.report(reason, &with_causes(&self.error.to_string(), &self.error));
+    }
 }
 
 /// What a group's transaction has done.
@@ -98,7 +108,6 @@ impl Groups {
         if is_contention(&failure.error) {
             state.serial_until = Some(Instant::now() + SERIAL_PERIOD);
             if !was_serial {
-                tracing::debug!("groups wait for each other's locks; running one at a time");
                 return;
             }
         }

@@ -24,6 +24,40 @@ const DURATION: Family = Family {
     help: "Duration of an event type's handlers with their transaction, including failed calls.",
 };
 
+const FALLBACKS: Family = Family {
+    name: "outbox_consumer_handler_fallbacks_total",
+    kind: FamilyKind::Counter,
+    labels: &["route", "aggregate_type", "event_type", "reason"],
+    help: "Times that events could not share a transaction or a slice, by reason.",
+};
+
+/// Why events are handled in a slower way than their handler allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fallback {
+    /// A group has rolled back after an error.
+    Error,
+    /// A group has rolled back after a lock wait, a deadlock or a serialization failure.
+    Contention,
+    /// A handler is too slow for a group.
+    Slow,
+    /// A wrapper would have covered another event.
+    Wrapper,
+}
+
+impl Fallback {
+    pub const ALL: [Self; 4] = [Self::Error, Self::Contention, Self::Slow, Self::Wrapper];
+
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Error => "error",
+            Self::Contention => "contention",
+            Self::Slow => "slow",
+            Self::Wrapper => "wrapper",
+        }
+    }
+}
+
 /// The calls of one event type's handlers.
 #[derive(Debug, Default)]
 pub struct Calls {
@@ -32,9 +66,15 @@ pub struct Calls {
     rejected: AtomicU64,
     unavailable: AtomicU64,
     durations: Histogram,
+    fallbacks: [AtomicU64; Fallback::ALL.len()],
 }
 
 impl Calls {
+    /// Returns the count so far.
+    pub fn record_fallback(&self, reason: Fallback) -> u64 {
+        self.fallbacks[reason as usize].fetch_add(1, Relaxed) + 1
+    }
+
     pub fn record(&self, outcome: &Outcome, duration: Duration) {
         let counter = match outcome {
             Ok(_) => &self.ok,
@@ -60,6 +100,12 @@ pub fn render(consumer: &str, handlers: &[(TypeNames, Arc<Calls>)]) -> String {
     text.family(&DURATION);
     for (names, calls) in handlers {
         text.histogram(&DURATION, &[consumer, names.0, names.1], &calls.durations.snapshot());
+    }
+    text.family(&FALLBACKS);
+    for (names, calls) in handlers {
+        for (reason, count) in Fallback::ALL.into_iter().zip(&calls.fallbacks) {
+            text.count(&FALLBACKS, &[consumer, names.0, names.1, reason.as_str()], count.load(Relaxed));
+        }
     }
     text.into_string()
 }
