@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use outbox_core::{ErrorKind, PublishError};
+use outbox_core::{Envelope, ErrorKind, PublishError};
 use outbox_pg::EventTrace;
 use outbox_relay::HandlerError;
 use outbox_relay::metrics::handlers::Calls;
@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
 use crate::context::Context;
+use crate::cover::Overreach;
 use crate::failure::unreadable;
 use crate::handler::{Erased, HandlerResult};
 use crate::options::HandlerOptions;
@@ -25,7 +26,16 @@ use crate::span;
 /// How long wrappers may run after the handlers have timed out, to report that.
 const WRAPPER_GRACE: Duration = Duration::from_secs(1);
 
-pub(crate) type Wrapper<S> = dyn for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync;
+type WrapperFn<S> = dyn for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync;
+
+/// Returns a number for each event, which is the same for events with equal keys.
+pub(crate) type Keys = dyn Fn(&[Envelope]) -> Vec<usize> + Send + Sync;
+
+pub(crate) struct Wrapper<S> {
+    pub(crate) call: Box<WrapperFn<S>>,
+    /// Without keys, a call covers one event.
+    pub(crate) keys: Option<Box<Keys>>,
+}
 
 /// Everything that runs in the transaction of one event type.
 pub(crate) struct Chain<S> {
@@ -50,6 +60,7 @@ impl<S: Send + Sync + 'static> Chain<S> {
     pub(crate) async fn run(self: &Arc<Self>, cx: &mut Context<S>) -> HandlerResult {
         let started = Instant::now();
         let deadline = started + self.timeout;
+        cx.cover.on_call();
         let first = Next { chain: Arc::clone(self), position: 0, deadline };
         let result = self.guarded(deadline + WRAPPER_GRACE, first.call(cx)).await;
         self.sharing.on_call(started.elapsed());
@@ -58,7 +69,13 @@ impl<S: Send + Sync + 'static> Chain<S> {
             // events from taking the connections of other types.
             drop(timeout(self.timeout, cx.tx.ping()).await);
         }
-        result
+        match cx.cover.check() {
+            Err(Overreach::StaleSettings) => {
+                self.sharing.leave_groups();
+                Err(Overreach::StaleSettings.into())
+            }
+            verdict => result.and(verdict.map_err(Into::into)),
+        }
     }
 
     /// Like [`run`](Self::run), in the span of the context's first event.
@@ -70,6 +87,7 @@ impl<S: Send + Sync + 'static> Chain<S> {
     }
 
     async fn call_handlers(&self, cx: &mut Context<S>) -> HandlerResult {
+        cx.cover.before_handlers()?;
         let attempt = cx.attempt();
         for handler in &self.handlers {
             handler(&mut *cx).map_err(|error| unreadable(&error, attempt, self.handler_wait))?.await?;
@@ -106,7 +124,13 @@ impl<S: Send + Sync + 'static> Next<S> {
     /// # Errors
     /// Fails if a handler fails, panics or times out, or if the payload does not match its type.
     pub fn run(self, cx: &mut Context<S>) -> BoxFuture<'_, Result<(), HandlerFailure>> {
-        Box::pin(async move { self.call(cx).await.map_err(HandlerFailure) })
+        Box::pin(async move {
+            let result = self.call(cx).await;
+            if result.is_err() && cx.events.len() > 1 {
+                cx.cover.on_failed_slice();
+            }
+            result.map_err(HandlerFailure)
+        })
     }
 
     async fn call(self, cx: &mut Context<S>) -> HandlerResult {
@@ -115,7 +139,7 @@ impl<S: Send + Sync + 'static> Next<S> {
             return chain.guarded(deadline, chain.call_handlers(cx)).await;
         }
         let next = Self { chain: Arc::clone(&chain), position: position + 1, deadline };
-        let wrapped = (chain.wrappers[position])(next, cx);
+        let wrapped = (chain.wrappers[position].call)(next, cx);
         wrapped.await
     }
 }

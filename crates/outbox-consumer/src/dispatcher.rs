@@ -20,6 +20,7 @@ use tracing::Instrument as _;
 use crate::admission::TypeRecord;
 use crate::chain::Chain;
 use crate::context::Context;
+use crate::cover::Cover;
 use crate::failure::{classify, incomplete, is_conflict, outage, unavailable};
 use crate::group::{GroupFailure, Groups, Handled};
 use crate::registry::Chains;
@@ -117,7 +118,14 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
     /// Also returns the queue's statements that suit the connection.
     fn context(&self, event: &Envelope, tx: PgTransaction<'static>, ticket: &Ticket) -> (Context<S>, &LocalQueue) {
         let Statements { queue, outbox } = if ticket.host.is_pooled() { &self.unnamed } else { &self.named };
-        (Context { tx, events: vec![event.clone()], outbox: Arc::clone(outbox), state: Arc::clone(&self.state) }, queue)
+        let cx = Context {
+            tx,
+            events: vec![event.clone()],
+            outbox: Arc::clone(outbox),
+            state: Arc::clone(&self.state),
+            cover: Cover::default(),
+        };
+        (cx, queue)
     }
 
     /// Handles events in one transaction, and returns those that have an outcome. Only an outage is an error.

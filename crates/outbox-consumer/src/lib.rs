@@ -51,6 +51,7 @@ mod admission;
 mod chain;
 mod consumer;
 mod context;
+mod cover;
 mod dispatcher;
 mod failure;
 mod group;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use outbox_core::{ConfigError, Decode, Envelope, TypeNames};
 
-use crate::chain::{Chain, Next, Wrapper};
+use crate::chain::{Chain, Keys, Next, Wrapper};
 use crate::context::Context;
 use crate::handler::{Erased, HandlerResult};
 use crate::options::{HandlerOptions, TIMEOUTS};
@@ -79,9 +79,10 @@ impl<S: 'static> Registry<S> {
 
     pub(crate) fn wrap(
         &mut self,
+        keys: Option<Box<Keys>>,
         wrapper: impl for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync + 'static,
     ) {
-        self.wrappers.push(Arc::new(wrapper));
+        self.wrappers.push(Arc::new(Wrapper { call: Box::new(wrapper), keys }));
     }
 
     pub(crate) fn names(&self) -> Vec<TypeNames> {

@@ -45,6 +45,11 @@ impl Sharing {
         matches!(self.state().mode, Mode::Grouped | Mode::Batched)
     }
 
+    /// Gives each event its own transaction from now on.
+    pub(crate) fn leave_groups(&self) {
+        self.state().mode = Mode::Alone;
+    }
+
     pub(crate) fn on_call(&self, duration: Duration) {
         let mut state = self.state();
         match state.mode {

@@ -1,11 +1,12 @@
 //! Configures and assembles a consumer.
 
 use std::fmt;
+use std::hash::Hash;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{ConfigError, Decode, Errors, Subscriber, TypeNames};
+use outbox_core::{ConfigError, Decode, Envelope, Errors, Subscriber, TypeNames};
 use outbox_pg::inbox::{HandlerPool, Inbox, LocalQueue};
 use outbox_pg::{Outbox, PgConfig, SchemaName, ServerFence};
 use outbox_relay::source::{IntakeHealth, Source, SourceConfig};
@@ -17,7 +18,7 @@ use crate::admission::TypeRecord;
 use crate::chain::Next;
 use crate::context::Context;
 use crate::dispatcher::{Dispatcher, Statements};
-use crate::group::Groups;
+use crate::group::{Groups, numbered};
 use crate::handler::{Handler, HandlerFn};
 use crate::health::{ConsumerHealth, HandlerMetrics};
 use crate::message::{MappingResult, Message};
@@ -151,7 +152,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     ///
     /// The slice has up to 250 events, or the [group size](Self::with_group_size), and about 1 MiB. An aggregate's events
     /// are in order, also among those of other handlers. If the call fails, it is repeated with smaller slices, and only
-    /// an event that fails alone uses an attempt. The timeout and the [wrappers](Self::wrap) apply to a whole call.
+    /// an event that fails alone uses an attempt. The timeout applies to a whole call. With
+    /// [`wrap`](Self::wrap), every slice has one event, so use [`wrap_by_key`](Self::wrap_by_key).
     ///
     /// ```
     /// # use outbox_consumer::{ConsumerBuilder, Context};
@@ -219,6 +221,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     ///
     /// The wrapper's result replaces the handlers'. `Ok` commits, even if they failed halfway or did not run.
     ///
+    /// Each call covers one event, also for a batch handler. [`wrap_by_key`](Self::wrap_by_key) allows larger slices.
+    ///
     /// ```
     /// # use outbox_consumer::{ConsumerBuilder, Context, Next};
     /// async fn report(next: Next, cx: &mut Context) -> anyhow::Result<()> {
@@ -241,7 +245,33 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>,
         F: for<'a> HandlerFn<'a, Next<S>, S, Error> + Clone + Send + Sync + 'static,
     {
-        self.handlers.wrap(move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
+        self.handlers.wrap(None, move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
+        self
+    }
+
+    /// Like [`wrap`](Self::wrap), but one call covers a [batch handler's](Self::handle_batch) slice, whose events all have
+    /// the same `key`. The key must contain everything that the wrapper reads from [`Context::event`]. If it reads
+    /// nothing, pass `|_| ()`.
+    ///
+    /// A slice that fails is split, even if the wrapper returns `Ok`.
+    ///
+    /// ```
+    /// # use outbox_consumer::{ConsumerBuilder, Context, Next};
+    /// # async fn as_tenant(next: Next, cx: &mut Context) -> anyhow::Result<()> { Ok(next.run(cx).await?) }
+    /// # fn example(billing: ConsumerBuilder) -> ConsumerBuilder {
+    /// billing.wrap_by_key(|event| event.header("tenant").map(str::to_owned), as_tenant)
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn wrap_by_key<K, Error, F>(mut self, key: impl Fn(&Envelope) -> K + Send + Sync + 'static, wrapper: F) -> Self
+    where
+        K: Eq + Hash,
+        Error: Into<HandlerError> + 'static,
+        F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>,
+        F: for<'a> HandlerFn<'a, Next<S>, S, Error> + Clone + Send + Sync + 'static,
+    {
+        let keys = Box::new(move |events: &[Envelope]| numbered(events.iter().map(&key)));
+        self.handlers.wrap(Some(keys), move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
         self
     }
 

@@ -15,9 +15,11 @@ use outbox_relay::HandlerError;
 use outbox_relay::metrics::handlers::Fallback;
 use tokio::time::Instant;
 
+pub(crate) use self::plan::numbered;
 use self::suspects::Suspects;
 use crate::chain::Chain;
 use crate::context::Context;
+use crate::cover::Overreach;
 use crate::failure::{is_aborted, is_contention, with_causes};
 
 /// No call starts later than this in a group, because all its events and locks wait for the commit.
@@ -37,7 +39,13 @@ pub(crate) struct GroupFailure {
 impl GroupFailure {
     /// Reports the rollback for the type of the last suspect. `chains` has one entry per event.
     pub(crate) fn report<S>(&self, chains: &[&Arc<Chain<S>>]) {
-        let reason = if is_contention(&self.error) { Fallback::Contention } else { Fallback::Error };
+        let reason = if self.error.is::<Overreach>() {
+            Fallback::Wrapper
+        } else if is_contention(&self.error) {
+            Fallback::Contention
+        } else {
+            Fallback::Error
+        };
         let suspect = self.suspects.last().copied().unwrap_or_default();
         chains[suspect].sharing.report(reason, &with_causes(&self.error.to_string(), &self.error));
     }
@@ -80,7 +88,7 @@ impl Groups {
         let events = if has_turn { events } else { &events[..1] };
         let started = Instant::now();
         let mut indexes = Vec::new();
-        for call in plan::calls(events, |index| chains[index].batch_handler) {
+        for call in calls(events, chains) {
             cx.events = call.iter().map(|index| events[*index].clone()).collect();
             if let Err(error) = chains[call[0]].run_traced(cx).await {
                 // An earlier handler has ignored an error of its own.
@@ -128,4 +136,21 @@ impl Groups {
         // The state only affects the size of groups, so poisoning can be ignored.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Divides events into calls. Those of a slice have the same batch handler, and the same key for every wrapper.
+fn calls<S>(events: &[Envelope], chains: &[&Arc<Chain<S>>]) -> Vec<Vec<usize>> {
+    let Some(batched) = chains.iter().find(|chain| chain.batch_handler.is_some()) else {
+        return plan::calls(events, |_| None);
+    };
+    let mut slices: Vec<usize> = chains.iter().map(|chain| chain.batch_handler.unwrap_or_default()).collect();
+    // All chains have the same wrappers.
+    for wrapper in &batched.wrappers {
+        let Some(keys) = &wrapper.keys else {
+            batched.sharing.report(Fallback::Wrapper, &"`wrap` limits a slice to one event; use `wrap_by_key`");
+            return plan::calls(events, |_| None);
+        };
+        slices = numbered(slices.into_iter().zip(keys(events)));
+    }
+    plan::calls(events, |index| chains[index].batch_handler.map(|_| slices[index]))
 }

@@ -1,15 +1,21 @@
 //! Orders the calls of a group. Pure.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
 
 use outbox_core::Envelope;
 
-/// Divides events into calls, each a list of indexes. `batch_handler` identifies the batch handler of an index, if it
-/// has one.
+/// Replaces each key with the index at which it first occurs.
+pub(crate) fn numbered<K: Eq + Hash>(keys: impl Iterator<Item = K>) -> Vec<usize> {
+    let mut first = HashMap::new();
+    keys.enumerate().map(|(index, key)| *first.entry(key).or_insert(index)).collect()
+}
+
+/// Divides events into calls, each a list of indexes. Events may share a call if `slice_of` gives them the same number.
 ///
-/// A batch handler gets all its events whose predecessors in their aggregates come earlier or in the same call. Any
+/// A call gets all such events whose predecessors in their aggregates come earlier or in the same call. Any
 /// prefix of the calls therefore holds a prefix of each aggregate's events.
-pub(super) fn calls(events: &[Envelope], batch_handler: impl Fn(usize) -> Option<usize>) -> Vec<Vec<usize>> {
+pub(super) fn calls(events: &[Envelope], slice_of: impl Fn(usize) -> Option<usize>) -> Vec<Vec<usize>> {
     let mut calls = Vec::new();
     let mut is_planned = vec![false; events.len()];
     for first in 0..events.len() {
@@ -17,11 +23,11 @@ pub(super) fn calls(events: &[Envelope], batch_handler: impl Fn(usize) -> Option
             continue;
         }
         let mut call = vec![first];
-        if let Some(handler) = batch_handler(first) {
+        if let Some(slice) = slice_of(first) {
             let mut waiting = HashSet::new();
             for (index, event) in events.iter().enumerate().skip(first + 1).filter(|(index, _)| !is_planned[*index]) {
                 let aggregate = (&event.aggregate_type, &event.aggregate_id);
-                if batch_handler(index) == Some(handler) && !waiting.contains(&aggregate) {
+                if slice_of(index) == Some(slice) && !waiting.contains(&aggregate) {
                     call.push(index);
                 } else {
                     waiting.insert(aggregate);
