@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use outbox_core::{Envelope, ErrorKind, PublishError};
-use outbox_pg::EventTrace;
 use outbox_relay::HandlerError;
 use outbox_relay::metrics::handlers::Calls;
 use sqlx::Connection as _;
@@ -78,10 +77,12 @@ impl<S: Send + Sync + 'static> Chain<S> {
         }
     }
 
-    /// Like [`run`](Self::run), in the span of the context's first event.
+    /// Like [`run`](Self::run), in a span for the context's events.
     pub(crate) async fn run_traced(self: &Arc<Self>, cx: &mut Context<S>) -> HandlerResult {
-        let trace = EventTrace::of(cx.event());
-        let span = trace.in_scope(|| span::of_call(&self.consumer, cx.event()));
+        let (trace, span) = match cx.events() {
+            [event] => span::of_event(&self.consumer, event),
+            events => span::of_slice(&self.consumer, events),
+        };
         let result = trace.around(Box::pin(self.run(cx)).instrument(span.clone())).await;
         result.inspect_err(|_| span::record_failure(&span, ErrorKind::Failed))
     }

@@ -81,7 +81,7 @@ impl<S> Context<S> {
 
     /// Returns this service's outbox, to write, schedule or cancel events in the handler's transaction.
     pub fn outbox(&mut self) -> HandlerOutbox<'_> {
-        HandlerOutbox { writer: self.outbox.in_transaction(&mut self.tx), cause: &self.events[0] }
+        HandlerOutbox { writer: self.outbox.in_transaction(&mut self.tx), causes: &self.events }
     }
 
     /// Like `self.outbox().enqueue(event)`, with the error type of a [`HandlerResult`](crate::HandlerResult).

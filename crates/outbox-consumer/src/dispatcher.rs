@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use outbox_core::{
     Backoff, Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
+use outbox_pg::Outbox;
 use outbox_pg::inbox::LocalQueue;
-use outbox_pg::{EventTrace, Outbox};
 use outbox_relay::source::Admission as _;
 use outbox_relay::{HandlerError, WAITING_FOR_HANDLER};
 use sqlx::PgTransaction;
@@ -56,8 +56,7 @@ pub(crate) struct Dispatcher<S> {
 impl<S: Send + Sync + 'static> Dispatcher<S> {
     /// Handles one event in a transaction of its own.
     async fn handle_alone(&self, event: &Envelope) -> Outcome {
-        let trace = EventTrace::of(event);
-        let span = trace.in_scope(|| span::of_call(&self.name, event));
+        let (trace, span) = span::of_event(&self.name, event);
         // If a filter disables the span, those of the handler still continue the trace.
         let outcome = trace.around(Box::pin(self.handle(event)).instrument(span.clone())).await;
         outcome.inspect_err(|error| span::record_failure(&span, error.kind()))

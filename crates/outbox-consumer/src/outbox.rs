@@ -6,17 +6,19 @@ use std::time::{Duration, SystemTime};
 use outbox_core::{Envelope, Event, EventId, Headers, Payload, PayloadError};
 use outbox_pg::{Cancellation, EnqueueError, EventTrace, Writer};
 
+use crate::span::shared_header;
+
 /// The W3C headers that tie events to one trace.
 const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
 
 /// The service's own outbox, in a handler's transaction. Created by [`Context::outbox`](crate::Context::outbox).
 ///
 /// Its methods are those of [`Writer`]. An event without its own `traceparent` continues the trace of the event that is
-/// being handled.
+/// being handled. In a batch handler, it inherits only the trace headers that all events of the slice share.
 #[derive(Debug)]
 pub struct HandlerOutbox<'a> {
     pub(crate) writer: Writer<'a>,
-    pub(crate) cause: &'a Envelope,
+    pub(crate) causes: &'a [Envelope],
 }
 
 impl HandlerOutbox<'_> {
@@ -25,7 +27,7 @@ impl HandlerOutbox<'_> {
     /// # Errors
     /// Fails if the event is invalid, the outbox is not migrated or the database fails.
     pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue(&Traced { event, cause: self.cause }).await
+        self.writer.enqueue(&Traced { event, causes: self.causes }).await
     }
 
     /// Schedules an event for `delay` after the current database time.
@@ -33,7 +35,7 @@ impl HandlerOutbox<'_> {
     /// # Errors
     /// See [`Writer::enqueue_in`].
     pub async fn enqueue_in<E: Event + ?Sized>(&mut self, delay: Duration, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue_in(delay, &Traced { event, cause: self.cause }).await
+        self.writer.enqueue_in(delay, &Traced { event, causes: self.causes }).await
     }
 
     /// Schedules an event for `due`.
@@ -41,7 +43,7 @@ impl HandlerOutbox<'_> {
     /// # Errors
     /// See [`Writer::enqueue_at`].
     pub async fn enqueue_at<E: Event + ?Sized>(&mut self, due: SystemTime, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue_at(due, &Traced { event, cause: self.cause }).await
+        self.writer.enqueue_at(due, &Traced { event, causes: self.causes }).await
     }
 
     /// Cancels a scheduled event.
@@ -53,10 +55,10 @@ impl HandlerOutbox<'_> {
     }
 }
 
-/// An event with the trace headers of its cause.
+/// An event with the trace headers that its causes share.
 struct Traced<'a, E: ?Sized> {
     event: &'a E,
-    cause: &'a Envelope,
+    causes: &'a [Envelope],
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner event's")]
@@ -85,7 +87,7 @@ impl<E: Event + ?Sized> Event for Traced<'_, E> {
         // The writer adds the context of an active span, which makes the handler the new event's parent.
         let inherited: &[&str] = if EventTrace::has_local_span() { &["baggage"] } else { &TRACE_HEADERS };
         for &name in inherited {
-            if let Some(value) = self.cause.header(name) {
+            if let Some(value) = shared_header(self.causes, name) {
                 headers.insert(name.to_owned(), value.to_owned());
             }
         }

@@ -9,7 +9,7 @@ use outbox_core::Envelope;
 /// It is in this crate so that one feature turns on tracing for producers, relays and consumers. It is not a stable
 /// interface.
 #[doc(hidden)]
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct EventTrace {
     #[cfg(feature = "opentelemetry")]

@@ -76,3 +76,28 @@ async fn two_requests_are_two_complete_traces() {
     let is_own_trace = |span: &SpanData| span.name == "handle" && span.parent_span_id == SpanId::INVALID;
     assert!(spans.iter().any(is_own_trace), "an event without a trace starts one");
 }
+
+#[tokio::test]
+async fn slice_links_to_each_trace_and_its_follow_ups_join_none() {
+    let exported = Exported::default();
+    let provider = SdkTracerProvider::builder().with_simple_exporter(exported.clone()).build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    let _default = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer).with(LevelFilter::INFO));
+
+    let case = Case::new();
+    outbox_pg::migrate::ensure(&mut case.database().connect().await.unwrap(), &case.database().schema).await.unwrap();
+    let requests: Vec<String> = (1..=5).map(|number| format!("{number:032x}")).collect();
+    for request in &requests {
+        let traced = event("placed", 0).with_header("traceparent", format!("00-{request}-00000000000000aa-01"));
+        case.queue.send(&traced.with_header("baggage", format!("request={request}")));
+    }
+    let handler = async |_: &[Placed], cx: &mut Context| cx.outbox().enqueue(&event("billed", 0)).await.map(drop);
+    Service::builder().consumer(case.builder().handle_batch(handler)).build().unwrap().run_until_idle().await.unwrap();
+
+    let spans = exported.0.lock().unwrap().clone();
+    let slice = spans.iter().find(|span| span.links.len() > 1).unwrap();
+    assert_eq!(slice.links.iter().map(|link| link.span_context.trace_id().to_string()).collect::<Vec<_>>(), requests);
+    let headers = case.db.psql("SELECT headers FROM outbox.events").unwrap();
+    assert!(headers.contains(&slice.span_context.trace_id().to_string()), "{headers}");
+    assert!(!requests.iter().any(|request| headers.contains(request)), "{headers}");
+}
