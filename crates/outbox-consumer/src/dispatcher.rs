@@ -138,7 +138,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         let (tx, ticket) = self.transactions.begin(2 * longest).await.map_err(unavailable)?;
         let call = async {
             let (mut cx, queue) = self.context(&events[0], tx, &ticket);
-            let handled = self.groups.run(events, chains, &mut cx, queue).await?;
+            let handled = self.groups.run(events, chains, &mut cx, queue, ticket.host.locks()).await?;
             if !handled.receipt.duplicate
                 && let Err(error) = self.transactions.commit(cx.tx, &ticket).await
             {

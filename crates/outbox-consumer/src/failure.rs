@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use outbox_core::wire::Unreadable;
 use outbox_core::{ErrorKind, PublishError};
+use outbox_pg::inbox::LockWait;
 use outbox_relay::HandlerError;
 use sqlx::error::DatabaseError;
 use sqlx::postgres::PgDatabaseError;
@@ -17,7 +18,6 @@ const OUTAGE_STATES: [&str; 5] = ["0800", "53100", "53300", "57P", "25006"];
 /// A serialization failure and a deadlock.
 const CONFLICT_STATES: [&str; 2] = ["40001", "40P01"];
 
-const LOCK_TIMEOUT: &str = "55P03";
 const ABORTED_TRANSACTION: &str = "25P02";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
@@ -58,7 +58,7 @@ pub(crate) fn is_conflict(error: &HandlerError) -> bool {
 
 /// Whether a group lost to a concurrent transaction, or gave up waiting for one.
 pub(crate) fn is_contention(error: &HandlerError) -> bool {
-    is_conflict(error) || causes(error).any(|cause| has_state(cause, &[LOCK_TIMEOUT]))
+    is_conflict(error) || error.is::<LockWait>()
 }
 
 /// Whether a statement failed only because an earlier one had.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{Envelope, Receipt};
-use outbox_pg::inbox::LocalQueue;
+use outbox_pg::inbox::{LocalQueue, LockMonitor};
 use outbox_relay::HandlerError;
 use outbox_relay::metrics::handlers::Fallback;
 use tokio::time::Instant;
@@ -82,31 +82,20 @@ impl Groups {
         chains: &[&Arc<Chain<S>>],
         cx: &mut Context<S>,
         queue: &LocalQueue,
+        locks: &LockMonitor,
     ) -> Result<Handled, GroupFailure> {
-        let has_turn = queue.begin_group(&mut cx.tx, self.is_serial()).await;
-        let has_turn = has_turn.map_err(|error| GroupFailure { error: error.into(), suspects: vec![0] })?;
-        let events = if has_turn { events } else { &events[..1] };
-        let started = Instant::now();
-        let mut indexes = Vec::new();
-        for call in calls(events, chains) {
-            cx.events = call.iter().map(|index| events[*index].clone()).collect();
-            if let Err(error) = chains[call[0]].run_traced(cx).await {
-                // An earlier handler has ignored an error of its own.
-                let suspects = if is_aborted(&error) && !indexes.is_empty() { indexes } else { call };
-                return Err(GroupFailure { error, suspects });
-            }
-            indexes.extend(call);
-            if started.elapsed() >= MAX_DURATION {
-                break;
-            }
-        }
-        let handled: Vec<&Envelope> = indexes.iter().map(|index| &events[*index]).collect();
-        match queue.complete_all(&mut cx.tx, &handled).await {
-            Ok(0) => Ok(Handled { indexes, receipt: Receipt::duplicate() }),
-            Ok(count) if count == handled.len() as u64 => Ok(Handled { indexes, receipt: Receipt::confirmed() }),
-            Ok(_) => Err(GroupFailure { error: "an event is no longer queued".into(), suspects: indexes }),
-            Err(error) => Err(GroupFailure { error: error.into(), suspects: indexes }),
-        }
+        let turn = queue.begin_group(&mut cx.tx, self.is_serial()).await;
+        let Some(process) = turn.map_err(|error| GroupFailure { error: error.into(), suspects: vec![0] })? else {
+            return handle(&events[..1], chains, cx, queue).await;
+        };
+        let wait = tokio::select! {
+            biased;
+            wait = locks.until_blocked(process) => wait,
+            handled = handle(events, chains, cx, queue) => return handled,
+        };
+        locks.cancel(process).await;
+        let is_in_call = |index: &usize| cx.events.iter().any(|event| event.id == events[*index].id);
+        Err(GroupFailure { error: wait.into(), suspects: (0..events.len()).filter(is_in_call).collect() })
     }
 
     /// Decides how the events of a failed group are tried again.
@@ -135,6 +124,35 @@ impl Groups {
     fn state(&self) -> MutexGuard<'_, State> {
         // The state only affects the size of groups, so poisoning can be ignored.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn handle<S: Send + Sync + 'static>(
+    events: &[Envelope],
+    chains: &[&Arc<Chain<S>>],
+    cx: &mut Context<S>,
+    queue: &LocalQueue,
+) -> Result<Handled, GroupFailure> {
+    let started = Instant::now();
+    let mut indexes = Vec::new();
+    for call in calls(events, chains) {
+        cx.events = call.iter().map(|index| events[*index].clone()).collect();
+        if let Err(error) = chains[call[0]].run_traced(cx).await {
+            // An earlier handler has ignored an error of its own.
+            let suspects = if is_aborted(&error) && !indexes.is_empty() { indexes } else { call };
+            return Err(GroupFailure { error, suspects });
+        }
+        indexes.extend(call);
+        if started.elapsed() >= MAX_DURATION {
+            break;
+        }
+    }
+    let handled: Vec<&Envelope> = indexes.iter().map(|index| &events[*index]).collect();
+    match queue.complete_all(&mut cx.tx, &handled).await {
+        Ok(0) => Ok(Handled { indexes, receipt: Receipt::duplicate() }),
+        Ok(count) if count == handled.len() as u64 => Ok(Handled { indexes, receipt: Receipt::confirmed() }),
+        Ok(_) => Err(GroupFailure { error: "an event is no longer queued".into(), suspects: indexes }),
+        Err(error) => Err(GroupFailure { error: error.into(), suspects: indexes }),
     }
 }
 

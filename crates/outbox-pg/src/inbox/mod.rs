@@ -22,6 +22,7 @@
 mod access;
 mod gap;
 mod handled;
+mod lock_monitor;
 mod pool;
 mod positions;
 mod queue;
@@ -37,6 +38,7 @@ use thiserror::Error;
 
 pub use self::gap::Gap;
 pub use self::handled::{HandledType, HandledTypes};
+pub use self::lock_monitor::{LockMonitor, LockWait};
 pub use self::pool::{HandlerHost, HandlerPool};
 pub use self::positions::{Advance, Positions, SubscriptionKey, has_asynchronous_standby};
 pub use self::queue::LocalQueue;

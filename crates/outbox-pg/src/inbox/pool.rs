@@ -11,6 +11,7 @@ use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, PgConnection, Pg
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::LockMonitor;
 use crate::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
@@ -51,6 +52,7 @@ pub struct HandlerPool {
 #[derive(Debug)]
 pub struct HandlerHost {
     pool: PgPool,
+    locks: LockMonitor,
     server: ServerId,
     /// `None` for the application's pool, which the application moves.
     watch: Option<FailoverWatch>,
@@ -66,6 +68,13 @@ impl HandlerHost {
     #[must_use]
     pub const fn is_pooled(&self) -> bool {
         self.is_pooled
+    }
+
+    /// Returns the monitor for the groups on this server.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn locks(&self) -> &LockMonitor {
+        &self.locks
     }
 
     /// Makes the next transaction select a host again.
@@ -313,6 +322,7 @@ impl HandlerPool {
         };
         let watch = self.given.is_none().then(|| FailoverWatch::new(&self.connector, server));
         Ok(HandlerHost {
+            locks: LockMonitor::beside(&pool),
             pool,
             server,
             watch,

@@ -411,18 +411,14 @@ impl LocalQueue {
         Ok(count.unsigned_abs())
     }
 
-    /// Limits how long a transaction for several events waits for locks. With `is_serial`, returns `false` if another
+    /// Returns the server process of a transaction for several events. With `is_serial`, returns `None` if another
     /// such transaction is running.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
-    pub async fn begin_group(&self, tx: &mut PgConnection, is_serial: bool) -> Result<bool, sqlx::Error> {
-        tx.execute(sqlx::raw_sql(include_str!("sql/group_begin.sql"))).await?;
-        if !is_serial {
-            return Ok(true);
-        }
-        let turn = sqlx::query(include_str!("sql/group_turn.sql")).bind(self.schema.as_str());
+    pub async fn begin_group(&self, tx: &mut PgConnection, is_serial: bool) -> Result<Option<i32>, sqlx::Error> {
+        let turn = sqlx::query(include_str!("sql/group_begin.sql")).bind(self.schema.as_str()).bind(is_serial);
         tx.fetch_one(turn.persistent(self.named)).await?.try_get(0)
     }
 

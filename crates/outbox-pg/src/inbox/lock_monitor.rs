@@ -1,0 +1,73 @@
+//! Ends a group's wait for a lock, from another connection.
+//!
+//! A group holds many locks, so it must give up before other groups deadlock with it. `lock_timeout` would do that with an
+//! error that a handler can catch in a savepoint, and the handler would then commit another result than it does alone.
+
+use std::time::Duration;
+
+use sqlx::PgPool;
+use sqlx::postgres::PgPoolOptions;
+use tokio::time::{sleep, timeout};
+
+use crate::db::session;
+
+/// Together, these are less than the default `deadlock_timeout` of 1 s, whose error a handler could catch too.
+const INTERVAL: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_millis(600);
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a group gives up.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+pub enum LockWait {
+    #[error("it waited for a lock")]
+    Seen,
+    #[error("cannot check whether it waits for a lock: {0}")]
+    Unknown(String),
+}
+
+/// Has one connection, and only while a group is slow.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct LockMonitor {
+    own: PgPool,
+    handlers: PgPool,
+}
+
+impl LockMonitor {
+    /// Does not use the handlers' connections, which may all be waiting.
+    pub(super) fn beside(handlers: &PgPool) -> Self {
+        let options = (*handlers.connect_options()).clone();
+        let own = PgPoolOptions::new().max_connections(1).idle_timeout(IDLE_TIMEOUT).connect_lazy_with(options);
+        Self { own, handlers: handlers.clone() }
+    }
+
+    /// Returns once the server process waits for a lock, or that cannot be ruled out. Cancel safe.
+    pub async fn until_blocked(&self, process: i32) -> LockWait {
+        loop {
+            sleep(INTERVAL).await;
+            match self.ask(include_str!("sql/group_waiting.sql"), process).await {
+                Ok(false) => {}
+                Ok(true) => return LockWait::Seen,
+                Err(error) => return LockWait::Unknown(error),
+            }
+        }
+    }
+
+    /// Cancels the waiting statement, so that its transaction can roll back. Drop the handler first.
+    pub async fn cancel(&self, process: i32) {
+        if let Err(error) = self.ask(include_str!("sql/group_cancel.sql"), process).await {
+            tracing::debug!(error, "failed to cancel a group's statement; it rolls back when that ends");
+        }
+    }
+
+    /// The error is text, so that a refusal of this extra connection is not taken for an outage.
+    async fn ask(&self, sql: &'static str, process: i32) -> Result<bool, String> {
+        // The application may have given its pool a new password.
+        self.own.set_connect_options((*self.handlers.connect_options()).clone());
+        let call = async { session::fetch_one(&mut *self.own.acquire().await?, sqlx::query(sql).bind(process)).await };
+        let answer = timeout(TIMEOUT, Box::pin(call)).await.map_err(|_| format!("no response within {TIMEOUT:?}"))?;
+        answer.map(|(is_true,)| is_true).map_err(|error: sqlx::Error| error.to_string())
+    }
+}
