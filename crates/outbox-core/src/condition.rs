@@ -134,6 +134,9 @@ pub struct RouteReport {
     /// The relay also leaves the buckets of its other routes, so that one with different routes can take over.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_yielded_all_routes: bool,
+    /// The relay publishes events one at a time, to find one that has crashed earlier relays.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub isolates_crash: bool,
 }
 
 /// One of the destinations in a [`RouteReport`].

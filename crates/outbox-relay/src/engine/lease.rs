@@ -284,7 +284,6 @@ impl Lease {
                 route = cx.config.name,
                 buckets = isolated.len(),
                 deaths = self.ownership.deaths.values().max(),
-                most = cx.config.window,
                 "repeated relay crashes; publishing events one at a time to isolate the cause"
             );
         }

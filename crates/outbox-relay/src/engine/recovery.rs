@@ -3,12 +3,26 @@
 //! The store counts consecutive crashes of each bucket's owners. From the second crash on, the new owner publishes the
 //! bucket's events one at a time, in case one of them is the cause. The count is reset once the owner has processed the
 //! events that may have been in flight, without crashing.
+//!
+//! A publisher that limits its requests has had few events in flight, and the oldest come first. The search therefore
+//! covers that many events, per type for handlers. If it misses the cause, the next crash widens it.
 
 use std::collections::HashMap;
 
 use outbox_core::{Buckets, Claimed, Ownership};
 
 const ISOLATE_AFTER: u32 = 2;
+
+/// Each further crash multiplies the number of events in the search by this.
+const WIDENING: usize = 4;
+
+/// The events that can be published normally again.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Cleared {
+    Nothing,
+    EventType,
+    All,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
@@ -19,6 +33,10 @@ pub(super) struct Recovery {
     /// How many more events to publish one at a time. It starts at the window size, the most that can have been in
     /// flight during the crash.
     remaining: usize,
+    /// The highest crash count that started the search.
+    crashes: u32,
+    /// How many events of each type have been published alone. The window bounds it.
+    tested: HashMap<String, usize>,
     /// The queue key, by ID, of each unfinished event that may have been in flight during the crash.
     inherited: HashMap<i64, u64>,
     /// Every event that existed at the takeover has been read.
@@ -34,6 +52,8 @@ impl Recovery {
         for (&bucket, &crashes) in gained.deaths.iter().filter(|(_, crashes)| **crashes > 0) {
             (self.crashed, self.caught_up) = (self.crashed.with(bucket), false);
             if crashes >= ISOLATE_AFTER {
+                self.crashes = if self.isolated().is_empty() { crashes } else { self.crashes.max(crashes) };
+                self.tested.clear();
                 (self.crash_looping, self.remaining) = (self.crash_looping.with(bucket), self.window);
             }
         }
@@ -54,11 +74,23 @@ impl Recovery {
         if self.remaining == 0 { Buckets::NONE } else { self.crash_looping }
     }
 
-    /// Records that an event was published alone without a crash. Returns whether normal publishing can now resume.
-    pub(super) fn survived(&mut self) -> bool {
-        let was_isolating = !self.isolated().is_empty();
-        self.remaining = self.remaining.saturating_sub(1);
-        was_isolating && self.remaining == 0
+    /// Records that an event was published alone without a crash, and returns what needs no further test.
+    ///
+    /// `running` is the most events that the publisher can have had in flight. With a `handler`, it applies to that event
+    /// type, because a quick handler overtakes the backlog of a slow one.
+    pub(super) fn survived(&mut self, running: usize, handler: Option<&str>) -> Cleared {
+        if self.isolated().is_empty() {
+            return Cleared::Nothing;
+        }
+        let tested = self.tested.entry(handler.unwrap_or_default().to_owned()).or_default();
+        *tested += 1;
+        let is_covered = *tested >= running.saturating_mul(WIDENING.saturating_pow(self.crashes - ISOLATE_AFTER));
+        self.remaining = if is_covered && handler.is_none() { 0 } else { self.remaining - 1 };
+        match self.remaining {
+            0 => Cleared::All,
+            _ if is_covered => Cleared::EventType,
+            _ => Cleared::Nothing,
+        }
     }
 
     /// Records newly read events that may have been in flight during the crash, with their queue keys.
@@ -140,10 +172,10 @@ mod tests {
     fn events_are_sent_one_at_a_time_after_two_crashes_until_a_full_window_succeeds() {
         let mut twice = recovery([0, 1, 2, 5], 2);
         assert_eq!(twice.isolated(), buckets(&[2, 3]));
-        assert!(!twice.survived());
-        assert!(twice.survived(), "the second event completes the window");
+        assert_eq!(twice.survived(usize::MAX, None), Cleared::Nothing);
+        assert_eq!(twice.survived(usize::MAX, None), Cleared::All, "the second event completes the window");
         assert_eq!(twice.isolated(), Buckets::NONE);
-        assert!(!twice.survived(), "isolation ends only once");
+        assert_eq!(twice.survived(usize::MAX, None), Cleared::Nothing, "isolation ends only once");
         assert_eq!(recovery([0, 1, 1, 0], 2).isolated(), Buckets::NONE);
         assert!(!recovery([0; 4], 2).is_active());
     }

@@ -213,6 +213,7 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
         yielded.map(|cause| Problem::new(Code::RelayYielded, cause)),
         topic.map(|first| Problem::of_paused_topics(condition.paused_topics, first, awaits_handler)),
         of_locks(name, report.locked),
+        report.isolates_crash.then(|| crash_isolation(name)),
     ];
     let mut problems: Vec<_> =
         problems.into_iter().flatten().map(|problem| problem.on_route(route).on_relay(name)).collect();
@@ -241,6 +242,7 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
 /// Returns the problems of a route in this process. Having just started is not one.
 fn of_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
     let own = status.problems().filter(|problem| !problem.is_start_up).chain(of_locks(relay, status.locked as u64));
+    let own = own.chain(status.isolates_crash.then(|| crash_isolation(relay)));
     let own = own.map(|problem| problem.on_route(route).on_relay(relay));
     own.chain(status.standby.as_ref().map(|difference| standby(relay, difference))).collect()
 }
@@ -248,6 +250,10 @@ fn of_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
 fn of_locks(relay: &str, locked: u64) -> Option<Problem> {
     let cause = || format!("relay {relay} cannot delete {locked} of the events that it has sent");
     (locked > 0).then(|| Problem::new(Code::RowsLocked, cause()))
+}
+
+fn crash_isolation(relay: &str) -> Problem {
+    Problem::new(Code::CrashIsolation, format!("after repeated crashes, relay {relay} delivers one event at a time"))
 }
 
 fn standby(relay: &str, difference: &str) -> Problem {
@@ -374,7 +380,8 @@ mod tests {
             status.store_error = Some(UNREACHED.to_owned());
             status.is_connecting = true;
         };
-        let cases: [(Stored, Local, &[Code]); 19] = [
+        let cases: [(Stored, Local, &[Code]); 20] = [
+            (waiting(0), relay(|status| status.isolates_crash = true), &[CrashIsolation]),
             (waiting(59), relay(|_| ()), &[]),
             (waiting(61), relay(|_| ()), &[Stalled]),
             (Stored { dead_letters: 1, ..waiting(61) }, relay(|_| ()), &[Stalled, DeadLetters]),

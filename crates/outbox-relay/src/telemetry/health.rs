@@ -61,6 +61,8 @@ pub struct RouteStatus {
     pub(crate) awaits_handler: bool,
     /// The route's topics are the event types of a consumer.
     pub(crate) has_handlers: bool,
+    /// Events are published one at a time, to find one that crashes the relay.
+    pub(crate) isolates_crash: bool,
 }
 
 impl RouteStatus {

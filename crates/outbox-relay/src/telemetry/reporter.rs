@@ -174,6 +174,10 @@ impl Reporter {
         self.update(|status| status.has_handlers = has_handlers);
     }
 
+    pub(crate) fn isolates_crash(&self, is_isolating: bool) {
+        self.update(|status| status.isolates_crash = is_isolating);
+    }
+
     pub(crate) fn destination(&self, state: DestinationState, awaits_handler: bool) {
         self.update(|status| {
             status.destination = state;

@@ -26,13 +26,16 @@
 
 use std::time::Duration;
 
-use outbox_core::{Buckets, Change, WriteBack, WriteBackStatus};
+use outbox_core::{Buckets, Capabilities, Change, Publisher, WriteBack, WriteBackStatus};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use super::action::unpublishable;
+use super::groups::Leader;
 use crate::engine::command::{Grant, KIND_CRASH, Purpose, Record};
 use crate::engine::context::Context;
+use crate::engine::event::Event;
+use crate::engine::recovery::Cleared;
 use crate::engine::window::InFlight;
 
 const SLICE: Duration = Duration::from_secs(1);
@@ -225,18 +228,32 @@ impl Isolation {
         Step::Cancel { purpose, record }
     }
 
-    /// Ends the test because its publish call has returned. The test counts only if the event `was_sent`.
-    pub(super) fn survived(&mut self, cx: &mut Context<'_>, was_sent: bool) {
+    /// Ends the test because its publish call has returned.
+    pub(super) fn survived(&mut self) {
         self.phase = Phase::Shared;
-        if was_sent && cx.recovery.survived() {
-            tracing::info!(route = cx.config.name, "crash isolation finished; resuming normal publishing");
-            cx.queue.isolate(Buckets::NONE, cx.now);
-        }
     }
 
     /// The write-back that resets the crash count stored in advance for the event under test, if there is one.
     pub(super) fn undo(&self) -> Option<&WriteBack> {
         if let Phase::Marked { undo, .. } = &self.phase { Some(undo) } else { None }
+    }
+}
+
+/// Counts an event that was sent in a crash test, and resumes normal publishing for what the search has covered.
+pub(super) fn count_test(cx: &mut Context<'_>, event: &Event, publisher: &dyn Publisher, capabilities: Capabilities) {
+    let per_request = Leader::of(event, publisher, cx.config).map_or(1, |_| cx.config.group_size);
+    let running = capabilities.max_requests.map_or(usize::MAX, |requests| requests.saturating_mul(per_request));
+    let event_type = event.envelope.event_type.as_str();
+    match cx.recovery.survived(running, capabilities.topics_are_handlers.then_some(event_type)) {
+        Cleared::Nothing => {}
+        Cleared::EventType => {
+            tracing::info!(route = cx.config.name, event_type, "crash isolation finished for an event type");
+            cx.queue.clear_type(event_type, cx.now);
+        }
+        Cleared::All => {
+            tracing::info!(route = cx.config.name, "crash isolation finished; resuming normal publishing");
+            cx.queue.isolate(Buckets::NONE, cx.now);
+        }
     }
 }
 

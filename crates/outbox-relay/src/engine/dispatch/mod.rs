@@ -446,8 +446,11 @@ impl<'a> Dispatch<'a> {
         let slot = batch.first_mut().and_then(|flight| flight.event.call.slot.take());
         let reply = Reply::of(&result);
         let events = slots::events_served(&result);
-        if batch.iter().any(|flight| flight.event.marked) {
-            self.isolation.survived(cx, !matches!(result, Published::LeaseExpired));
+        if let Some(tested) = batch.iter().find(|flight| flight.event.marked) {
+            self.isolation.survived();
+            if !matches!(result, Published::LeaseExpired) {
+                isolation::count_test(cx, &tested.event, self.publisher, self.capabilities);
+            }
         }
         match result {
             Published::Outcomes(outcomes) => self.on_outcomes(cx, batch, purpose, outcomes),

@@ -29,6 +29,8 @@ pub(super) struct Pipeline<'a> {
     yielding: &'a mut Yielding,
     /// Whether the relay had a fault at the last poll.
     had_fault: bool,
+    /// Whether an event is in a crash test or waits for one, as last reported.
+    isolates_crash: bool,
     stop: Option<Stop>,
     grace_ends: Option<Instant>,
 }
@@ -52,6 +54,7 @@ impl<'a> Pipeline<'a> {
             completion,
             yielding,
             had_fault: false,
+            isolates_crash: false,
             stop: None,
             grace_ends: None,
         }
@@ -125,6 +128,7 @@ impl<'a> Pipeline<'a> {
                 "cancelling calls that outlasted shutdown_grace; their events will be delivered again"
             );
         }
+        self.cx.reporter.isolates_crash(false);
         self.cx.reporter.leaves_locked(self.cx.window.locked());
         Some(stop)
     }
@@ -241,6 +245,7 @@ impl<'a> Pipeline<'a> {
     pub(super) fn route_report(&self) -> RouteReport {
         let mut report = RouteReport::default();
         report.locked = self.cx.reporter.locked_events() as u64;
+        report.isolates_crash = self.isolates_crash;
         report.paused_topics = self.dispatch.paused_topics().take(RouteReport::MAX_TOPICS).collect();
         report.awaits_handler = Some(self.dispatch.awaits_handler());
         self.yielding.describe(&self.dispatch.ability(self.cx.now), &mut report);
@@ -288,6 +293,12 @@ impl<'a> Pipeline<'a> {
         cx.reporter.turn(cx.now);
         cx.reporter.reading(self.fetch.reading_since(), cx.now);
         self.dispatch.report(cx);
+        let isolates_crash = self.dispatch.is_testing_crash() || cx.queue.has_crash_test();
+        if isolates_crash != self.isolates_crash {
+            self.isolates_crash = isolates_crash;
+            cx.reporter.isolates_crash(isolates_crash);
+            self.lease.renew_soon();
+        }
         let gauges = &cx.reporter.gauges;
         Gauges::set(&gauges.in_flight, cx.window.events());
         Gauges::set(&gauges.waiting, cx.queue.stuck().events);

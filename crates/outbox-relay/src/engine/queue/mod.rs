@@ -115,6 +115,8 @@ pub(super) struct Queue {
     /// The blocked events that were spilled, by row ID.
     spilled_blocked: BTreeMap<i64, SpilledBlocked>,
     isolated: Buckets,
+    /// The event types that need no further crash test in those buckets.
+    cleared: BTreeSet<String>,
     retest_from: Instant,
     draining: Buckets,
     /// The IDs of spilled events, which the next read reports to the lane. `forgotten` does the same for finished
@@ -138,6 +140,7 @@ impl Queue {
             spilled_backlog: BTreeMap::new(),
             spilled_blocked: BTreeMap::new(),
             isolated: Buckets::NONE,
+            cleared: BTreeSet::new(),
             retest_from: now + CRASH_RETEST_DELAY,
             draining: Buckets::NONE,
             spilled: Vec::new(),
@@ -200,7 +203,8 @@ impl Queue {
     }
 
     pub(super) fn needs_crash_test(&self, event: &Event) -> bool {
-        event.crashes > 0 || self.isolated.contains(event.bucket)
+        event.crashes > 0
+            || (self.isolated.contains(event.bucket) && !self.cleared.contains(event.envelope.event_type.as_str()))
     }
 
     /// Whether all events wait for a retry, a paused topic or an operator. An event that must still be tested for
@@ -306,7 +310,11 @@ impl Queue {
             // or blocked.
             if !rest.is_empty() && !alone && head.defect.is_none() && takes_run(head) {
                 for next in rest.iter().take(per_key.min(queue.max_run).min(room.events - batch.len()) - 1) {
-                    if !next.may_follow() || bytes + next.bytes > room.bytes || !admits(next) {
+                    if !next.may_follow()
+                        || self.needs_crash_test(next)
+                        || bytes + next.bytes > room.bytes
+                        || !admits(next)
+                    {
                         break;
                     }
                     (count, bytes) = (count + 1, bytes + next.bytes);
@@ -430,7 +438,16 @@ impl Queue {
 
     /// Sets the buckets whose events must be published one at a time, to find the event that crashes the relay.
     pub(super) fn isolate(&mut self, buckets: Buckets, now: Instant) {
+        if !buckets.difference(self.isolated).is_empty() {
+            self.cleared.clear();
+        }
         self.isolated = buckets;
+        self.release(&State::CrashTest, usize::MAX, now);
+    }
+
+    /// Exempts an event type from [`isolate`](Self::isolate), until that adds a bucket.
+    pub(super) fn clear_type(&mut self, event_type: &str, now: Instant) {
+        self.cleared.insert(event_type.to_owned());
         self.release(&State::CrashTest, usize::MAX, now);
     }
 

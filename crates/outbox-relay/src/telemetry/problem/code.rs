@@ -108,6 +108,8 @@ codes! {
         "It has missed a lease renewal. If it has crashed, another relay takes over when the lease expires.";
     RowsLocked = "rows_locked", Warning, "Sent rows are locked",
         "End the transaction that locks them, or look for a rejected deletion in the relay's log.";
+    CrashIsolation(35) = "crash_isolation", Warning, "Events are being tested after crashes",
+        "This ends by itself, and an event that crashes the process fails permanently. If the process was killed, check its memory limit and its time to shut down.";
     HandlerMissing(23) = "handler_missing", Warning, "Events wait for a handler",
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
     IdsShared(30) = "ids_shared", Warning, "Different events share an ID",
