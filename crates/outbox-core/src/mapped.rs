@@ -54,6 +54,10 @@ impl<S: Subscriber> Subscriber for Mapped<S> {
         self.inner.progress().await
     }
 
+    fn keep_originals(&mut self) {
+        self.inner.keep_originals();
+    }
+
     fn decoding(&self) -> Option<Decoding> {
         let mut decoding = self.inner.decoding().unwrap_or_else(|| Decoding::new(Format::Plain));
         decoding.mapping = Some(Box::new(self.mapping.clone()));

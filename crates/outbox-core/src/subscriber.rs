@@ -35,6 +35,22 @@ impl Delivery {
         )
     }
 
+    /// Like [`new`](Self::new), for a subscriber that may have to [keep originals](Subscriber::keep_originals).
+    #[doc(hidden)]
+    pub fn keeping(
+        keeps_original: bool,
+        decoded: Result<Received, Unreadable>,
+        original: impl FnOnce() -> (Headers, Bytes),
+    ) -> Self {
+        match decoded {
+            Ok(event) if keeps_original => {
+                let (headers, body) = original();
+                Self::Undecodable(Undecodable { event: Some(Box::new(event)), ..Undecodable::new("", headers, body) })
+            }
+            decoded => Self::new(decoded, original),
+        }
+    }
+
     /// Records where an undecodable message came from. `origin` is not called for a decoded event.
     #[must_use]
     pub fn with_origin(mut self, origin: impl FnOnce() -> Origin) -> Self {
@@ -69,12 +85,22 @@ pub struct Undecodable {
     pub body: Bytes,
     /// Where the broker held the message.
     pub origin: Origin,
+    /// The decoded event, if the subscriber only [keeps the original](Subscriber::keep_originals).
+    #[doc(hidden)]
+    pub event: Option<Box<Received>>,
 }
 
 impl Undecodable {
     /// Creates a message of unknown origin.
     pub fn new(reason: impl Into<String>, headers: Headers, body: Bytes) -> Self {
-        Self { reason: reason.into(), headers, binary_headers: BTreeMap::new(), body, origin: Origin::default() }
+        Self {
+            reason: reason.into(),
+            headers,
+            binary_headers: BTreeMap::new(),
+            body,
+            origin: Origin::default(),
+            event: None,
+        }
     }
 }
 
@@ -236,6 +262,11 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
         None
     }
 
+    /// Makes the subscriber return events as [`Delivery::Undecodable`] too, because a mapping reads their messages. By
+    /// default, the mapping sees only an event's own headers and payload.
+    #[doc(hidden)]
+    fn keep_originals(&mut self) {}
+
     /// Identifies the subscription and its server, without secrets. Consumers with different names refuse to share a
     /// subscription, because each would miss the other's events. With `None`, the default, that is not checked.
     fn subscription(&self) -> Option<String> {
@@ -301,6 +332,10 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     fn decoding(&self) -> Option<Decoding> {
         S::decoding(self)
+    }
+
+    fn keep_originals(&mut self) {
+        S::keep_originals(self);
     }
 
     fn subscription(&self) -> Option<String> {

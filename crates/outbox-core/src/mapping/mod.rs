@@ -23,8 +23,8 @@ const MAX_CHAIN: usize = 4;
 
 /// The `mapping` table of a source. Attach it to a subscriber with [`Mapped`](crate::Mapped).
 ///
-/// Messages in the relay's own plain or CloudEvents format are not mapped. The CloudEvents and Debezium formats replace
-/// the defaults with their own.
+/// Messages in the relay's own plain or CloudEvents format are mapped only with [`always`](Self::always). The
+/// CloudEvents and Debezium formats replace the defaults with their own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 #[non_exhaustive]
@@ -49,6 +49,8 @@ pub struct MessageMapping {
     pub unordered: bool,
     /// Skips messages with a null body. Default `false`.
     pub skip_tombstones: bool,
+    /// Also maps messages in the relay's own format, as from a stream processor that copies headers. Default `false`.
+    pub always: bool,
 }
 
 impl MessageMapping {
@@ -119,6 +121,13 @@ impl MessageMapping {
     #[must_use]
     pub const fn with_skip_tombstones(mut self, skip_tombstones: bool) -> Self {
         self.skip_tombstones = skip_tombstones;
+        self
+    }
+
+    /// Sets [`always`](Self::always).
+    #[must_use]
+    pub const fn with_always(mut self, always: bool) -> Self {
+        self.always = always;
         self
     }
 

@@ -45,6 +45,7 @@ pub struct KafkaSubscriber {
     msk_iam: Option<AuthConfig>,
     member: Option<Member>,
     closed: bool,
+    keeps_originals: bool,
 }
 
 impl KafkaSubscriber {
@@ -79,7 +80,7 @@ impl KafkaSubscriber {
         config.check()?;
         config.topics.sort();
         config.topics.dedup();
-        Ok(Self { config, msk_iam, member: None, closed: false })
+        Ok(Self { config, msk_iam, member: None, closed: false, keeps_originals: false })
     }
 
     /// Discards the consumer with its positions and buffered records. The next one starts at the committed offsets.
@@ -108,7 +109,7 @@ impl Subscriber for KafkaSubscriber {
         if batch.is_err() {
             self.leave().await;
         }
-        Ok(batch?.into_iter().map(|record| delivery(&self.config.format, record)).collect())
+        Ok(batch?.into_iter().map(|record| delivery(&self.config.format, record, self.keeps_originals)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
@@ -145,6 +146,10 @@ impl Subscriber for KafkaSubscriber {
         }
     }
 
+    fn keep_originals(&mut self) {
+        self.keeps_originals = true;
+    }
+
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.format.clone()))
     }
@@ -172,11 +177,11 @@ impl fmt::Debug for KafkaSubscriber {
     }
 }
 
-fn delivery(format: &Format, mut record: ConsumerRecord) -> Delivery {
+fn delivery(format: &Format, mut record: ConsumerRecord, keeps_original: bool) -> Delivery {
     if record.value.is_none() {
         record.headers.push((NULL_BODY_HEADER.to_owned(), Some("true".into())));
     }
-    Delivery::new(receive(format, &record), || {
+    Delivery::keeping(keeps_original, receive(format, &record), || {
         let headers = record.headers.iter().filter_map(|(name, value)| {
             let text = std::str::from_utf8(value.as_deref().unwrap_or_default()).ok()?;
             Some((name.clone(), text.to_owned()))

@@ -67,6 +67,7 @@ pub struct NatsSubscriber {
     positions: Positions,
     /// Set once another subscriber is known to pull. This one first finishes what it has begun.
     standby: Option<Standby>,
+    keeps_originals: bool,
 }
 
 impl NatsSubscriber {
@@ -84,6 +85,7 @@ impl NatsSubscriber {
             reader: Reader::default(),
             positions: Positions::default(),
             standby: None,
+            keeps_originals: false,
         })
     }
 
@@ -131,7 +133,7 @@ impl Subscriber for NatsSubscriber {
         let is_new = !previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session));
         let batch = Box::pin(self.next_batch(&session, is_new, max)).await?;
         self.session = Some(session);
-        Ok(batch.iter().map(|pulled| decode(&self.config.format, pulled)).collect())
+        Ok(batch.iter().map(|pulled| decode(&self.config.format, pulled, self.keeps_originals)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
@@ -171,6 +173,10 @@ impl Subscriber for NatsSubscriber {
         Ok(progress)
     }
 
+    fn keep_originals(&mut self) {
+        self.keeps_originals = true;
+    }
+
     fn decoding(&self) -> Option<Decoding> {
         Some(Decoding::new(self.config.format.clone()).with_unpack(unpack))
     }
@@ -202,14 +208,14 @@ impl fmt::Debug for NatsSubscriber {
     }
 }
 
-fn decode(format: &Format, pulled: &Pulled) -> Delivery {
+fn decode(format: &Format, pulled: &Pulled, keeps_original: bool) -> Delivery {
     let message = &pulled.message;
     let received = if pulled.has_valid_headers {
         receive(format, message)
     } else {
         Err(Unreadable::new("a header", "is not valid in NATS; it is kept percent-encoded"))
     };
-    Delivery::new(received, || {
+    Delivery::keeping(keeps_original, received, || {
         let headers = message.headers.iter().flat_map(HeaderMap::iter);
         let headers = headers.filter_map(|(name, values)| Some((name.to_string(), values.last()?.as_str().to_owned())));
         (headers.collect(), message.payload.clone())

@@ -222,7 +222,8 @@ impl LocalQueue {
         Ok(by_key == Some((true,)))
     }
 
-    /// Returns those of `ids` that have been received, each with its aggregate ID if the event is still queued.
+    /// Returns those of `ids` that have been received. With `finds_queued`, each has its aggregate ID and event type if it
+    /// is still queued.
     ///
     /// # Errors
     /// Returns the database error.
@@ -231,16 +232,23 @@ impl LocalQueue {
         &self,
         tx: &mut PgConnection,
         ids: &[EventId],
-    ) -> Result<HashMap<EventId, Option<String>>, StoreError> {
+        finds_queued: bool,
+    ) -> Result<HashMap<EventId, Option<(String, String)>>, StoreError> {
         if ids.is_empty() {
             return Ok(HashMap::new());
         }
         let ids: Vec<Uuid> = ids.iter().map(EventId::as_uuid).collect();
         let query =
             sqlx::query_as(AssertSqlSafe(Arc::clone(&self.known))).persistent(false).bind(&self.consumer).bind(ids);
-        let rows: Vec<(Uuid, Option<String>)> =
-            query.fetch_all(tx).await.map_err(|error| store_error("looking up received IDs", error))?;
-        Ok(rows.into_iter().map(|(id, aggregate_id)| (EventId::from_uuid(id), aggregate_id)).collect())
+        let rows: Vec<(Uuid, Option<String>, Option<String>)> = query
+            .bind(finds_queued)
+            .fetch_all(tx)
+            .await
+            .map_err(|error| store_error("looking up received IDs", error))?;
+        Ok(rows
+            .into_iter()
+            .map(|(id, aggregate_id, event_type)| (EventId::from_uuid(id), aggregate_id.zip(event_type)))
+            .collect())
     }
 
     /// Whether the inbox shows that this consumer has received a message.

@@ -57,6 +57,7 @@ pub struct RabbitMqSubscriber {
     nodes: Nodes,
     /// Taken during each operation but the wait for messages, so that a cancellation closes the connection.
     session: Option<Session>,
+    keeps_originals: bool,
 }
 
 impl RabbitMqSubscriber {
@@ -69,7 +70,7 @@ impl RabbitMqSubscriber {
         let node =
             uris.iter().map(|uri| format!("{}:{}, vhost `{}`", uri.authority.host, uri.authority.port, uri.vhost));
         let subscription = format!("RabbitMQ queue `{}` at {}", config.queue, node.min().unwrap_or_default());
-        Ok(Self { config, queue, subscription, nodes: Nodes::new(uris), session: None })
+        Ok(Self { config, queue, subscription, nodes: Nodes::new(uris), session: None, keeps_originals: false })
     }
 
     /// Connects and looks for the queue, without consuming from it.
@@ -99,7 +100,7 @@ impl Subscriber for RabbitMqSubscriber {
         let receiving = Box::pin(self.session.insert(session).receive(max));
         let batch = within(limit + IDLE_WAIT, queue, receiving).await.inspect_err(|_| self.session = None)?;
         let format = &self.config.format;
-        Ok(batch.into_iter().map(|message| decode(format, &message)).collect())
+        Ok(batch.into_iter().map(|message| decode(format, &message, self.keeps_originals)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
@@ -122,6 +123,10 @@ impl Subscriber for RabbitMqSubscriber {
             within(self.config.connection.connect_timeout, &self.config.queue, Box::pin(session.progress())).await?;
         self.session = Some(session);
         Ok(progress)
+    }
+
+    fn keep_originals(&mut self) {
+        self.keeps_originals = true;
     }
 
     fn decoding(&self) -> Option<Decoding> {
@@ -182,9 +187,9 @@ async fn within<T>(
     Err(SubscribeError::new(format!("can't consume from the queue `{queue}`: {cause}")))
 }
 
-fn decode(format: &Format, message: &lapin::message::Delivery) -> Delivery {
+fn decode(format: &Format, message: &lapin::message::Delivery, keeps_original: bool) -> Delivery {
     let mut binary = BTreeMap::new();
-    let delivery = Delivery::new(receive(format, message), || {
+    let delivery = Delivery::keeping(keeps_original, receive(format, message), || {
         let mut headers = Headers::new();
         for (name, value) in foreign_headers(message) {
             if let Ok(text) = str::from_utf8(&value) {

@@ -47,7 +47,7 @@ impl Entry {
     }
 
     /// Decodes the entry. A deleted entry is undecodable, so that the loss is recorded.
-    pub(super) fn delivery(&self, format: &Format) -> Delivery {
+    pub(super) fn delivery(&self, format: &Format, keeps_original: bool) -> Delivery {
         let Some(fields) = &self.fields else {
             let error = Unreadable::new(format!("the entry {}", self.id), "was trimmed or deleted while pending");
             let headers = Headers::from([("entry-id".to_owned(), self.id.to_string())]);
@@ -55,7 +55,7 @@ impl Entry {
         };
         let pairs = || fields.chunks_exact(2).map(|pair| (pair[0].as_slice(), pair[1].as_slice()));
         let mut binary = BTreeMap::new();
-        let delivery = Delivery::new(decode(pairs(), format), || {
+        let delivery = Delivery::keeping(keeps_original, decode(pairs(), format), || {
             let (mut headers, mut body) = (Headers::new(), Bytes::new());
             for (name, value) in pairs() {
                 let name = String::from_utf8_lossy(name).into_owned();

@@ -51,6 +51,7 @@ pub struct RedisSubscriber {
     coverage: Coverage,
     /// The number of entries that fill a batch, judging by the last one. Any surplus would have to be read again.
     capacity: usize,
+    keeps_originals: bool,
 }
 
 impl RedisSubscriber {
@@ -68,6 +69,7 @@ impl RedisSubscriber {
             reader: Reader::default(),
             coverage: Coverage::default(),
             capacity: usize::MAX,
+            keeps_originals: false,
         })
     }
 
@@ -105,7 +107,9 @@ impl Subscriber for RedisSubscriber {
         }
         self.connection = Some(connection);
         let decode = |entry: &Entry| {
-            entry.delivery(&self.config.format).with_origin(|| Origin::new(&self.config.stream, entry.id.to_string()))
+            entry
+                .delivery(&self.config.format, self.keeps_originals)
+                .with_origin(|| Origin::new(&self.config.stream, entry.id.to_string()))
         };
         if self.reader.rewind.is_none() {
             self.unacknowledged = batch.entries.iter().map(|entry| entry.id.to_string()).collect();
@@ -148,6 +152,10 @@ impl Subscriber for RedisSubscriber {
     async fn close(&mut self) {
         self.unacknowledged.clear();
         self.connection = None;
+    }
+
+    fn keep_originals(&mut self) {
+        self.keeps_originals = true;
     }
 
     fn decoding(&self) -> Option<Decoding> {

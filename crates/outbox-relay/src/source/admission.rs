@@ -54,10 +54,12 @@ impl Gate {
     /// Whether [`admit`](Self::admit) needs the recorded types for this message.
     pub(super) fn needs_record(&self, delivery: &Delivery) -> bool {
         let Some(admission) = &self.admission else { return false };
-        match delivery {
-            Delivery::Event(event) => !admission.handled().contains(&(&event.aggregate_type, &event.event_type)),
-            Delivery::Undecodable(_) => true,
-        }
+        let event = match delivery {
+            Delivery::Event(event) => Some(event),
+            Delivery::Undecodable(message) => message.event.as_deref(),
+        };
+        self.decoder.maps_always()
+            || event.is_none_or(|event| !admission.handled().contains(&(&event.aggregate_type, &event.event_type)))
     }
 
     pub(super) async fn recorded(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError> {
@@ -71,7 +73,7 @@ impl Gate {
     pub(super) fn admit(&self, delivery: Delivery, recorded: &[HandledType]) -> Option<Decoded> {
         let handled = self.admission.as_ref().map(|admission| admission.handled()).unwrap_or_default();
         let recorded = || recorded.iter().map(|known| (&*known.aggregate_type, &*known.event_type));
-        let decoded = match delivery {
+        let decoded = match self.decoder.with_original(delivery) {
             Delivery::Undecodable(message) => self.decoder.decode(message, |event_type| {
                 let own = aggregate_types(handled.iter().copied(), event_type);
                 if own.is_empty() { aggregate_types(recorded(), event_type) } else { own }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use outbox_core::Delivery;
 use tokio::time::Instant;
 
+use super::clash::Clash;
 use crate::problems::{Code, Problem};
 
 /// This many undecodable messages in a row point to the settings, and not to a stray message.
@@ -17,8 +18,6 @@ const LINGER: Duration = Duration::from_mins(15);
 /// A mapping function's error can have any length.
 const MAX_REASON_CHARS: usize = 400;
 
-const SHARED_ID: &str = "a producer gave one ID to events of different aggregates";
-
 #[derive(Debug, Default)]
 pub(super) struct Misfits(Mutex<State>);
 
@@ -27,7 +26,7 @@ struct State {
     streak: u64,
     reason: String,
     last_undecodable: Option<Instant>,
-    last_clash: Option<Instant>,
+    last_clash: Option<(Clash, Instant)>,
 }
 
 impl Misfits {
@@ -46,9 +45,10 @@ impl Misfits {
         }
     }
 
-    pub(super) fn on_clash(&self) {
-        if !is_recent(self.state().last_clash.replace(Instant::now())) {
-            tracing::warn!("{SHARED_ID}; set `mapping.event_id`");
+    pub(super) fn on_clash(&self, clash: Clash) {
+        let last = self.state().last_clash.replace((clash, Instant::now()));
+        if !is_recent(last.map(|(_, time)| time)) {
+            tracing::warn!("{}", describe(clash));
         }
     }
 
@@ -59,8 +59,8 @@ impl Misfits {
             let cause = format!("at least {UNDECODABLE_STREAK} in a row; in the last, {}", state.reason);
             problems.push(Problem::new(Code::MessagesUndecodable, cause));
         }
-        if is_recent(state.last_clash) {
-            problems.push(Problem::new(Code::IdsShared, SHARED_ID));
+        if let Some((clash, _)) = state.last_clash.filter(|(_, time)| is_recent(Some(*time))) {
+            problems.push(Problem::new(Code::IdsShared, describe(clash)));
         }
         problems
     }
@@ -68,6 +68,13 @@ impl Misfits {
     fn state(&self) -> MutexGuard<'_, State> {
         // Any combination of the fields is valid, so poisoning can be ignored.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+const fn describe(clash: Clash) -> &'static str {
+    match clash {
+        Clash::ReusedId => "a producer gave one ID to events of different aggregates or types; set `mapping.event_id`",
+        Clash::CopiedHeaders => "different messages have the headers of one event; set `mapping.always = true`",
     }
 }
 
@@ -94,7 +101,7 @@ mod tests {
         assert!(misfits.problems().is_empty());
 
         receive(UNDECODABLE_STREAK);
-        misfits.on_clash();
+        misfits.on_clash(Clash::ReusedId);
         assert_eq!(misfits.problems().len(), 2);
         tokio::time::advance(LINGER).await;
         assert!(misfits.problems().is_empty());

@@ -152,9 +152,12 @@ impl Source {
         let mut intakes = Vec::new();
         let mut gates = Vec::new();
         let mut subscriptions = Vec::new();
-        for subscriber in config.subscribers {
+        for mut subscriber in config.subscribers {
             let subscription = Arc::new(Subscription::new(&config.name, subscriber.subscription()));
             let decoder = Decoder::new(subscriber.subscription(), subscriber.decoding(), config.mapping.clone());
+            if decoder.reads_own_messages() {
+                subscriber.keep_originals();
+            }
             let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
             let name = subscriber.subscription().unwrap_or_else(|| format!("subscriber {}", intakes.len() + 1));
             let key = SubscriptionKey { id: derived_id("subscription", &name).as_uuid(), name };

@@ -46,8 +46,8 @@ impl Redecoder {
             let has_more = !messages.is_empty();
             let mut decoded: Vec<Decoded> =
                 messages.into_iter().filter_map(|message| admit(&self.gates, message, &recorded)).collect();
-            if clash::separate(&self.queue, &mut tx, &mut decoded).await? {
-                self.health.subscriptions[0].misfits.on_clash();
+            if let Some(clash) = clash::separate(&self.queue, &mut tx, &mut decoded).await? {
+                self.health.subscriptions[0].misfits.on_clash(clash);
             }
             let deliveries: Vec<Delivery> = decoded.into_iter().map(|message| message.into_delivery(order)).collect();
             self.queue.store_redriven(&mut tx, &deliveries).await?;

@@ -32,7 +32,10 @@ pub(super) enum Batch {
 
 impl Batch {
     pub(super) fn new(messages: Vec<Decoded>) -> Self {
-        if messages.iter().any(|message| message.may_clash || message.former.is_some()) {
+        if messages
+            .iter()
+            .any(|message| !message.distinctions.is_empty() || message.variant.is_some() || message.former.is_some())
+        {
             return Self::Provisional(messages);
         }
         Self::Final(messages.into_iter().map(|message| message.delivery).collect())
@@ -226,7 +229,8 @@ impl Store {
         spans: &[Span],
         misfits: &Misfits,
     ) -> Result<Option<u64>, StoreError> {
-        if !self.expects_known_ids && !self.needs_order(messages) {
+        let has_variants = messages.iter().any(|message| message.variant.is_some());
+        if !self.expects_known_ids && !has_variants && !self.needs_order(messages) {
             let deliveries: Vec<Delivery> = messages.iter().map(|message| message.delivery.clone()).collect();
             if self.queue.store_if_new(connection, &deliveries, self.advancing(spans)).await? {
                 return Ok(Some(deliveries.len() as u64));
@@ -248,9 +252,9 @@ impl Store {
         } else {
             (self.queue.begin(connection).await?, self.order)
         };
-        let has_clash = clash::separate(&self.queue, &mut tx, &mut messages).await?;
-        if has_clash {
-            misfits.on_clash();
+        let clash = clash::separate(&self.queue, &mut tx, &mut messages).await?;
+        if let Some(clash) = clash {
+            misfits.on_clash(clash);
         }
         let deliveries: Vec<Delivery> = messages.into_iter().map(|message| message.into_delivery(order)).collect();
         let Some(stored) = self.queue.store_at(&mut tx, &deliveries, self.advancing(spans)).await? else {
@@ -259,7 +263,7 @@ impl Store {
         };
         commit(tx).await?;
         self.order = order;
-        self.expects_known_ids = has_clash || stored < deliveries.len() as u64;
+        self.expects_known_ids = clash.is_some() || stored < deliveries.len() as u64;
         Ok(Some(stored))
     }
 

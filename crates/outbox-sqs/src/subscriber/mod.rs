@@ -66,6 +66,7 @@ pub struct SqsSubscriber {
     overrides: Builder,
     /// The receipt handles of the last batch, until it is acknowledged.
     receipts: Vec<String>,
+    keeps_originals: bool,
 }
 
 impl SqsSubscriber {
@@ -106,7 +107,13 @@ impl SqsSubscriber {
     }
 
     fn new(client: Client, config: SqsSubscriberConfig) -> Self {
-        Self { overrides: connection::request_overrides(&config.queue), client, config, receipts: Vec::new() }
+        Self {
+            overrides: connection::request_overrides(&config.queue),
+            client,
+            config,
+            receipts: Vec::new(),
+            keeps_originals: false,
+        }
     }
 
     /// Makes messages visible again, which unlocks their groups.
@@ -146,7 +153,8 @@ impl SqsSubscriber {
     }
 
     fn decode(&self, message: &Message) -> Delivery {
-        let mut delivery = Delivery::new(crate::receive::receive(&self.config.queue.format, message), || {
+        let decoded = crate::receive::receive(&self.config.queue.format, message);
+        let mut delivery = Delivery::keeping(self.keeps_originals, decoded, || {
             let attributes = message.message_attributes().into_iter().flatten();
             let headers: Headers =
                 attributes.filter_map(|(name, value)| Some((name.clone(), value.string_value()?.to_owned()))).collect();
@@ -240,6 +248,10 @@ impl Subscriber for SqsSubscriber {
         let mut progress = Progress::default();
         progress.lag = counts.iter().map(|name| attributes.get(name)?.parse::<u64>().ok()).sum();
         Ok(progress)
+    }
+
+    fn keep_originals(&mut self) {
+        self.keeps_originals = true;
     }
 
     fn decoding(&self) -> Option<Decoding> {

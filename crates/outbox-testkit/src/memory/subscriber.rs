@@ -42,7 +42,7 @@ impl MemoryQueue {
     /// Returns a new subscriber.
     #[must_use]
     pub fn subscriber(&self) -> MemorySubscriber {
-        MemorySubscriber { queue: self.clone(), held: 0, format: Format::Plain }
+        MemorySubscriber { queue: self.clone(), held: 0, format: Format::Plain, keeps_originals: false }
     }
 
     /// Adds an event, and returns its envelope, which [`send_envelope`](Self::send_envelope) can send as a duplicate.
@@ -90,6 +90,7 @@ pub struct MemorySubscriber {
     queue: MemoryQueue,
     held: usize,
     format: Format,
+    keeps_originals: bool,
 }
 
 impl MemorySubscriber {
@@ -102,7 +103,8 @@ impl MemorySubscriber {
     }
 
     fn decode(&self, (headers, body, origin): (Headers, Bytes, Origin)) -> Delivery {
-        Delivery::new(self.format.read(headers.clone(), body.clone(), "ce-"), || (headers, body)).with_origin(|| origin)
+        let decoded = self.format.read(headers.clone(), body.clone(), "ce-");
+        Delivery::keeping(self.keeps_originals, decoded, || (headers, body)).with_origin(|| origin)
     }
 
     fn release(&mut self, acknowledges: bool) -> Result<(), SubscribeError> {
@@ -147,6 +149,10 @@ impl Subscriber for MemorySubscriber {
 
     async fn close(&mut self) {
         let _ = self.release(false); // closing works during an outage too
+    }
+
+    fn keep_originals(&mut self) {
+        self.keeps_originals = true;
     }
 
     fn decoding(&self) -> Option<Decoding> {

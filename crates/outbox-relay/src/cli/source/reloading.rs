@@ -19,12 +19,13 @@ pub(super) struct Reloading {
     url: String,
     inner: Box<dyn Subscriber>,
     has_failed: bool,
+    keeps_originals: bool,
 }
 
 impl Reloading {
     pub(super) fn new(source: SecretSource) -> Result<Self, Errors<ConfigError>> {
         let url = source.current();
-        Ok(Self { inner: url::subscriber(&url)?, source, url, has_failed: false })
+        Ok(Self { inner: url::subscriber(&url)?, source, url, has_failed: false, keeps_originals: false })
     }
 
     async fn reload(&mut self) {
@@ -35,7 +36,10 @@ impl Reloading {
         self.url = url;
         let format = |subscriber: &dyn Subscriber| subscriber.decoding().map(|decoding| decoding.format);
         match url::subscriber(&self.url) {
-            Ok(new) if new.subscription() == self.inner.subscription() && format(&new) == format(&self.inner) => {
+            Ok(mut new) if new.subscription() == self.inner.subscription() && format(&new) == format(&self.inner) => {
+                if self.keeps_originals {
+                    new.keep_originals();
+                }
                 std::mem::replace(&mut self.inner, new).close().await;
                 tracing::info!("loaded the changed source.url_file");
             }
@@ -86,6 +90,11 @@ impl Subscriber for Reloading {
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
         self.inner.progress().await
+    }
+
+    fn keep_originals(&mut self) {
+        self.keeps_originals = true;
+        self.inner.keep_originals();
     }
 
     fn decoding(&self) -> Option<Decoding> {

@@ -11,7 +11,7 @@ use outbox_core::{Delivery, Headers, Undecodable, parse_rfc3339};
 use serde_json::value::RawValue;
 
 use super::id::{derived_id, of_position, short_name};
-use super::{Decoded, header};
+use super::{Decoded, Distinction, header};
 use crate::source::order::FormerAggregate;
 
 /// The header prefixes of the HTTP and NATS, Kafka and AMQP bindings.
@@ -107,7 +107,7 @@ impl<'a> CloudEvent<'a> {
         } else {
             subject.map(short_name).filter(|subject| *subject != event.aggregate_id).map(FormerAggregate::OfTextKey)
         };
-        Ok(Decoded { delivery: Delivery::Event(event), former, may_clash: true })
+        Ok(Decoded { delivery: Delivery::Event(event), former, variant: None, distinctions: Distinction::ALL })
     }
 }
 

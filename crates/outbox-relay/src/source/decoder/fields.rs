@@ -6,7 +6,10 @@ use outbox_core::wire::{Received, text_or_hex};
 use outbox_core::{Delivery, EventId, NewEvent, Payload, Undecodable, parse_rfc3339};
 
 use super::lookup::{self, Found};
-use super::{AggregateTypes, Decoded, handled_aggregate_type, header, id, is_tombstone, json};
+use super::{
+    AggregateTypes, Decoded, Distinction, Variant, exchange, exchange_of_position, handled_aggregate_type, header, id,
+    is_tombstone, json,
+};
 
 /// Keeps an ID that is not a UUID, as capture does.
 const ID_HEADER: &str = "outbox-id";
@@ -33,7 +36,7 @@ impl<'a> Fields<'a> {
     pub(super) fn read(&self, aggregate_types: AggregateTypes<'_, '_>) -> Result<Decoded, String> {
         let identity = self.identity()?;
         let (Identity::Position(event_id) | Identity::Producer(event_id) | Identity::Hashed(event_id, _)) = identity;
-        let event_type = self.event_type()?;
+        let (event_type, names_type) = self.event_type()?;
         let aggregate_type = match (&self.mapping.aggregate_type, self.aggregate_type) {
             (Some(field), _) => self.require("aggregate_type", field)?.text(),
             (None, Some(name)) => name.to_owned(),
@@ -52,11 +55,26 @@ impl<'a> Fields<'a> {
         {
             event.headers.retain(|name, _| !name.eq_ignore_ascii_case(payload));
         }
-        let may_clash = !matches!(identity, Identity::Position(_));
+        let distinctions = match identity {
+            Identity::Position(_) => &[],
+            _ if names_type => Distinction::ALL,
+            // One event can arrive through several topics or sources, and get a type from each.
+            _ => &[Distinction::Aggregate],
+        };
+        let exchange = match identity {
+            Identity::Position(_) => exchange_of_position(self.message),
+            Identity::Hashed(..) if self.mapping.id_scope.is_none() => exchange(self.message).map(str::to_owned),
+            _ => None,
+        };
         if let Identity::Hashed(_, original) = identity {
             event.headers.insert(ID_HEADER.to_owned(), id::short_name(&original));
         }
-        Ok(Decoded { delivery: Delivery::Event(event), former: None, may_clash })
+        Ok(Decoded {
+            delivery: Delivery::Event(event),
+            former: None,
+            variant: exchange.map(Variant::Exchange),
+            distinctions,
+        })
     }
 
     fn require(&self, name: &str, field: &'a Field) -> Result<Found<'a>, String> {
@@ -85,13 +103,17 @@ impl<'a> Fields<'a> {
         })
     }
 
-    fn event_type(&self) -> Result<String, String> {
+    /// Also returns whether the message itself names the type.
+    fn event_type(&self) -> Result<(String, bool), String> {
         match (&self.mapping.event_type, self.cloudevent) {
-            (Some(field), _) => Ok(self.require("event_type", field)?.text()),
-            (None, Some(event)) => Ok(event.event_type.clone()),
+            (Some(field), _) => {
+                let found = self.require("event_type", field)?;
+                Ok((found.text(), !matches!(found.field.part, Part::Topic | Part::Value(_))))
+            }
+            (None, Some(event)) => Ok((event.event_type.clone(), true)),
             (None, None) => {
-                let topic = self.message.origin.topic.clone().filter(|topic| !topic.is_empty());
-                topic.ok_or_else(|| "the message has no topic; set `mapping.event_type`".to_owned())
+                let topic = self.optional(Some(&Part::Topic.into()));
+                Ok((topic.ok_or("the message has no topic; set `mapping.event_type`")?, false))
             }
         }
     }

@@ -4,7 +4,7 @@ use outbox_core::Undecodable;
 use outbox_core::mapping::{Field, Part, Step};
 use outbox_core::wire::text_or_hex;
 
-use super::{header, json};
+use super::{exchange, header, json};
 
 /// The first value in a chain of fallbacks.
 pub(super) struct Found<'a> {
@@ -34,9 +34,12 @@ impl Found<'_> {
     }
 }
 
-/// Returns the first value that is neither null nor empty.
+/// Returns the first value that is neither null nor empty. If there is none, an exchange can stand in for the topic.
 pub(super) fn find<'a>(field: &'a Field, message: &'a Undecodable) -> Option<Found<'a>> {
-    field.chain().filter_map(|field| read(field, message)).find(|found| !found.is_empty())
+    field.chain().filter_map(|field| read(field, message)).find(|found| !found.is_empty()).or_else(|| {
+        let field = field.chain().find(|field| field.part == Part::Topic)?;
+        Some(Found { field, bytes: exchange(message)?.as_bytes() })
+    })
 }
 
 /// Like [`find`], but returns a null or empty value if there is no other.

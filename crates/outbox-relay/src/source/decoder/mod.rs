@@ -13,7 +13,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use outbox_core::mapping::MessageMapping;
+use outbox_core::mapping::{MessageMapping, Part};
 use outbox_core::wire::{FORWARDED_HEADER, Format, NULL_BODY_HEADER, Received, text_or_hex};
 use outbox_core::{Decoding, Delivery, Event as _, InvalidEvent, NewEvent, Payload, Undecodable};
 
@@ -40,8 +40,29 @@ type AggregateTypes<'f, 'a> = &'f dyn Fn(&str) -> Vec<&'a str>;
 pub(super) struct Decoded {
     pub(super) delivery: Delivery,
     pub(super) former: Option<FormerAggregate>,
-    /// Another producer chose the ID, and may have given it to other events too.
-    pub(super) may_clash: bool,
+    pub(super) variant: Option<Variant>,
+    /// The fields that tell events apart if another producer has given them one ID.
+    pub(super) distinctions: &'static [Distinction],
+}
+
+/// A part of a message's identity that its event ID does not contain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Variant {
+    /// The ID that the mapping finds in a message with the relay's own headers, which may have been copied.
+    MappedId(String),
+    /// The exchange of a RabbitMQ message whose ID is scoped by an empty routing key.
+    Exchange(String),
+}
+
+/// A field that a producer's retry does not change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Distinction {
+    Aggregate,
+    EventType,
+}
+
+impl Distinction {
+    pub(super) const ALL: &[Self] = &[Self::Aggregate, Self::EventType];
 }
 
 impl Decoded {
@@ -55,7 +76,7 @@ impl Decoded {
 
 impl From<Delivery> for Decoded {
     fn from(delivery: Delivery) -> Self {
-        Self { delivery, former: None, may_clash: false }
+        Self { delivery, former: None, variant: None, distinctions: &[] }
     }
 }
 
@@ -81,6 +102,28 @@ impl Decoder {
         Self { subscription, decoding, skips_tombstones, fields, function }
     }
 
+    pub(super) fn maps_always(&self) -> bool {
+        self.fields.as_ref().is_some_and(|fields| fields.always)
+    }
+
+    /// Whether the mapping needs the messages that are in the relay's own format.
+    pub(super) fn reads_own_messages(&self) -> bool {
+        self.fields.as_ref().is_some_and(|fields| fields.always || fields.event_id.is_some())
+    }
+
+    /// Makes a message from an event, if the mapping needs one and the subscriber has not kept it.
+    pub(super) fn with_original(&self, delivery: Delivery) -> Delivery {
+        match delivery {
+            Delivery::Event(event) if self.reads_own_messages() => {
+                let mut message = Undecodable::new("", event.headers.clone(), event.payload.clone());
+                message.origin.position = Some(event.event_id.to_string());
+                message.event = Some(Box::new(event));
+                Delivery::Undecodable(message)
+            }
+            other => other,
+        }
+    }
+
     /// Returns the event, the message with the reason that it is undecodable, or `None` if the mapping skips it.
     /// `aggregate_types` returns those for which an event type has a handler.
     pub(super) fn decode<'a>(
@@ -88,6 +131,9 @@ impl Decoder {
         mut raw: Undecodable,
         aggregate_types: impl Fn(&str) -> Vec<&'a str>,
     ) -> Option<Decoded> {
+        if let Some(event) = raw.event.take().filter(|_| !self.maps_always()) {
+            return Some(self.own(*event, &raw));
+        }
         if self.skips_tombstones && is_tombstone(&raw) {
             return None;
         }
@@ -116,7 +162,8 @@ impl Decoder {
                     unpack(message.headers, message.body).map_err(|error| error.to_string())?;
                 let prefix = if *format == Format::Plain { None } else { cloudevent::prefix(&message) };
                 let reason = match format.read(message.headers.clone(), message.body.clone(), prefix.unwrap_or("ce-")) {
-                    Ok(event) => return Ok(Some(Delivery::Event(event).into())),
+                    Ok(_) if self.maps_always() => "`mapping.always` is set".to_owned(),
+                    Ok(event) => return Ok(Some(self.own(event, raw))),
                     Err(error) => or_known(error.to_string()),
                 };
                 match self.foreign(format, &message, &reason, aggregate_types) {
@@ -132,7 +179,23 @@ impl Decoder {
         let mapped = mapped.map_err(|error| format!("the mapping failed: {error} (without it, {reason})"))?;
         let Some(event) = mapped else { return Ok(None) };
         let event_id = event.event_id().unwrap_or_else(|| id::of_position(&message));
-        Ok(Some(Delivery::Event(Received::new(event_id, event)).into()))
+        let variant = exchange_of_position(&message).filter(|_| event.event_id().is_none()).map(Variant::Exchange);
+        Ok(Some(Decoded { variant, ..Delivery::Event(Received::new(event_id, event)).into() }))
+    }
+
+    /// Keeps an event in the relay's own format as it is.
+    fn own(&self, event: Received, raw: &Undecodable) -> Decoded {
+        let mapped_id = self.mapped_id(raw).filter(|id| id.parse().ok() != Some(event.event_id));
+        Decoded { variant: mapped_id.map(Variant::MappedId), ..Delivery::Event(event).into() }
+    }
+
+    /// Returns the mapping's ID of a message, unless that is its position, which a producer's retry changes.
+    fn mapped_id(&self, raw: &Undecodable) -> Option<String> {
+        let field = self.fields.as_ref()?.event_id.as_ref()?;
+        let mut message = raw.clone();
+        (message.headers, message.body) = (self.decoding.as_ref()?.unpack)(message.headers, message.body).ok()?;
+        json::check_limits(&message.body).ok()?;
+        lookup::find(field, &message).filter(|found| found.field.part != Part::Position).map(|found| found.text())
     }
 
     /// Reads another producer's message. `reason` says why it is not one of the relay's own.
@@ -233,6 +296,16 @@ fn with_advice(reason: &str, format: &Format, message: &Undecodable) -> String {
 fn header<'a>(message: &'a Undecodable, name: &str) -> Option<&'a str> {
     let other_case = || message.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
     message.headers.get_key_value(name).or_else(other_case).map(|(_, value)| value.as_str())
+}
+
+/// Returns the exchange of a RabbitMQ message that has no routing key. It stands in for the topic.
+fn exchange(message: &Undecodable) -> Option<&str> {
+    message.origin.topic.as_ref().filter(|topic| topic.is_empty()).and_then(|_| header(message, "amqp-exchange"))
+}
+
+/// Like [`exchange`], if the message's position can repeat. Without a message ID, it is random.
+fn exchange_of_position(message: &Undecodable) -> Option<String> {
+    exchange(message).filter(|_| header(message, "message-id").is_some()).map(str::to_owned)
 }
 
 fn is_tombstone(message: &Undecodable) -> bool {

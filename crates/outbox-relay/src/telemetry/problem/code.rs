@@ -113,7 +113,7 @@ codes! {
     HandlerMissing(23) = "handler_missing", Warning, "Events wait for a handler",
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
     IdsShared(30) = "ids_shared", Warning, "Different events share an ID",
-        "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or to the position.";
+        "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or to the position. If the messages have copies of the relay's headers, also set `always = true` there.";
     PositionsUntracked(32) = "positions_untracked", Warning, "A source's position is not tracked",
         "Fix the cause. Until then, events that a database failover loses or that the broker deletes can go unnoticed.";
     QueueDraining(26) = "queue_draining", Warning, "A former queue is being emptied",
