@@ -1,6 +1,7 @@
 //! Tests of the consumer that need PostgreSQL but no broker.
 #![allow(clippy::unwrap_used, reason = "shared test code may panic, as tests do")]
 
+mod clashes;
 mod connections;
 mod deploys;
 mod failover;

@@ -188,7 +188,7 @@ fn within_aggregate(id: EventId, aggregate_id: &str) -> EventId {
 fn distinct_id(distinction: Distinction, id: EventId, aggregate_id: &str, event_type: &str) -> EventId {
     match distinction {
         Distinction::Aggregate => within_aggregate(id, aggregate_id),
-        Distinction::EventType => derived_id(&format!("{id} type"), event_type),
+        Distinction::EventType => derived_id(&format!("{id} type {event_type}"), aggregate_id),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The binary with `[[consumer]]` or `[source]`, and the example HTTP handlers.
 
 mod chaos;
+mod clashes;
 mod commands;
 mod failover;
 mod gaps;
