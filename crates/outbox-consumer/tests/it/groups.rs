@@ -183,3 +183,56 @@ async fn invalid_group_settings_are_refused() {
     let errors = builder.handle_batch(all_placed).handle(placed).with_group_size(0).build().unwrap_err().to_string();
     assert!(errors.contains("group_size") && errors.contains("handler[placed].batch"), "{errors}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grouping_is_set_per_handler() {
+    let paid = async |event: Paid, cx: &mut Context| write(cx, &event.0.to_string()).await;
+    let grouping = |grouping| HandlerOptions::default().with_grouping(grouping);
+    for is_default in [true, false] {
+        let case = Case::new();
+        (0..80).for_each(|number| drop(case.queue.send(&event(if number < 60 { "placed" } else { "paid" }, number))));
+        let _replica = Replica::start(if is_default {
+            case.builder().with_group_size(100).handle(placed).handle_with(grouping(false), paid)
+        } else {
+            case.builder().handle_with(grouping(true), placed).handle(paid)
+        });
+        case.wait_for(ENTRIES, &sequence(80));
+        assert!(number(&case, TRANSACTIONS) < 80);
+        assert_eq!(number(&case, &format!("{TRANSACTIONS} WHERE entry::int >= 59")), 21);
+    }
+}
+
+fn fallbacks(replica: &Replica, reason: &str) -> u32 {
+    let metrics = replica.health.metrics();
+    let mut samples = metrics.lines().filter(|line| line.starts_with("outbox_consumer_handler_fallbacks_total"));
+    samples.find(|line| line.contains(reason)).unwrap().rsplit(' ').next().unwrap().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slices_that_roll_back_or_that_a_wrapper_splits_are_counted() {
+    let upsert = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
+        if events.len() > 1 { Err("cannot affect a row a second time".into()) } else { all_placed(events, cx).await }
+    };
+    for is_wrapped in [false, true] {
+        let case = Case::new();
+        (0..20).for_each(|number| drop(case.queue.send(&event("placed", number))));
+        let builder = case.builder().handle_batch(upsert);
+        let wrapper = async |next: outbox_consumer::Next, cx: &mut Context| next.run(cx).await;
+        let replica = Replica::start(if is_wrapped { builder.wrap(wrapper) } else { builder });
+        case.wait_for(ENTRIES, &sequence(20));
+        assert_eq!(["wrapper", "error"].map(|reason| fallbacks(&replica, reason) > 0), [is_wrapped, !is_wrapped]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_batch_handler_keeps_its_slices() {
+    let case = Case::new();
+    (0..40).for_each(|number| drop(case.queue.send(&event("placed", number))));
+    let slow = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
+        sqlx::query("SELECT pg_sleep(0.5)").execute(cx.db()).await?;
+        all_placed(events, cx).await
+    };
+    let _replica = Replica::start(case.builder().handle_batch(slow));
+    case.wait_for(ENTRIES, &sequence(40));
+    assert!(number(&case, TRANSACTIONS) < 40);
+}

@@ -4,9 +4,11 @@
 mod clashes;
 mod connections;
 mod deploys;
+mod differential;
 mod failover;
 mod fixture;
 mod groups;
+mod guide;
 mod handlers;
 mod isolation;
 mod messages;
