@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{ErrorKind, StoreErrorKind};
+use outbox_core::{Capabilities, ErrorKind, NewEvent, Payload, StoreErrorKind};
 use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 use tokio::sync::watch;
@@ -332,4 +332,34 @@ async fn crashing_event_is_dead_lettered_when_relays_share_a_route() {
         running.stop().await;
         peer.stop().await;
     }
+}
+
+const HANDLERS: Capabilities = Capabilities::CAUTIOUS.with_max_requests(8).with_handlers_as_topics();
+
+#[tokio::test(start_paused = true)]
+async fn search_covers_only_the_requests_that_can_have_been_running() {
+    for (capabilities, tests) in [(Capabilities::CAUTIOUS.with_max_requests(8), 8), (HANDLERS, 16)] {
+        let store = MemoryStore::new();
+        for number in 0..550 {
+            let event_type = if number < 500 { "slow" } else { "quick" };
+            store.insert(&NewEvent::new("order", number.to_string(), event_type, Payload::raw_json("1")));
+        }
+        crash_twice(&short_lease(), &store).await;
+        let running = run(short_lease(), &store, &Arc::new(MemoryPublisher::new().with_capabilities(capabilities)));
+        settled(&store).await;
+        assert_eq!(store.calls(Call::WriteBack), tests, "one crash marker per test");
+        running.stop().await;
+        assert_no_retries_or_dead_letters(&store);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn search_widens_until_it_finds_the_crashing_event() {
+    let store = MemoryStore::new();
+    let (publisher, mut deaths) = crashing_publisher("300");
+    let publisher = Arc::new(Arc::into_inner(publisher).unwrap().with_capabilities(HANDLERS));
+    insert(&store, 0..600);
+    let crashes = supervise(&short_lease(), &store, &publisher, &mut deaths, |view| view.pending() == 0).await;
+    assert!(crashes <= 8, "{crashes} crashes");
+    store.view(|view| assert_eq!(view.dead_letters().iter().map(|dead| dead.envelope.id).collect::<Vec<_>>(), [301]));
 }
