@@ -7,5 +7,6 @@ mod missing_destinations;
 mod nats_permissions;
 mod production;
 mod provision;
+mod provision_again;
 mod rabbitmq;
 mod round_trip;
