@@ -34,7 +34,9 @@ pub(super) fn check(releases: &[Release]) -> Outcome {
 
 fn filter(release: &Release) -> String {
     let in_crates = format!("({}) - package(outbox-tests)", release.tests);
-    if release.runs_end_to_end { format!("({in_crates}) | ({END_TO_END_TESTS})") } else { in_crates }
+    // Positions and mappings came after the first release that runs end to end.
+    let too_new = if release.version == "0.1.4" { " - test(/_positions_/)" } else { "" };
+    if release.runs_end_to_end { format!("({in_crates}) | ({END_TO_END_TESTS}{too_new})") } else { in_crates }
 }
 
 fn build(release: &Release, checkout: &Path, programs: &Path) -> Outcome {

@@ -3,8 +3,9 @@
 use async_nats::jetstream;
 use outbox_core::{Envelope, EventId};
 use outbox_fixtures::nats::read_stream;
-use outbox_fixtures::subscription::Subscription;
+use outbox_fixtures::subscription::{Connected, Subscription};
 use outbox_testkit::history::History;
+use outbox_testkit::subscriber_suite::Subscription as _;
 use uuid::Uuid;
 
 use super::{call, event, placed, publish, unmigrated_source, wait_for};
@@ -122,4 +123,57 @@ async fn released_nats_source_keeps_its_order_and_inbox_through_an_upgrade_and_a
     assert_eq!([stored_by_release, stored_by_current].map(deliveries), [1, 1], "the inbox drops both duplicates");
     let verdict = producer.history.judge(arrived);
     assert!(verdict.holds(), "{verdict}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binary; run `cargo xtask compat`"]
+async fn released_nats_positions_gaps_and_mapped_ids_carry_over() {
+    const POSITION: &str = "SELECT max(stored_until[1]) FROM consumer_billing.positions";
+    let subscription = Subscription::provision("nats").await;
+    let broker = Connected(subscription.clone(), subscription.publisher());
+    let db = Database::unmigrated("positions_released");
+    let mapping =
+        r#"{"event_id": {"path": ["id"]}, "event_type": {"path": ["type"]}, "aggregate_id": {"path": ["key"]}}"#;
+    let current = unmigrated_source(&db, &subscription).with("source.mapping", mapping).with("route.0.stdout", "{}");
+    let released = current.released();
+    let send = async |messages: &[(u32, u32)]| {
+        for (id, key) in messages {
+            broker.publish_raw(&format!(r#"{{"id":{id},"type":"placed","key":{key}}}"#)).await;
+        }
+    };
+    // Returns the number of events that a relay delivers on its way to a position.
+    let run = async |config: &crate::fixtures::relay::RelayConfig, position: &str| {
+        let relay = config.start_with(&[]).await;
+        wait_for(&db, POSITION, position).await;
+        wait_for(&db, QUEUED, "0").await;
+        let delivered = relay.output().lines().count();
+        assert_eq!(relay.stop().await, Some(0));
+        delivered
+    };
+    call(&released, &["migrate", "up"], 0);
+    send(&[(1, 1), (2, 1), (2, 2)]).await;
+    assert_eq!(run(&released, "4").await, 3);
+    send(&[(8, 1), (9, 1)]).await;
+    broker.delete_all().await;
+    send(&[(3, 1)]).await;
+    assert_eq!(run(&released, "7").await, 1);
+
+    // A restore loses one event of the release. The current version gets it from the release's position.
+    db.psql("CREATE TABLE old_ids AS TABLE inbox.processed_events");
+    send(&[(4, 1)]).await;
+    assert_eq!(run(&released, "8").await, 1);
+    db.psql(
+        "DELETE FROM inbox.processed_events WHERE event_id NOT IN (SELECT event_id FROM old_ids);
+             UPDATE consumer_billing.positions SET stored_until = '{7}', server = 'restored'",
+    );
+    call(&current, &["migrate", "up"], 0);
+    send(&[(1, 1), (2, 2), (5, 1)]).await;
+    assert_eq!(run(&current, "11").await, 2);
+
+    send(&[(5, 1), (6, 1)]).await;
+    assert_eq!(run(&released, "13").await, 1);
+    for config in [&released, &current] {
+        assert!(call(config, &["gaps", "list"], 0).contains("the broker deleted unread messages 4 to 5"));
+    }
+    assert!(call(&current, &["gaps", "acknowledge"], 0).contains("gaps acknowledged: 1"));
 }
