@@ -169,3 +169,13 @@ fn dapr() {
     assert_eq!(event.header("data"), None);
     assert_eq!(event.payload, ORDER);
 }
+
+#[test]
+fn stream_processors() {
+    let copied = [("event-id", ID), ("event-type", "order.placed"), ("aggregate-type", "order"), ("aggregate-id", "7")];
+    let line = |id: u8| {
+        follow("Stream processors", message("lines", b"7", &copied, format!(r#"{{"id":{id},"type":"line"}}"#)))
+    };
+    assert_eq!(line(1).event_type, "line");
+    assert_ne!(line(1).event_id, line(2).event_id);
+}
