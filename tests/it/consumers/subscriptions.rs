@@ -105,7 +105,7 @@ async fn refused_name_does_not_take_over_while_the_owner_restarts() {
     let (mut conn, inbox) = (db.connect().await, Inbox::default());
     inbox.create(&mut conn).await.unwrap();
     let [owner, restarted, other] = [(); 3].map(|()| Replicas::new(&inbox));
-    owner.create(&mut conn).await.unwrap();
+    outbox_pg::inbox::ConsumerMigrations::new(Inbox::default(), Default::default()).apply(&mut conn).await.unwrap();
     assert_eq!(owner.claim(&mut conn, "first", "queue", false).await.unwrap(), None);
     assert_eq!(other.claim(&mut conn, "second", "queue", false).await.unwrap().unwrap(), "first");
     owner.release(&mut conn).await.unwrap();

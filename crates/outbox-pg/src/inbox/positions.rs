@@ -12,11 +12,11 @@ use uuid::Uuid;
 
 use super::access::{if_accessible, lock};
 use super::gap::Gap;
+use crate::SchemaName;
 use crate::admin::operator::Operator;
 use crate::db::error::store_error;
 use crate::db::schema::filled;
 use crate::db::session;
-use crate::{Role, SchemaName};
 
 /// The table `positions` beside a [`LocalQueue`](super::LocalQueue). It is part of the storage of the
 /// `outbox-consumer` crate.
@@ -69,33 +69,6 @@ impl Positions {
     #[must_use]
     pub const fn new(schema: SchemaName) -> Self {
         Self { schema }
-    }
-
-    /// Returns the SQL that [`create`](Self::create) runs.
-    #[must_use]
-    pub fn sql(&self) -> String {
-        self.schema.sql(include_str!("sql/positions_create.sql")).as_ref().to_owned()
-    }
-
-    /// Returns the SQL that gives the schema's roles their privileges on the table.
-    #[must_use]
-    pub fn grants_sql(&self) -> String {
-        let [relay, operator, reader] = [Role::Relay, Role::Operator, Role::Reader].map(|role| role.of(&self.schema));
-        let roles = [("{relay}", &*relay), ("{operator}", &*operator), ("{reader}", &*reader)];
-        filled(&self.schema.sql(include_str!("sql/positions_grants.sql")), &roles)
-    }
-
-    /// Creates the table if it is missing and the role may.
-    ///
-    /// # Errors
-    /// Returns any other database error.
-    pub async fn create(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
-        let create = async {
-            let mut tx = lock(conn, &self.schema).await?;
-            tx.execute(sqlx::raw_sql(AssertSqlSafe(self.sql()))).await?;
-            tx.commit().await
-        };
-        if_accessible("creating the table positions", create.await).map(drop)
     }
 
     /// Whether the local queue exists, but this table is missing or the role lacks a privilege on it.

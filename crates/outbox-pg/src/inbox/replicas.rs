@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use outbox_core::StoreError;
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+use sqlx::{AssertSqlSafe, PgConnection};
 use uuid::Uuid;
 
 use super::Inbox;
 use super::access::{if_accessible, lock};
 use crate::SchemaName;
 use crate::db::error::store_error;
-use crate::db::schema::filled;
 use crate::db::session;
 
 /// A replica that has not renewed its claim for this long is not running.
@@ -58,32 +57,6 @@ impl Replicas {
         Self { schema: inbox.schema.clone(), id: Uuid::new_v4() }
     }
 
-    /// Returns the SQL that [`create`](Self::create) runs.
-    #[must_use]
-    pub fn sql(&self) -> String {
-        self.schema.sql(include_str!("sql/replicas_create.sql")).as_ref().to_owned()
-    }
-
-    /// Like [`sql`](Self::sql), for a database that may lack the inbox and its schema too.
-    #[must_use]
-    pub fn sql_with_inbox(&self) -> String {
-        // tidy: this text is printed, not executed
-        let schema = format!("CREATE SCHEMA IF NOT EXISTS {};\n", self.schema.quoted());
-        schema + &Inbox::new(self.schema.clone()).sql() + &self.sql()
-    }
-
-    /// Returns the SQL that gives `role`, an identifier, the privileges of an intake.
-    #[must_use]
-    pub fn grants_sql(&self, role: &str) -> String {
-        filled(&self.schema.sql(include_str!("sql/replicas_grants.sql")), &[("{role}", role)])
-    }
-
-    /// Returns the SQL that lets `roles`, a list of identifiers, see which events were received.
-    #[must_use]
-    pub fn read_grants_sql(&self, roles: &str) -> String {
-        filled(&self.schema.sql(include_str!("sql/replicas_read_grants.sql")), &[("{role}", roles)])
-    }
-
     /// Returns the tables of an intake that are missing, or on which the role lacks a privilege.
     ///
     /// # Errors
@@ -92,19 +65,6 @@ impl Replicas {
         let query = sqlx::query(include_str!("sql/replicas_unusable.sql")).bind(self.schema.as_str());
         let rows = session::fetch_all(conn, query).await.map_err(|error| store_error("checking the inbox", error))?;
         Ok(rows.into_iter().map(|(table,)| table).collect())
-    }
-
-    /// Creates the tables if they are missing and the role may.
-    ///
-    /// # Errors
-    /// Returns any other database error.
-    pub async fn create(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
-        let create = async {
-            let mut tx = lock(conn, &self.schema).await?;
-            tx.execute(sqlx::raw_sql(AssertSqlSafe(self.sql()))).await?;
-            tx.commit().await
-        };
-        if_accessible("creating the table replicas", create.await).map(drop)
     }
 
     /// Records that this replica receives from `subscription`, or returns the name of another consumer that does.

@@ -192,7 +192,7 @@ async fn schema_is_refused_only_if_name_subscription_and_handler_all_differ() {
     assert_eq!(claim_schema(&mut conn, "shared", shipping).await, None, "the table is optional");
     // A replica of 0.1.4 claims only its subscription.
     let released = Replicas::new(&Inbox::default());
-    released.create(&mut conn).await.unwrap();
+    outbox_pg::inbox::ConsumerMigrations::new(Inbox::default(), Default::default()).apply(&mut conn).await.unwrap();
 
     for kept in 0..3 {
         assert_eq!(claim_schema(&mut conn, "shared", billing).await, None);

@@ -79,7 +79,10 @@ async fn apply(outbox: &Outbox, doorbell: Option<bool>) -> Result<Migrated, Comm
         OutboxKind::Queue(queue) => admin.set_up_queue(queue).await?,
         OutboxKind::Consumer(_) => {
             source::migrate(outbox.pg()?).await.map_err(|error| error.context(&summary))?;
-            summary.push_str("; the inbox is up to date");
+            summary += &match source::pending(outbox.pg()?).await? {
+                Some(pending) => format!("; {pending}: run this as their owner, or apply the SQL from `migrate roles`"),
+                None => "; the inbox is up to date".to_owned(),
+            };
         }
         _ => {}
     }
@@ -152,6 +155,11 @@ async fn verify(outbox: &Outbox) -> Result<(), CommandError> {
         let pending = status.pending.len();
         return Err(CommandError::Failed(format!("schema {schema} lacks {pending} migrations: run `migrate up`")));
     }
+    if outbox.consumer().is_some()
+        && let Some(pending) = source::pending(outbox.pg()?).await?
+    {
+        return Err(CommandError::Failed(format!("{pending}: run `migrate up`")));
+    }
     Ok(())
 }
 
@@ -170,7 +178,10 @@ pub(super) fn roles_sql(outbox: &Outbox) -> String {
     let schema = outbox.schema();
     match &outbox.kind {
         OutboxKind::Queue(queue) => queue.roles_sql(),
-        OutboxKind::Consumer(_) => format!("{}\n{}", migrate::roles_sql(schema), source::roles_sql(schema)),
+        OutboxKind::Consumer(_) => {
+            let tables = source::migrations(schema);
+            format!("{}\n{}{}", migrate::roles_sql(schema), tables.sql(), tables.grants_sql())
+        }
         _ => migrate::roles_sql(schema),
     }
 }
@@ -180,7 +191,7 @@ pub(super) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> 
         let sql = script(outbox.schema(), args)?;
         Ok(match &outbox.kind {
             OutboxKind::Queue(queue) => format!("{sql}\n{}", queue.setup_sql()),
-            OutboxKind::Consumer(_) => format!("{sql}\n{}", source::tables_sql(outbox.schema())),
+            OutboxKind::Consumer(_) => format!("{sql}\n{}", source::migrations(outbox.schema()).sql()),
             _ => sql,
         })
     };

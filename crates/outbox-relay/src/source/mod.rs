@@ -176,11 +176,7 @@ impl Source {
         let names: Vec<&str> = subscriptions.iter().filter_map(|subscription| subscription.name.as_deref()).collect();
         let schema_claim = (!names.is_empty())
             .then(|| SchemaClaim::new(database.schema.clone(), &config.name, &names, config.handler.as_deref()));
-        let tables = Tables {
-            schema: database.schema.clone(),
-            inbox: config.inbox.clone(),
-            records_types: config.admission.is_some(),
-        };
+        let tables = Tables { schema: database.schema.clone(), inbox: config.inbox.clone() };
         let upkeep = Upkeep {
             name: config.inbox_name,
             pool: Arc::clone(&pool),

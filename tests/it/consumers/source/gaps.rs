@@ -100,6 +100,7 @@ async fn source_on_nats_works_without_the_table_and_says_so() {
     let (subscription, db) = (Subscription::provision("nats").await, Database::shared("no_positions").await);
     let config = printing(&db, &subscription);
     db.psql("DROP TABLE consumer_billing.positions");
+    assert!(call(&config, &["migrate", "status"], 1).contains("pending for consumer_billing.positions"));
     assert!(call(&config, &["check", "--connect"], 0).contains("the table `positions`"));
     let relay = config.start_with(&[]).await;
     publish(&subscription, &orders(0..2)).await;
@@ -108,6 +109,7 @@ async fn source_on_nats_works_without_the_table_and_says_so() {
     assert_eq!(relay.probe("/readyz").await.0, 200);
 
     call(&config, &["migrate", "up"], 0);
+    call(&config, &["migrate", "status"], 0);
     wait_for(&db, POSITIONS, "t").await;
 }
 

@@ -1,4 +1,4 @@
--- Called by: Positions::create and Positions::sql. How far each partition of a subscription has been stored.
+-- Called by: ConsumerMigrations. How far each partition of a subscription has been stored.
 -- A position is an array of one or two numbers. positions_advance.sql explains `server` and the next two columns.
 -- An acknowledged gap keeps only `gap_until`, so that it is not reported again.
 -- Index: none. Locks: none on existing tables.

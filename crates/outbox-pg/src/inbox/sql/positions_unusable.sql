@@ -1,5 +1,5 @@
 -- Called by: Positions::is_unusable. Returns whether schema $1 has a local queue, but no table `positions` with the
--- privileges from positions_grants.sql. During a restore both are missing, and positions must not be given up then.
+-- privileges from migrations_grants.sql. During a restore both are missing, and positions must not be given up then.
 -- Index: catalogs only. Locks: none.
 SELECT count(*) FILTER (WHERE c.relname = 'events') = 1
    AND count(*) FILTER (WHERE c.relname = 'positions' AND true = ALL (

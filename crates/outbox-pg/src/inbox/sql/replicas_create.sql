@@ -1,4 +1,4 @@
--- Called by: Replicas::create and Replicas::sql. The tables through which consumers in one database know of each other.
+-- Called by: ConsumerMigrations. The tables through which consumers in one database know of each other.
 -- Index: none. Locks: none on existing tables.
 CREATE TABLE IF NOT EXISTS {schema}.replicas (
   id           uuid PRIMARY KEY,

@@ -1,5 +1,5 @@
 -- Called by: Replicas::unusable_tables. Returns the tables of schema $1 that are missing, or that lack a privilege from
--- replicas_grants.sql.
+-- migrations_grants.sql.
 -- Index: catalogs only. Locks: none.
 SELECT needed.name
   FROM (VALUES ('processed_events', 'INSERT'), ('replicas', 'UPDATE'), ('ordered_by_key', 'INSERT')) AS needed (name, extra)

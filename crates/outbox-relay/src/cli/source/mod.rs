@@ -3,8 +3,8 @@
 mod reloading;
 
 use outbox_core::{BrokerObject, KnownUse, Mapped, ObjectState, Progress, Provision, ProvisionError, Subscriber};
-use outbox_pg::inbox::{Inbox, Positions, Replicas, has_asynchronous_standby};
-use outbox_pg::{PgConfig, Role, SchemaName};
+use outbox_pg::inbox::{ConsumerMigrations, Inbox, Positions, Replicas, has_asynchronous_standby};
+use outbox_pg::{PgConfig, SchemaName};
 
 use self::reloading::Reloading;
 use crate::admin::check::Finding;
@@ -60,26 +60,21 @@ pub(super) fn build(
     Source::new(database, config).map_err(|error| CommandError::failed(&error))
 }
 
-/// Creates the inbox's tables and that of the positions if they are missing.
+pub(super) fn migrations(schema: &SchemaName) -> ConsumerMigrations {
+    ConsumerMigrations::new(Inbox::default(), schema.clone())
+}
+
 pub(super) async fn migrate(database: &PgConfig) -> Result<(), CommandError> {
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
-    let inbox = Inbox::default();
-    inbox.create(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
-    Replicas::new(&inbox).create(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
-    Positions::new(database.schema.clone()).create(&mut connection).await.map_err(|error| CommandError::failed(&error))
+    migrations(&database.schema).apply(&mut connection).await.map_err(|error| CommandError::failed(&*error))
 }
 
-/// Returns the SQL of [`migrate`].
-pub(super) fn tables_sql(schema: &SchemaName) -> String {
-    Replicas::new(&Inbox::default()).sql_with_inbox() + &Positions::new(schema.clone()).sql()
-}
-
-/// Returns the SQL that lets the relays of the outbox in `schema` use the inbox, and its console look up events.
-pub(super) fn roles_sql(schema: &SchemaName) -> String {
-    let replicas = Replicas::new(&Inbox::default());
-    let readers = format!("{}, {}", Role::Reader.of(schema), Role::Operator.of(schema));
-    let inbox = replicas.grants_sql(&Role::Relay.of(schema)) + &replicas.read_grants_sql(&readers);
-    tables_sql(schema) + &inbox + &Positions::new(schema.clone()).grants_sql()
+/// Names the consumer's tables that have pending migrations, if there are any.
+pub(super) async fn pending(database: &PgConfig) -> Result<Option<String>, CommandError> {
+    let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
+    let tables =
+        migrations(&database.schema).pending(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
+    Ok((!tables.is_empty()).then(|| format!("migrations are pending for {}", tables.join(", "))))
 }
 
 /// Provisions a subscription of the consumer `outbox`. The outer error is an invalid URL.
@@ -124,6 +119,9 @@ pub(super) async fn check_database(
 ) -> Result<Vec<Finding>, CommandError> {
     let mut findings =
         Vec::from_iter(check_inbox(database).await.err().map(|text| Finding::new("database", "error", text)));
+    if let (true, Ok(Some(pending))) = (findings.is_empty(), pending(database).await) {
+        findings.push(Finding::new("database", "warning", format!("{pending}; run `outbox-relay migrate up`")));
+    }
     match build(settings, routes, database)?.refusal().await {
         Ok(refusal) => findings.extend(refusal.map(|text| Finding::new("source", "error", text))),
         Err(text) => findings.push(Finding::new("database", "error", text)),

@@ -1,0 +1,9 @@
+-- Called by: ConsumerMigrations::grants_sql. Lets relays receive, operators acknowledge gaps and expire handlers, and the
+-- console show that an event was received.
+-- Index: none. Locks: none.
+GRANT USAGE ON SCHEMA {inbox} TO {relay}, {reader}, {operator};
+GRANT SELECT, INSERT, DELETE ON {inbox}.processed_events, {inbox}.ordered_by_key TO {relay};
+GRANT SELECT, INSERT, UPDATE, DELETE ON {inbox}.replicas TO {relay};
+GRANT SELECT ON {inbox}.processed_events TO {reader}, {operator};
+GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.positions, {schema}.handled_types TO {relay}, {operator};
+GRANT SELECT ON {schema}.positions, {schema}.handled_types TO {reader};
