@@ -140,7 +140,7 @@ pub use outbox_derive::Event;
 pub use ownership::{Acquisition, Ownership, Renewal, Standing};
 pub use peers::Peers;
 pub use percent::is_percent_encoded;
-pub use position::{Coverage, Deletion, Position, Progress, Span};
+pub use position::{Coverage, Cursor, Deletion, Log, Position, Progress, Span, Start};
 pub use provision::{BrokerObject, KnownUse, ObjectState, Provision, ProvisionError};
 pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishReport, Publisher, Receipt};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};

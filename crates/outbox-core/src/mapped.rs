@@ -6,7 +6,7 @@ use crate::mapping::MessageMapping;
 use crate::wire::Format;
 use crate::{
     BrokerObject, ConfigError, Coverage, Decoding, Delivery, KnownUse, Position, Progress, Provision, ProvisionError,
-    SubscribeError, Subscriber,
+    Start, SubscribeError, Subscriber,
 };
 
 /// A subscriber whose messages a consumer reads with a [`MessageMapping`], on receipt and after a redrive.
@@ -52,6 +52,14 @@ impl<S: Subscriber> Subscriber for Mapped<S> {
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
         self.inner.progress().await
+    }
+
+    fn set_start(&mut self, start: Start) {
+        self.inner.set_start(start);
+    }
+
+    async fn release(&mut self) -> bool {
+        self.inner.release().await
     }
 
     fn keep_originals(&mut self) {

@@ -104,6 +104,10 @@ impl Deletion {
         if self.from.is_some_and(|from| from.sequence.is_some() && stored > Some(from)) {
             return None;
         }
+        // Nothing has been received, so there is no sign that an entry existed.
+        if self.from.is_none() && stored.is_some_and(|stored| stored.sequence.is_some() && stored.number == 0) {
+            return None;
+        }
         self.from.max(stored).filter(|first| *first < self.until)
     }
 }
@@ -132,6 +136,64 @@ pub struct Progress {
     pub limitation: Option<String>,
     /// As for a batch without messages.
     pub coverage: Coverage,
+    /// Every partition of the subscription, including those that other subscribers read.
+    #[doc(hidden)]
+    pub logs: Vec<Log>,
+}
+
+/// What the broker holds of one partition.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Log {
+    /// As in [`Span::partition`].
+    pub partition: String,
+    /// Changes when the stream or topic is recreated.
+    pub identity: Option<String>,
+    /// Where a subscription that reads from the beginning starts.
+    pub start: Position,
+    /// The position after the last message.
+    pub end: Position,
+    pub cursor: Cursor,
+}
+
+/// Where the broker has the subscription in a [`Log`].
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cursor {
+    /// The subscription does not exist. As configured, it would start here.
+    Missing(Position),
+    /// Everything before this has been acknowledged.
+    At(Position),
+    Unknown,
+}
+
+/// What a subscriber does if its subscription is missing.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Start {
+    /// It creates the subscription as configured.
+    #[default]
+    Configured,
+    /// It fails, because the caller must first compare the log with its positions.
+    Deferred,
+    /// It creates the subscription, and these positions take the place of "now".
+    At(Vec<(String, Position)>),
+}
+
+impl Start {
+    /// Returns the position that replaces the end of a partition.
+    ///
+    /// # Errors
+    /// Fails if the subscription must not be created yet.
+    pub fn position(&self, partition: &str) -> Result<Option<Position>, &'static str> {
+        match self {
+            Self::Configured => Ok(None),
+            Self::Deferred => {
+                Err("the subscription is missing, and is created once its stored position has been checked")
+            }
+            Self::At(positions) => Ok(positions.iter().find(|(name, _)| name == partition).map(|(_, at)| *at)),
+        }
+    }
 }
 
 #[cfg(test)]

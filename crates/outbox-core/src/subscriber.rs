@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::error::{MAX_ERROR_BYTES, sanitize};
 use crate::mapping::MessageMapping;
 use crate::wire::{Format, Received, Unreadable};
-use crate::{BrokerObject, Coverage, Headers, KnownUse, Position, Progress, Provision, ProvisionError};
+use crate::{BrokerObject, Coverage, Headers, KnownUse, Position, Progress, Provision, ProvisionError, Start};
 
 /// The size at which a [`Subscriber`] ends a batch. A consumer holds several copies of a batch while it stores it.
 pub const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
@@ -256,6 +256,18 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
         Ok(Progress::default())
     }
 
+    /// Sets what [`receive`](Self::receive) does about a missing subscription.
+    #[doc(hidden)]
+    fn set_start(&mut self, start: Start) {
+        drop(start);
+    }
+
+    /// Gives back prefetched messages, if holding them for long could reorder them. Returns whether it did.
+    #[doc(hidden)]
+    async fn release(&mut self) -> bool {
+        false
+    }
+
     /// Returns how this subscriber decodes messages. With `None`, the default, only a consumer's mapping can read its
     /// undecodable messages.
     fn decoding(&self) -> Option<Decoding> {
@@ -328,6 +340,14 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
         S::progress(self).await
+    }
+
+    fn set_start(&mut self, start: Start) {
+        S::set_start(self, start);
+    }
+
+    async fn release(&mut self) -> bool {
+        S::release(self).await
     }
 
     fn decoding(&self) -> Option<Decoding> {

@@ -10,12 +10,12 @@ use krafka::admin::{AdminClient, DescribeTopicsOptions, OffsetSpec};
 use krafka::auth::AuthConfig;
 use krafka::consumer::{AutoOffsetReset, Consumer, IsolationLevel, PartitionAssignmentStrategy, TopicPartition};
 use krafka::error::{ErrorCode, KrafkaError};
-use outbox_core::{Coverage, MAX_RECEIVE_BYTES, Position, Progress, SubscribeError};
+use outbox_core::{Coverage, MAX_RECEIVE_BYTES, Position, Progress, Start, SubscribeError};
 use tokio::time::{Instant, timeout};
 
 use super::config::{KafkaSubscriberConfig, MAX_POLL_INTERVAL};
 use super::entrance::Entrance;
-use super::offsets;
+use super::offsets::{self, Topic, Topics};
 use super::positions::{self, Assignments, Positions};
 use crate::connection::connect_client;
 
@@ -37,7 +37,7 @@ pub(super) struct Member {
     consumer: Consumer,
     /// Has its own connections, so that a check never queues behind a request that waits for a rebalance.
     admin: AdminClient,
-    partition_counts: BTreeMap<String, usize>,
+    topics: Topics,
     checked_at: Instant,
     /// Records that were polled but not yet returned. The client gives up partitions only during a poll, and a poll
     /// starts only when this is empty. If the broker evicts the member in between, the next commit fails.
@@ -52,16 +52,14 @@ impl Member {
     pub(super) async fn join(
         config: &KafkaSubscriberConfig,
         msk_iam: Option<&AuthConfig>,
+        start: &Start,
     ) -> Result<Self, SubscribeError> {
         let (connection, limit) = (&config.connection, config.connection.connect_timeout * 2);
         let connect = || bounded(Box::pin(connect_client(connection, msk_iam)), limit, "no connection to kafka");
         let admin = connect().await?.admin();
-        let partition_counts = partition_counts(&admin, config).await?;
+        let topics = topics(&admin, config).await?;
         if config.start_from_now {
-            let context = format!("cannot set the starting offsets of consumer group `{}`", config.group);
-            let partitions = offsets::partitions(&partition_counts);
-            let start = Box::pin(offsets::start_new_group_at_end(&admin, &config.group, &partitions));
-            bounded(start, connection.confirm_timeout, &context).await?;
+            start_new_group(&admin, config, &topics, start).await?;
         }
         let client = connect().await?;
         let assignments = Arc::<Assignments>::default();
@@ -88,7 +86,7 @@ impl Member {
         let member = Self {
             consumer,
             admin,
-            partition_counts,
+            topics,
             checked_at: Instant::now(),
             buffered: VecDeque::new(),
             assignments,
@@ -122,7 +120,7 @@ impl Member {
     ) -> Result<Vec<ConsumerRecord>, SubscribeError> {
         self.positions.discard_batch();
         if let Some(entrance) = &mut self.entrance {
-            let partitions = offsets::partitions(&self.partition_counts);
+            let partitions = offsets::partitions(&self.topics);
             let look = Box::pin(entrance.is_open(&self.admin, &config.group, &partitions, config.session_timeout));
             if matches!(timeout(POLL + SURVEY_TIMEOUT, look).await, Ok(Ok(false))) {
                 return Ok(Vec::new());
@@ -133,11 +131,15 @@ impl Member {
         if self.buffered.is_empty() {
             let context = format!("cannot receive in consumer group `{}`", config.group);
             self.buffered =
-                bounded(Box::pin(self.poll()), POLL + config.connection.confirm_timeout, &context).await?.into();
+                bounded(Box::pin(self.poll(&config.group)), POLL + config.connection.confirm_timeout, &context)
+                    .await?
+                    .into();
             // The client retries failed fetches and joins internally, so an outage looks like an empty poll.
             if self.buffered.is_empty() || self.checked_at.elapsed() >= CHECK_INTERVAL {
-                if partition_counts(&self.admin, config).await? != self.partition_counts {
-                    return Err(SubscribeError::new("the partition count changed; rejoining the consumer group"));
+                if topics(&self.admin, config).await? != self.topics {
+                    return Err(SubscribeError::new(
+                        "a topic was recreated or its partition count changed; rejoining the consumer group",
+                    ));
                 }
                 self.checked_at = Instant::now();
                 self.note_idle_partitions().await;
@@ -154,10 +156,13 @@ impl Member {
     }
 
     /// Polls, and starts a partition without a valid offset at its first record.
-    async fn poll(&mut self) -> krafka::Result<Vec<ConsumerRecord>> {
+    async fn poll(&mut self, group: &str) -> krafka::Result<Vec<ConsumerRecord>> {
         loop {
             let polled = self.consumer.poll(POLL).await;
-            self.positions.forget(&self.assignments.take());
+            let assigned = self.assignments.take();
+            if !assigned.is_empty() {
+                self.positions.on_assigned(assigned, &offsets::committed(&self.admin, group).await?);
+            }
             let Err(KrafkaError::NoOffset { partitions }) = polled else { return polled };
             let partitions: Vec<_> =
                 partitions.into_iter().map(|(topic, index)| TopicPartition::new(topic, index)).collect();
@@ -213,9 +218,17 @@ impl Member {
         self.consumer.lag().await.into_keys().collect()
     }
 
-    pub(super) async fn progress(&self, config: &KafkaSubscriberConfig) -> Result<Progress, SubscribeError> {
-        let offsets = read_offsets(&self.admin, config, &self.partition_counts, SURVEY_TIMEOUT).await?;
-        Ok(self.positions.progress(&offsets, &self.assigned().await))
+    /// Returns `None` if a topic was recreated, which voids this member's positions.
+    pub(super) async fn progress(&self, config: &KafkaSubscriberConfig) -> Result<Option<Progress>, SubscribeError> {
+        let topics = topics(&self.admin, config).await?;
+        if !topics.values().map(|topic| topic.id).eq(self.topics.values().map(|topic| topic.id)) {
+            return Ok(None);
+        }
+        let offsets = read_offsets(&self.admin, config, &topics, SURVEY_TIMEOUT).await?;
+        let mut progress = self.positions.progress(&offsets, &self.assigned().await);
+        // A member has passed the point at which a group starts from now.
+        progress.logs = positions::logs(&topics, &offsets, false);
+        Ok(Some(progress))
     }
 
     /// Leaves the group without committing. If that fails, the session expires instead.
@@ -231,7 +244,7 @@ pub(super) async fn check_topics(
     config: &KafkaSubscriberConfig,
     msk_iam: Option<&AuthConfig>,
 ) -> Result<(), SubscribeError> {
-    partition_counts(&connect(config, msk_iam).await?.admin(), config).await.map(drop)
+    topics(&connect(config, msk_iam).await?.admin(), config).await.map(drop)
 }
 
 /// Connects without joining the group.
@@ -249,31 +262,52 @@ pub(super) async fn progress(
     msk_iam: Option<&AuthConfig>,
 ) -> Result<Progress, SubscribeError> {
     let admin = connect(config, msk_iam).await?.admin();
-    let counts = partition_counts(&admin, config).await?;
-    let offsets = read_offsets(&admin, config, &counts, config.connection.connect_timeout).await?;
-    Ok(Positions::default().progress(&offsets, &[]))
+    let topics = topics(&admin, config).await?;
+    let offsets = read_offsets(&admin, config, &topics, config.connection.connect_timeout).await?;
+    let mut progress = Positions::default().progress(&offsets, &[]);
+    progress.logs = positions::logs(&topics, &offsets, config.start_from_now);
+    Ok(progress)
+}
+
+/// Gives a group without offsets the caller's positions, or else the end offsets.
+async fn start_new_group(
+    admin: &AdminClient,
+    config: &KafkaSubscriberConfig,
+    topics: &Topics,
+    start: &Start,
+) -> Result<(), SubscribeError> {
+    let context = format!("cannot set the starting offsets of consumer group `{}`", config.group);
+    let limit = config.connection.confirm_timeout;
+    if !bounded(Box::pin(offsets::committed(admin, &config.group)), limit, &context).await?.is_empty() {
+        return Ok(());
+    }
+    let partitions = offsets::partitions(topics);
+    let mut starts = bounded(Box::pin(offsets::list(admin, &partitions, OffsetSpec::Latest)), limit, &context).await?;
+    for (partition, offset) in &mut starts {
+        if let Some(stored) = start.position(&positions::name(partition)).map_err(SubscribeError::new)? {
+            *offset = i64::try_from(stored.number()).unwrap_or(i64::MAX).min(*offset);
+        }
+    }
+    bounded(Box::pin(offsets::start_new_group(admin, &config.group, starts)), limit, &context).await
 }
 
 async fn read_offsets(
     admin: &AdminClient,
     config: &KafkaSubscriberConfig,
-    partition_counts: &BTreeMap<String, usize>,
+    topics: &Topics,
     limit: Duration,
 ) -> Result<HashMap<TopicPartition, offsets::Offsets>, SubscribeError> {
     let context = format!("cannot read the offsets of consumer group `{}`", config.group);
-    let partitions = offsets::partitions(partition_counts);
+    let partitions = offsets::partitions(topics);
     bounded(Box::pin(offsets::read(admin, &config.group, &partitions)), limit, &context).await
 }
 
-/// Fetches each topic's partition count from the cluster. Fails if a topic is missing or may not be read.
-async fn partition_counts(
-    admin: &AdminClient,
-    config: &KafkaSubscriberConfig,
-) -> Result<BTreeMap<String, usize>, SubscribeError> {
+/// Fetches each topic's ID and partition count from the cluster. Fails if a topic is missing or may not be read.
+async fn topics(admin: &AdminClient, config: &KafkaSubscriberConfig) -> Result<Topics, SubscribeError> {
     let limit = config.connection.connect_timeout;
     let request = admin.describe_topics(config.topics.clone(), DescribeTopicsOptions::default().timeout(limit));
     let described = bounded(Box::pin(request), limit, "cannot fetch topic metadata from kafka").await?;
-    let mut counts = BTreeMap::new();
+    let mut topics = BTreeMap::new();
     for (topic, found) in described {
         let found = found.map_err(|error| {
             SubscribeError::new(if is_refusal(&error) {
@@ -286,9 +320,9 @@ async fn partition_counts(
         if found.authorized_operations.is_some_and(|allowed| allowed & (READ | DESCRIBE) == DESCRIBE) {
             return Err(SubscribeError::new(format!("this client may not read topic `{topic}`; grant READ on it")));
         }
-        counts.insert(topic, found.partitions.len());
+        topics.insert(topic, Topic { id: u128::from_be_bytes(found.topic_id), partitions: found.partitions.len() });
     }
-    Ok(counts)
+    Ok(topics)
 }
 
 /// Whether a broker has answered that the topic is missing or forbidden.

@@ -14,7 +14,7 @@ use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use outbox_core::wire::{Format, NULL_BODY_HEADER};
 use outbox_core::{
     BrokerObject, ConfigError, Coverage, Decoding, Delivery, Origin, Position, Progress, Provision, ProvisionError,
-    SubscribeError, Subscriber,
+    Start, SubscribeError, Subscriber,
 };
 
 pub use self::config::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriberConfig};
@@ -46,6 +46,7 @@ pub struct KafkaSubscriber {
     member: Option<Member>,
     closed: bool,
     keeps_originals: bool,
+    start: Start,
 }
 
 impl KafkaSubscriber {
@@ -80,7 +81,7 @@ impl KafkaSubscriber {
         config.check()?;
         config.topics.sort();
         config.topics.dedup();
-        Ok(Self { config, msk_iam, member: None, closed: false, keeps_originals: false })
+        Ok(Self { config, msk_iam, member: None, closed: false, keeps_originals: false, start: Start::default() })
     }
 
     /// Discards the consumer with its positions and buffered records. The next one starts at the committed offsets.
@@ -103,7 +104,9 @@ impl Subscriber for KafkaSubscriber {
         }
         let member = match &mut self.member {
             Some(member) => member,
-            empty @ None => empty.insert(Box::pin(Member::join(&self.config, self.msk_iam.as_ref())).await?),
+            empty @ None => {
+                empty.insert(Box::pin(Member::join(&self.config, self.msk_iam.as_ref(), &self.start)).await?)
+            }
         };
         let batch = member.next_batch(max, &self.config).await;
         if batch.is_err() {
@@ -140,10 +143,17 @@ impl Subscriber for KafkaSubscriber {
     }
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
-        match &self.member {
-            Some(member) => Box::pin(member.progress(&self.config)).await,
-            None => Box::pin(member::progress(&self.config, self.msk_iam.as_ref())).await,
+        if let Some(member) = &self.member
+            && let Some(progress) = Box::pin(member.progress(&self.config)).await?
+        {
+            return Ok(progress);
         }
+        self.leave().await;
+        Box::pin(member::progress(&self.config, self.msk_iam.as_ref())).await
+    }
+
+    fn set_start(&mut self, start: Start) {
+        self.start = start;
     }
 
     fn keep_originals(&mut self) {

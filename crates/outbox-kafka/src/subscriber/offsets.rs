@@ -6,6 +6,15 @@ use krafka::admin::{AdminClient, ListOffsetsOptions, OffsetSpec};
 use krafka::consumer::TopicPartition;
 use krafka::error::{ErrorCode, KrafkaError};
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Topic {
+    /// Zero if the broker has none, as before Kafka 2.8.
+    pub(super) id: u128,
+    pub(super) partitions: usize,
+}
+
+pub(super) type Topics = BTreeMap<String, Topic>;
+
 /// The state of one partition for a group.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Offsets {
@@ -23,10 +32,10 @@ impl Offsets {
     }
 }
 
-pub(super) fn partitions(counts: &BTreeMap<String, usize>) -> Vec<TopicPartition> {
+pub(super) fn partitions(topics: &Topics) -> Vec<TopicPartition> {
     let mut partitions = Vec::new();
-    for (topic, count) in counts {
-        partitions.extend((0..).take(*count).map(|index| TopicPartition::new(topic.as_str(), index)));
+    for (name, topic) in topics {
+        partitions.extend((0..).take(topic.partitions).map(|index| TopicPartition::new(name.as_str(), index)));
     }
     partitions
 }
@@ -38,10 +47,10 @@ pub(super) async fn read(
 ) -> krafka::Result<HashMap<TopicPartition, Offsets>> {
     // Read the start first. Otherwise records that are committed and then deleted in between would seem lost.
     let starts = list(admin, partitions, OffsetSpec::Earliest).await?;
-    let mut committed = Box::pin(admin.list_consumer_group_offsets(group, Default::default())).await?;
+    let committed = committed(admin, group).await?;
     let mut offsets = HashMap::new();
     for (partition, end) in list(admin, partitions, OffsetSpec::Latest).await? {
-        let committed = committed.remove(&partition).transpose()?.and_then(|committed| committed.offset);
+        let committed = committed.get(&partition).copied();
         let start = starts.get(&partition).copied().unwrap_or_default();
         offsets.insert(partition, Offsets { start, end, committed });
     }
@@ -58,22 +67,18 @@ pub(super) async fn list(
     listed.into_iter().map(|(partition, listed)| Ok((partition, listed?.offset))).collect()
 }
 
-/// Commits the end offsets for a group that has neither offsets nor members. Resetting to the latest offset instead
+/// Commits the first offsets for a group that has neither offsets nor members. Resetting to the latest offset instead
 /// would skip records after a restart, after a rebalance and in an added partition.
-pub(super) async fn start_new_group_at_end(
+pub(super) async fn start_new_group(
     admin: &AdminClient,
     group: &str,
-    partitions: &[TopicPartition],
+    starts: HashMap<TopicPartition, i64>,
 ) -> krafka::Result<()> {
-    if has_offsets(admin, group).await? {
-        return Ok(());
-    }
-    let ends = list(admin, partitions, OffsetSpec::Latest).await?;
     // Check again after reading the ends; otherwise records that follow another subscriber's start could be skipped.
-    if has_offsets(admin, group).await? {
+    if !committed(admin, group).await?.is_empty() {
         return Ok(());
     }
-    let results = Box::pin(admin.alter_consumer_group_offsets(group, ends, Default::default())).await?;
+    let results = Box::pin(admin.alter_consumer_group_offsets(group, starts, Default::default())).await?;
     results.into_values().try_for_each(|result| match result {
         // The group has members, so it is not new.
         Err(KrafkaError::Broker { code: ErrorCode::UnknownMemberId, .. }) => Ok(()),
@@ -81,6 +86,10 @@ pub(super) async fn start_new_group_at_end(
     })
 }
 
-async fn has_offsets(admin: &AdminClient, group: &str) -> krafka::Result<bool> {
-    Ok(!Box::pin(admin.list_consumer_group_offsets(group, Default::default())).await?.is_empty())
+pub(super) async fn committed(admin: &AdminClient, group: &str) -> krafka::Result<HashMap<TopicPartition, i64>> {
+    let mut offsets = HashMap::new();
+    for (partition, committed) in Box::pin(admin.list_consumer_group_offsets(group, Default::default())).await? {
+        offsets.extend(committed?.offset.map(|offset| (partition, offset)));
+    }
+    Ok(offsets)
 }

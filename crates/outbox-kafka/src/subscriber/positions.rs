@@ -5,9 +5,9 @@ use std::sync::{Mutex, PoisonError};
 
 use krafka::ConsumerRecord;
 use krafka::consumer::{ConsumerRebalanceListener, OffsetAndMetadata, TopicPartition};
-use outbox_core::{Coverage, Deletion, Position, Progress, Span};
+use outbox_core::{Coverage, Cursor, Deletion, Log, Position, Progress, Span};
 
-use super::offsets::Offsets;
+use super::offsets::{Offsets, Topics};
 
 /// Collects the partitions that polls have assigned. Another member may have read them meanwhile.
 #[derive(Debug, Default)]
@@ -56,9 +56,13 @@ impl Positions {
         self.has_records = false;
     }
 
-    pub(super) fn forget(&mut self, partitions: &[TopicPartition]) {
+    /// The first record would not do as the start, because a transaction marker or compaction can precede it.
+    pub(super) fn on_assigned(&mut self, partitions: Vec<TopicPartition>, committed: &HashMap<TopicPartition, i64>) {
         for partition in partitions {
-            self.acknowledged.remove(partition);
+            match committed.get(&partition) {
+                Some(offset) => self.acknowledged.insert(partition, *offset),
+                None => self.acknowledged.remove(&partition),
+            };
         }
     }
 
@@ -69,7 +73,7 @@ impl Positions {
     /// Records that a partition restarts at `start`, because the group had no offset or `wanted` is out of range.
     pub(super) fn on_restart(&mut self, partition: TopicPartition, wanted: Option<i64>, start: i64) {
         self.deletions.extend(deletion(&partition, wanted, start));
-        self.set(partition, wanted.unwrap_or_default().min(start));
+        self.set(partition, wanted.map_or(start, |wanted| wanted.min(start)));
     }
 
     pub(super) fn on_record(&mut self, record: &ConsumerRecord) {
@@ -135,6 +139,23 @@ impl Positions {
         }
         progress
     }
+}
+
+/// Describes each partition. Only a group that starts from now has to be created; any other reads from the start.
+pub(super) fn logs(topics: &Topics, offsets: &HashMap<TopicPartition, Offsets>, starts_from_now: bool) -> Vec<Log> {
+    let starts_at_end = starts_from_now && offsets.values().all(|offsets| offsets.committed.is_none());
+    let log = |(partition, &Offsets { start, end, committed }): (&TopicPartition, &Offsets)| Log {
+        partition: name(partition),
+        identity: topics.get(&*partition.topic).filter(|topic| topic.id != 0).map(|topic| format!("{:032x}", topic.id)),
+        start: position(start),
+        end: position(end),
+        cursor: match committed {
+            Some(offset) => Cursor::At(position(offset)),
+            None if starts_at_end => Cursor::Missing(position(end)),
+            None => Cursor::At(position(start)),
+        },
+    };
+    offsets.iter().map(log).collect()
 }
 
 /// Compaction leaves the start offset as it is, so only retention and `DeleteRecords` can pass an unread offset.

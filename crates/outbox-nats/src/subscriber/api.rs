@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::{Message, Request, Subject};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use outbox_core::{MAX_RECEIVE_BYTES, Provision, SubscribeError};
+use outbox_core::{MAX_RECEIVE_BYTES, Provision, Start, SubscribeError};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -123,6 +123,7 @@ impl Pulled {
 pub(super) struct Api<'a> {
     pub(super) session: &'a Session,
     pub(super) config: &'a NatsSubscriberConfig,
+    pub(super) start: &'a Start,
 }
 
 impl Api<'_> {
@@ -183,9 +184,11 @@ impl Api<'_> {
                     several => settings["filter_subjects"] = json!(several),
                 }
             }
+            let stored = self.start.position("").map_err(|problem| self.error(problem))?;
             if self.config.start_from_now {
                 // Unlike the policy `new`, this records the start, which a replay needs as its lower bound.
-                settings["opt_start_seq"] = Value::from(self.last_sequence().await? + 1);
+                let end = self.last_sequence().await? + 1;
+                settings["opt_start_seq"] = Value::from(stored.map_or(end, |stored| stored.number().clamp(1, end)));
                 settings["deliver_policy"] = json!("by_start_sequence");
             }
             let subject = format!("$JS.API.CONSUMER.DURABLE.CREATE.{stream}.{consumer}");

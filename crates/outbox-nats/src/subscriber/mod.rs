@@ -18,7 +18,7 @@ use bytes::Bytes;
 use outbox_core::wire::{Format, Unreadable};
 use outbox_core::{
     BrokerObject, ConfigError, Coverage, Decoding, Delivery, Headers, Origin, Position, Progress, Provision,
-    ProvisionError, SubscribeError, Subscriber,
+    ProvisionError, Start, SubscribeError, Subscriber,
 };
 
 use self::api::{Api, Pulled};
@@ -68,6 +68,7 @@ pub struct NatsSubscriber {
     /// Set once another subscriber is known to pull. This one first finishes what it has begun.
     standby: Option<Standby>,
     keeps_originals: bool,
+    start: Start,
 }
 
 impl NatsSubscriber {
@@ -86,6 +87,7 @@ impl NatsSubscriber {
             positions: Positions::default(),
             standby: None,
             keeps_originals: false,
+            start: Start::default(),
         })
     }
 
@@ -95,7 +97,7 @@ impl NatsSubscriber {
     }
 
     async fn next_batch(&mut self, session: &Session, is_new: bool, max: usize) -> Result<Vec<Pulled>, SubscribeError> {
-        let api = Api { session, config: &self.config };
+        let api = Api { session, config: &self.config, start: &self.start };
         if is_new {
             let info = api.attach().await?;
             self.max_batch = info.max_batch();
@@ -139,13 +141,13 @@ impl Subscriber for NatsSubscriber {
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
         let Some(session) = &self.session else { return Ok(()) };
         self.positions.on_acknowledged();
-        self.reader.acknowledge(&Api { session, config: &self.config }).await
+        self.reader.acknowledge(&Api { session, config: &self.config, start: &self.start }).await
     }
 
     async fn close(&mut self) {
         let reader = std::mem::take(&mut self.reader);
         if let Some(session) = self.session.take() {
-            reader.close(&Api { session: &session, config: &self.config }).await;
+            reader.close(&Api { session: &session, config: &self.config, start: &self.start }).await;
         }
         self.connection.close(&self.config.connection).await;
     }
@@ -164,13 +166,17 @@ impl Subscriber for NatsSubscriber {
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
         let session = self.open_session().await?;
-        let api = Api { session: &session, config: &self.config };
+        let api = Api { session: &session, config: &self.config, start: &self.start };
         self.reader.verify_soon();
         let mut progress = Box::pin(self.positions.progress(&api, self.standby.is_some())).await?;
         if self.reader.is_rewinding() {
             progress.coverage = Coverage::default();
         }
         Ok(progress)
+    }
+
+    fn set_start(&mut self, start: Start) {
+        self.start = start;
     }
 
     fn keep_originals(&mut self) {
@@ -183,7 +189,7 @@ impl Subscriber for NatsSubscriber {
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         let session = self.open_session().await?;
-        Box::pin(Api { session: &session, config: &self.config }.check()).await
+        Box::pin(Api { session: &session, config: &self.config, start: &self.start }.check()).await
     }
 
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {

@@ -1,8 +1,8 @@
 //! Works out what each batch covers, and whether the stream has deleted messages before it.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use outbox_core::{Coverage, Position, Progress, Span, SubscribeError};
+use outbox_core::{Coverage, Cursor, Position, Progress, Span, SubscribeError, parse_rfc3339};
 use tokio::time::Instant;
 
 use super::api::{Api, ConsumerInfo};
@@ -25,6 +25,7 @@ pub(super) struct Positions {
     refused_at: Option<Instant>,
     /// The stream's last sequence at the previous survey. The consumer counts new messages with a delay.
     earlier_last_seq: u64,
+    stream_created: Option<SystemTime>,
 }
 
 impl Positions {
@@ -66,7 +67,13 @@ impl Positions {
     }
 
     pub(super) async fn progress(&mut self, api: &Api<'_>, is_standby: bool) -> Result<Progress, SubscribeError> {
+        // Read the consumer first. Otherwise a deletion in between would move its floor without a visible cause.
+        let info = api.existing_consumer().await?;
         let stream = self.stream(api).await?;
+        let created = stream.and_then(|stream| stream.created);
+        if std::mem::replace(&mut self.stream_created, created).is_some_and(|before| Some(before) != created) {
+            self.reset();
+        }
         let mut progress = Progress::default();
         progress.is_standby = is_standby;
         progress.can_rewind = stream.is_none_or(|stream| !stream.is_interest);
@@ -76,18 +83,25 @@ impl Positions {
                 api.config.stream
             )
         });
-        let Some(info) = api.existing_consumer().await? else { return Ok(progress) };
+        progress.logs.extend(stream.map(|stream| stream.log(api.config.start_from_now)));
+        let Some(info) = info else { return Ok(progress) };
         self.is_filtered = info.is_filtered();
         progress.lag = Some(info.num_pending + info.num_ack_pending as u64);
         let floor = info.ack_floor.stream_seq;
+        for log in &mut progress.logs {
+            log.cursor = Cursor::At(Position::new(floor + 1).max(log.start));
+            // A consumer does not outlive its stream, so a later time is that of a restore or a new replica.
+            log.identity.take_if(|_| parse_rfc3339(&info.created) < created);
+        }
+        // The active subscriber knows better whether it has kept up.
+        if is_standby {
+            return Ok(progress);
+        }
         let mut span = Span::new("", Position::new(floor + 1), Position::new(floor + 1));
         if let Some(stream) = stream {
-            // The active subscriber knows better whether it has kept up.
-            if !is_standby {
-                let deletion = stream.deletion(self.is_filtered, self.next, floor, u64::MAX);
-                progress.coverage.deletions.extend(deletion.filter(|_| !self.has_kept_up()));
-                span.until = span.until.max(Position::new(stream.first_seq));
-            }
+            let deletion = stream.deletion(self.is_filtered, self.next, floor, u64::MAX);
+            progress.coverage.deletions.extend(deletion.filter(|_| !self.has_kept_up()));
+            span.until = span.until.max(Position::new(stream.first_seq));
             span.until = span.until.max(Position::new(self.passed(&info, stream) + 1));
             span.end = Some(Position::new(stream.last_seq.max(floor) + 1));
         }

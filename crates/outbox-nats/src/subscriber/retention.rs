@@ -1,6 +1,8 @@
 //! Tells from a stream's state whether it may have deleted unread messages. No I/O.
 
-use outbox_core::{Deletion, Position};
+use std::time::SystemTime;
+
+use outbox_core::{Cursor, Deletion, Log, Position, parse_rfc3339, rfc3339_micros};
 use serde_json::Value;
 
 /// What a stream holds, and how it removes messages.
@@ -8,6 +10,7 @@ use serde_json::Value;
 pub(super) struct Retention {
     pub(super) first_seq: u64,
     pub(super) last_seq: u64,
+    pub(super) created: Option<SystemTime>,
     /// Messages are removed once acknowledged, and at once if no consumer's filter matches.
     pub(super) is_interest: bool,
     /// Newer messages replace older ones of their subject.
@@ -23,10 +26,19 @@ impl Retention {
         Some(Self {
             first_seq: info["state"]["first_seq"].as_u64()?,
             last_seq: info["state"]["last_seq"].as_u64()?,
+            created: info["created"].as_str().and_then(parse_rfc3339),
             is_interest: settings["retention"] == "interest",
             is_compacted: is_set("max_msgs_per_subject") || settings["allow_rollup_hdrs"] == true,
             has_limits: ["max_age", "max_msgs", "max_bytes"].into_iter().any(is_set),
         })
+    }
+
+    /// Describes the stream, for a consumer that does not exist.
+    pub(super) fn log(self, starts_from_now: bool) -> Log {
+        let start = Position::new(self.first_seq.max(1));
+        let end = Position::new(self.last_seq + 1);
+        let cursor = Cursor::Missing(if starts_from_now { end } else { start });
+        Log { partition: String::new(), identity: self.created.map(rfc3339_micros), start, end, cursor }
     }
 
     /// Returns the deletion of messages before sequence `before`. `next` follows the last sequence that this subscriber

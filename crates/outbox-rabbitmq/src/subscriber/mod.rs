@@ -125,6 +125,15 @@ impl Subscriber for RabbitMqSubscriber {
         Ok(progress)
     }
 
+    /// At its consumer timeout, RabbitMQ 4.3 requeues only the overdue messages, and a standby would overtake the rest.
+    async fn release(&mut self) -> bool {
+        let is_consuming = self.session.as_ref().is_some_and(Session::is_consuming);
+        if is_consuming {
+            self.close().await;
+        }
+        is_consuming
+    }
+
     fn keep_originals(&mut self) {
         self.keeps_originals = true;
     }

@@ -93,6 +93,10 @@ impl Session {
         &self.connection
     }
 
+    pub(super) const fn is_consuming(&self) -> bool {
+        self.consumer.is_some()
+    }
+
     /// Whether this session may have read messages without acknowledging them.
     pub(super) const fn may_hold_messages(&self) -> bool {
         self.unacknowledged.is_some() || self.is_receiving

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use outbox_core::{ErrorKind, MAX_RECEIVE_BYTES, SubscribeError, units};
+use outbox_core::{ErrorKind, MAX_RECEIVE_BYTES, Start, SubscribeError, units};
 use redis::{Cmd, FromRedisValue, RedisError, RedisResult, Value};
 
 use super::config::RedisSubscriberConfig;
@@ -27,14 +27,15 @@ type Summary = (usize, Option<String>, Value, Option<Vec<Vec<String>>>);
 /// Sends commands for one consumer group on one connection.
 pub(super) struct Group<'a> {
     connection: &'a Connection,
-    config: &'a RedisSubscriberConfig,
+    pub(super) config: &'a RedisSubscriberConfig,
+    start: &'a Start,
     /// The server's refusal of a command that only positions need.
     refusal: OnceLock<String>,
 }
 
 impl<'a> Group<'a> {
-    pub(super) const fn new(connection: &'a Connection, config: &'a RedisSubscriberConfig) -> Self {
-        Self { connection, config, refusal: OnceLock::new() }
+    pub(super) const fn new(connection: &'a Connection, config: &'a RedisSubscriberConfig, start: &'a Start) -> Self {
+        Self { connection, config, start, refusal: OnceLock::new() }
     }
 
     /// Whether the server has allowed every command so far.
@@ -190,20 +191,24 @@ impl<'a> Group<'a> {
 
     /// Creates the group. By default it does not create the stream, so that a misspelled key is reported.
     async fn create(&self) -> Result<(), SubscribeError> {
+        let stored = self.start.position("").map_err(|problem| self.error(problem))?.map(EntryId::from);
+        let stream = self.stream_info().await?;
         let mut command = redis::cmd("XGROUP");
         command.arg("CREATE").arg(&self.config.stream).arg(&self.config.group);
-        // The number of entries before the group's start later shows whether any were trimmed unread.
-        match (self.stream_info().await?, self.config.start_from_now) {
-            (Some(StreamInfo { last_generated, entries_added: Some(added), .. }), true) => {
-                command.arg(last_generated.to_string()).arg("MKSTREAM").arg("ENTRIESREAD").arg(added)
-            }
-            // Waiting for the stream would skip the event that creates it.
-            (_, true) => command.arg("$").arg("MKSTREAM"),
-            (stream, false) => match stream.and_then(StreamInfo::removed) {
-                Some(removed) => command.arg(0).arg("ENTRIESREAD").arg(removed),
-                None => command.arg(0),
-            },
+        let last_read = match (self.config.start_from_now, stored) {
+            (false, _) => Some(EntryId::default()),
+            (true, Some(stored)) => Some(stored.previous()),
+            (true, None) => stream.map(|stream| stream.last_generated),
         };
+        command.arg(last_read.map_or_else(|| "$".to_owned(), |id| id.to_string()));
+        if self.config.start_from_now {
+            // Waiting for the stream would skip the event that creates it.
+            command.arg("MKSTREAM");
+        }
+        // The number of entries before the group's start later shows whether any were trimmed unread.
+        if let Some(count) = stream.zip(last_read).and_then(|(stream, id)| stream.added_through(id)) {
+            command.arg("ENTRIESREAD").arg(count);
+        }
         match self.send::<()>(&command, Duration::ZERO).await? {
             Err(error) if error.detail().is_some_and(|detail| detail.contains("requires the key to exist")) => {
                 Err(self.error("the stream does not exist; check its name, or wait for the first event to create it"))

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use outbox_core::Deletion;
+use outbox_core::{Cursor, Deletion, Log};
 use redis::{FromRedisValue, Value};
 
 use super::id::EntryId;
@@ -67,9 +67,27 @@ impl StreamInfo {
         self.first.unwrap_or_else(|| self.last_generated.next())
     }
 
+    /// Returns how many entries a group counts as read if it starts after `id`. That is known only at the stream's ends.
+    pub(super) fn added_through(self, id: EntryId) -> Option<u64> {
+        if id >= self.last_generated { self.entries_added } else { self.removed().filter(|_| id < self.start()) }
+    }
+
     pub(super) fn removed(self) -> Option<u64> {
         Some(self.entries_added?.saturating_sub(self.length))
     }
+}
+
+/// Describes a stream and its group, which may both be missing. Redis gives a stream no identity.
+pub(super) fn log(stream: Option<StreamInfo>, group: Option<GroupInfo>, starts_from_now: bool) -> Log {
+    let start = EntryId::default().next();
+    let last = stream.map(|stream| stream.last_generated).max(group.map(|group| group.last_delivered));
+    let end = last.map_or(start, EntryId::next);
+    let cursor = match group {
+        None => Cursor::Missing(if starts_from_now { end } else { start }.into()),
+        Some(group) if group.pending == 0 => Cursor::At(group.last_delivered.next().into()),
+        Some(_) => Cursor::Unknown,
+    };
+    Log { partition: String::new(), identity: None, start: start.into(), end: end.into(), cursor }
 }
 
 /// Compares the number of entries that a stream has removed with the number that its group has read.

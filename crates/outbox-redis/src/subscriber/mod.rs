@@ -11,7 +11,7 @@ use std::fmt;
 
 use async_trait::async_trait;
 use outbox_core::{
-    ConfigError, Coverage, Decoding, Delivery, MAX_RECEIVE_BYTES, Origin, Position, Progress, SubscribeError,
+    ConfigError, Coverage, Decoding, Delivery, MAX_RECEIVE_BYTES, Origin, Position, Progress, Start, SubscribeError,
     Subscriber,
 };
 
@@ -52,6 +52,7 @@ pub struct RedisSubscriber {
     /// The number of entries that fill a batch, judging by the last one. Any surplus would have to be read again.
     capacity: usize,
     keeps_originals: bool,
+    start: Start,
 }
 
 impl RedisSubscriber {
@@ -70,6 +71,7 @@ impl RedisSubscriber {
             coverage: Coverage::default(),
             capacity: usize::MAX,
             keeps_originals: false,
+            start: Start::default(),
         })
     }
 
@@ -93,7 +95,8 @@ impl Subscriber for RedisSubscriber {
         }
         let connection = self.take_connection().await?;
         let mut batch =
-            Box::pin(self.reader.next(&Group::new(&connection, &self.config), max.min(self.capacity))).await?;
+            Box::pin(self.reader.next(&Group::new(&connection, &self.config, &self.start), max.min(self.capacity)))
+                .await?;
         let (mut count, mut bytes) = (0, 0);
         while count < batch.entries.len() && bytes < MAX_RECEIVE_BYTES {
             bytes += batch.entries[count].size();
@@ -126,7 +129,7 @@ impl Subscriber for RedisSubscriber {
             return Ok(());
         }
         let connection = self.take_connection().await?;
-        Group::new(&connection, &self.config).acknowledge(&ids).await?;
+        Group::new(&connection, &self.config, &self.start).acknowledge(&ids).await?;
         self.connection = Some(connection);
         Ok(())
     }
@@ -144,7 +147,7 @@ impl Subscriber for RedisSubscriber {
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
         let connection = self.take_connection().await?;
-        let progress = Box::pin(self.reader.progress(&Group::new(&connection, &self.config))).await?;
+        let progress = Box::pin(self.reader.progress(&Group::new(&connection, &self.config, &self.start))).await?;
         self.connection = Some(connection);
         Ok(progress)
     }
@@ -152,6 +155,10 @@ impl Subscriber for RedisSubscriber {
     async fn close(&mut self) {
         self.unacknowledged.clear();
         self.connection = None;
+    }
+
+    fn set_start(&mut self, start: Start) {
+        self.start = start;
     }
 
     fn keep_originals(&mut self) {
@@ -164,7 +171,7 @@ impl Subscriber for RedisSubscriber {
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
         let connection = self.take_connection().await?;
-        Group::new(&connection, &self.config).check().await
+        Group::new(&connection, &self.config, &self.start).check().await
     }
 
     fn subscription(&self) -> Option<String> {

@@ -12,7 +12,7 @@ use tokio::try_join;
 use super::entry::Entry;
 use super::group::Group;
 use super::id::EntryId;
-use super::info::{GroupInfo, Trimming};
+use super::info::{GroupInfo, Trimming, log};
 
 /// A group that had no entry this recently has kept up.
 const KEPT_UP: Duration = Duration::from_secs(3);
@@ -64,6 +64,9 @@ impl Reader {
         if first != expected {
             previous = group.entry_before(first).await?;
         }
+        if previous.is_none() && group.stream_info().await?.is_some_and(|stream| stream.removed() == Some(0)) {
+            previous = Some(EntryId::default());
+        }
         let from = group.is_tracked().then(|| previous.map_or(first, EntryId::next));
         Ok(Batch { entries, from, ..Batch::default() })
     }
@@ -98,6 +101,15 @@ impl Reader {
         let mut progress = Progress::default();
         progress.can_rewind = true;
         progress.limitation = group.limitation();
+        if group.is_tracked() {
+            progress.logs.push(log(stream, info, group.config.start_from_now));
+            if info.is_none() {
+                // The stream may be a new one, whose counters start again.
+                *self = Self::default();
+                let deletion = stream.map(|stream| Deletion::new("", None, stream.start().into(), false));
+                progress.coverage.deletions.extend(deletion);
+            }
+        }
         let (Some(stream), Some(info)) = (stream, info) else { return Ok(progress) };
         progress.lag = info.lag(stream);
         if self.rewind.is_none() && group.is_tracked() {

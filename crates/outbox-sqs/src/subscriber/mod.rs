@@ -117,7 +117,7 @@ impl SqsSubscriber {
     }
 
     /// Makes messages visible again, which unlocks their groups.
-    async fn release(&self, receipts: Vec<String>) -> Result<(), SubscribeError> {
+    async fn make_visible(&self, receipts: Vec<String>) -> Result<(), SubscribeError> {
         let context = self.context("release messages of");
         let entries = entries(receipts, &context, |id, receipt| {
             let entry = ChangeMessageVisibilityBatchRequestEntry::builder().id(id);
@@ -230,7 +230,7 @@ impl Subscriber for SqsSubscriber {
         if receipts.is_empty() {
             return;
         }
-        if let Err(error) = self.release(receipts).await {
+        if let Err(error) = self.make_visible(receipts).await {
             tracing::warn!(%error, "messages not released; sqs redelivers them after the visibility timeout");
         }
     }

@@ -107,7 +107,7 @@ impl MemorySubscriber {
         Delivery::keeping(self.keeps_originals, decoded, || (headers, body)).with_origin(|| origin)
     }
 
-    fn release(&mut self, acknowledges: bool) -> Result<(), SubscribeError> {
+    fn end_batch(&mut self, acknowledges: bool) -> Result<(), SubscribeError> {
         let (mut state, held) = (lock(&self.queue.state), std::mem::take(&mut self.held));
         state.is_held &= held == 0;
         self.queue.changed.notify_waiters();
@@ -123,7 +123,7 @@ impl MemorySubscriber {
 impl Subscriber for MemorySubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
         if self.held > 0 || lock(&self.queue.state).is_down {
-            self.release(false)?;
+            self.end_batch(false)?;
         }
         let changed = self.queue.changed.notified();
         let is_available = |state: &State| !state.is_held && !state.messages.is_empty();
@@ -144,11 +144,11 @@ impl Subscriber for MemorySubscriber {
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
-        if self.held == 0 { Ok(()) } else { self.release(true) }
+        if self.held == 0 { Ok(()) } else { self.end_batch(true) }
     }
 
     async fn close(&mut self) {
-        let _ = self.release(false); // closing works during an outage too
+        let _ = self.end_batch(false); // closing works during an outage too
     }
 
     fn keep_originals(&mut self) {
@@ -162,6 +162,6 @@ impl Subscriber for MemorySubscriber {
 
 impl Drop for MemorySubscriber {
     fn drop(&mut self) {
-        let _ = self.release(false); // as in `close`
+        let _ = self.end_batch(false); // as in `close`
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use async_trait::async_trait;
 use outbox_core::{
     BrokerObject, ConfigError, Coverage, Decoding, Delivery, Errors, KnownUse, Position, Progress, Provision,
-    ProvisionError, SecretSource, SubscribeError, Subscriber,
+    ProvisionError, SecretSource, Start, SubscribeError, Subscriber,
 };
 
 use crate::url;
@@ -20,12 +20,20 @@ pub(super) struct Reloading {
     inner: Box<dyn Subscriber>,
     has_failed: bool,
     keeps_originals: bool,
+    start: Start,
 }
 
 impl Reloading {
     pub(super) fn new(source: SecretSource) -> Result<Self, Errors<ConfigError>> {
         let url = source.current();
-        Ok(Self { inner: url::subscriber(&url)?, source, url, has_failed: false, keeps_originals: false })
+        Ok(Self {
+            inner: url::subscriber(&url)?,
+            source,
+            url,
+            has_failed: false,
+            keeps_originals: false,
+            start: Start::default(),
+        })
     }
 
     async fn reload(&mut self) {
@@ -40,6 +48,7 @@ impl Reloading {
                 if self.keeps_originals {
                     new.keep_originals();
                 }
+                new.set_start(self.start.clone());
                 std::mem::replace(&mut self.inner, new).close().await;
                 tracing::info!("loaded the changed source.url_file");
             }
@@ -90,6 +99,15 @@ impl Subscriber for Reloading {
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
         self.inner.progress().await
+    }
+
+    fn set_start(&mut self, start: Start) {
+        self.start = start.clone();
+        self.inner.set_start(start);
+    }
+
+    async fn release(&mut self) -> bool {
+        self.inner.release().await
     }
 
     fn keep_originals(&mut self) {
