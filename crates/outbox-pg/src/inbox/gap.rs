@@ -14,9 +14,9 @@ pub struct Gap {
     /// Empty if the subscription has only one sequence of messages.
     pub partition: String,
     pub from: Position,
-    /// The position after the range.
+    /// The position after the range. If it equals `from`, the range is the rest of a former log.
     pub until: Position,
-    /// `false` if the range may also hold messages that were received, or that were not for this subscription.
+    /// `false` if the range may have held no unread message for this subscription.
     pub is_certain: bool,
     pub found_at: SystemTime,
 }
@@ -27,6 +27,9 @@ impl Gap {
     pub fn range(&self) -> String {
         let last = self.until.number().saturating_sub(1);
         match self.from.sequence() {
+            _ if self.from == self.until => {
+                format!("from {} on, when the stream or topic was recreated or truncated", self.from)
+            }
             Some(_) => format!("from {} until before {}", self.from, self.until),
             None if self.from.number() == last => format!("at {last}"),
             None => format!("{} to {last}", self.from),

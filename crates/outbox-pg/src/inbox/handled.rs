@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use outbox_core::{StoreError, TypeNames};
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+use sqlx::postgres::PgRow;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use super::access::{if_accessible, lock};
 use crate::SchemaName;
@@ -89,11 +90,12 @@ impl HandledTypes {
     /// # Errors
     /// Returns the database error.
     pub async fn list(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError> {
-        let query = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_list.sql"))));
-        let rows = session::fetch_all(conn, query.bind(self.wait.as_secs_f64())).await;
-        let rows = rows.map_err(|error| store_error("reading the handled types", error))?.into_iter();
-        Ok(rows
-            .map(|(aggregate_type, event_type, is_live)| HandledType { aggregate_type, event_type, is_live })
-            .collect())
+        let query = sqlx::raw_sql(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_list.sql"))));
+        let read = |row: &PgRow| {
+            let is_live = row.try_get::<f64, _>(2)? <= self.wait.as_secs_f64();
+            Ok(HandledType { aggregate_type: row.try_get(0)?, event_type: row.try_get(1)?, is_live })
+        };
+        let types = conn.fetch_all(query).await.and_then(|rows| rows.iter().map(read).collect());
+        types.map_err(|error| store_error("reading the handled types", error))
     }
 }

@@ -1,17 +1,17 @@
 //! The record of how far a consumer has stored each subscription, and of the gaps in it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Deletion, Position, Span, StoreError};
+use outbox_core::{Log, Position, Span, StoreError};
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres, Row as _};
-use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::access::{if_accessible, lock};
+use super::access::lock;
 use super::gap::Gap;
+use super::marks::{Jump, JumpKind, Mark, Marks, Revision};
 use crate::SchemaName;
 use crate::admin::operator::Operator;
 use crate::db::error::store_error;
@@ -42,12 +42,14 @@ pub struct Advance<'a> {
     pub subscription: &'a SubscriptionKey,
     /// At most one per partition.
     pub spans: &'a [Span],
+    /// The logs from which they were read, by partition, as far as that is known.
+    pub logs: &'a BTreeMap<String, Log>,
 }
 
 impl Advance<'_> {
     /// Returns `positions_advance.sql`, with parameters that start at number `first`.
     pub(super) fn sql(schema: &SchemaName, first: usize) -> String {
-        let names = ["{id}", "{name}", "{partitions}", "{froms}", "{untils}"];
+        let names = ["{id}", "{partitions}", "{logs}", "{froms}", "{untils}"];
         let numbers: Vec<String> = (first..first + names.len()).map(|number| format!("${number}")).collect();
         let parameters: Vec<(&str, &str)> = names.into_iter().zip(numbers.iter().map(String::as_str)).collect();
         filled(&schema.sql(include_str!("sql/positions_advance.sql")), &parameters)
@@ -55,11 +57,12 @@ impl Advance<'_> {
 
     /// Binds the parameters of [`sql`](Self::sql).
     pub(super) fn bind(self, query: Query<'_, Postgres, PgArguments>) -> Query<'_, Postgres, PgArguments> {
+        let identity = |span: &Span| self.logs.get(&span.partition)?.identity.as_deref();
         let column = |value: fn(&Span) -> String| self.spans.iter().map(value).collect::<Vec<_>>();
         query
             .bind(self.subscription.id)
-            .bind(&self.subscription.name)
             .bind(column(|span| span.partition.clone()))
+            .bind(self.spans.iter().map(identity).collect::<Vec<_>>())
             .bind(column(|span| array(span.from)))
             .bind(column(|span| array(span.until)))
     }
@@ -81,66 +84,95 @@ impl Positions {
         row.map(|(is_unusable,)| is_unusable)
     }
 
-    /// Implements [`LocalQueue::advance`](super::LocalQueue::advance). `consumer` is the name in the schema `inbox`.
-    pub(super) async fn advance(
+    /// Reads the marks, and stores what `decide` makes of them, while no other replica can change them.
+    ///
+    /// # Errors
+    /// Returns the database error. The revision may have been stored.
+    pub async fn revise(
         &self,
         conn: &mut PgConnection,
-        advance: Advance<'_>,
-        ends_read_at: Instant,
-        inbox: &SchemaName,
-        consumer: &str,
-    ) -> Result<Vec<(String, Position)>, StoreError> {
-        let id = advance.subscription.id;
-        let expire = self.schema.sql(include_str!("sql/positions_expire.sql"));
-        let expire = sqlx::query(AssertSqlSafe(filled(&expire, &[("{inbox}", inbox.quoted())])));
-        let ends = advance.spans.iter().filter_map(|span| Some((span.partition.as_str(), array(span.end?))));
-        let (partitions, ends): (Vec<&str>, Vec<String>) = ends.unzip();
-        let limit = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/positions_limit.sql"))));
-        let check = self.schema.sql(include_str!("sql/positions_check.sql"));
-        let check = sqlx::query(AssertSqlSafe(filled(&check, &[("{advance}", &Advance::sql(&self.schema, 2))])));
+        subscription: &SubscriptionKey,
+        decide: impl FnOnce(Marks) -> Revision,
+    ) -> Result<(), StoreError> {
         let run = async {
             let mut tx = lock(conn, &self.schema).await?;
-            tx.execute(expire.bind(id).bind(consumer).persistent(false)).await?;
-            // Measure this after `BEGIN`, which sets `now()`, so that the ends never seem newer than they are.
-            let age = ends_read_at.elapsed().as_secs_f64();
-            tx.execute(limit.bind(id).bind(partitions).bind(ends).bind(age).persistent(false)).await?;
-            let rows = tx.fetch_all(advance.bind(check.bind(self.schema.as_str())).persistent(false)).await?;
-            tx.commit().await?;
-            rows.iter().map(|row| Ok((row.try_get(0)?, parse(row.try_get(1)?)?))).collect::<sqlx::Result<_>>()
+            let marks = self.read(&mut tx).await?;
+            let stores_logs = marks.stores_logs;
+            let revision = decide(marks);
+            if !revision.marks.is_empty() {
+                self.write(&mut tx, subscription, &revision.marks, stores_logs).await?;
+            }
+            for jump in &revision.jumps {
+                self.record(&mut tx, subscription, jump).await?;
+            }
+            tx.commit().await
         };
         run.await.map_err(|error| store_error("recording the broker's position", error))
     }
 
-    /// Records the deletions that affect unread messages and are not recorded yet.
-    ///
-    /// # Errors
-    /// Returns the database error.
-    pub async fn record_gaps(
+    fn query(&self, sql: &'static str) -> Query<'static, Postgres, PgArguments> {
+        sqlx::query(AssertSqlSafe(self.schema.sql(sql))).persistent(false)
+    }
+
+    async fn read(&self, tx: &mut PgConnection) -> sqlx::Result<Marks> {
+        let mut rows = Vec::new();
+        for row in tx.fetch_all(self.query(include_str!("sql/positions_read.sql"))).await? {
+            rows.push(Mark {
+                subscription: row.try_get("subscription")?,
+                partition: row.try_get("partition")?,
+                stored_until: parse(row.try_get("stored_until")?)?,
+                log: row.try_get("log")?,
+                server: row.try_get("server")?,
+                missing_until: row.try_get::<Option<&str>, _>("missing_until")?.map(parse).transpose()?,
+            });
+        }
+        let table =
+            tx.fetch_one(self.query(include_str!("sql/positions_server.sql")).bind(self.schema.as_str())).await?;
+        Ok(Marks { rows, server: table.try_get(0)?, stores_logs: table.try_get(1)? })
+    }
+
+    async fn write(
         &self,
-        conn: &mut PgConnection,
+        tx: &mut PgConnection,
         subscription: &SubscriptionKey,
-        deletions: &[Deletion],
-    ) -> Result<(), StoreError> {
-        let read = sqlx::query_as(AssertSqlSafe(self.schema.sql(include_str!("sql/positions_read.sql"))));
-        let run = async {
-            let mut tx = lock(conn, &self.schema).await?;
-            let rows: Vec<(String, String, Option<String>)> =
-                read.bind(subscription.id).persistent(false).fetch_all(&mut *tx).await?;
-            let mut known = HashMap::new();
-            for (partition, stored, reported) in rows {
-                known.insert(partition, (Some(parse(&stored)?), reported.as_deref().map(parse).transpose()?));
-            }
-            for deletion in deletions {
-                let (stored, reported) = known.get(&deletion.partition).copied().unwrap_or_default();
-                let Some(from) = first_unreported(deletion, stored, reported) else { continue };
-                let record = sqlx::query(AssertSqlSafe(self.schema.sql(include_str!("sql/gaps_record.sql"))));
-                let record = record.bind(subscription.id).bind(&subscription.name).bind(&deletion.partition);
-                let record = record.bind(array(from)).bind(array(deletion.until)).bind(deletion.is_certain);
-                tx.execute(record.persistent(false)).await?;
-            }
-            tx.commit().await
+        marks: &[Mark],
+        stores_logs: bool,
+    ) -> sqlx::Result<()> {
+        let column = |value: fn(&Mark) -> Option<String>| marks.iter().map(value).collect::<Vec<_>>();
+        let keyed = |sql| self.query(sql).bind(subscription.id).bind(column(|mark| Some(mark.partition.clone())));
+        let write = keyed(include_str!("sql/positions_write.sql"))
+            .bind(column(|mark| Some(mark.subscription.clone())))
+            .bind(column(|mark| Some(array(mark.stored_until))))
+            .bind(column(|mark| Some(mark.server.clone())))
+            .bind(column(|mark| mark.missing_until.map(array)));
+        tx.execute(write).await?;
+        if stores_logs {
+            tx.execute(keyed(include_str!("sql/positions_write_logs.sql")).bind(column(|mark| mark.log.clone())))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn record(&self, tx: &mut PgConnection, subscription: &SubscriptionKey, jump: &Jump) -> sqlx::Result<()> {
+        let Jump { partition, from, until, kind } = jump;
+        if *kind != JumpKind::Skip {
+            let gap = self.query(include_str!("sql/gaps_record.sql")).bind(subscription.id).bind(partition);
+            tx.execute(gap.bind(array(*from)).bind(array(*until)).bind(*kind == JumpKind::Gap)).await?;
+        }
+        let action = match kind {
+            JumpKind::Skip => "skip-messages",
+            JumpKind::PossibleGap => "possible-gap",
+            JumpKind::Gap => "gap",
         };
-        run.await.map_err(|error| store_error("recording a gap", error))
+        let range = serde_json::json!({
+            "subscription": subscription.name,
+            "partition": partition,
+            "from": from.to_string(),
+            "until": (from < until).then(|| until.to_string()),
+        });
+        tx.execute(self.query(include_str!("sql/positions_audit.sql")).bind(action).bind(range.to_string()))
+            .await
+            .map(drop)
     }
 
     /// Returns the gaps of all subscriptions that no operator has acknowledged, the oldest first.
@@ -199,14 +231,6 @@ pub async fn has_asynchronous_standby(conn: &mut PgConnection) -> Result<bool, S
     row.map(|(found,)| found).map_err(|error| store_error("looking for standbys", error))
 }
 
-/// Returns where the deletion's loss starts, leaving out an earlier gap that ended at `reported`. A gap that ended
-/// beyond the deletion belongs to a partition that has since been recreated.
-fn first_unreported(deletion: &Deletion, stored: Option<Position>, reported: Option<Position>) -> Option<Position> {
-    let lost = deletion.first_lost(stored)?;
-    let first = reported.filter(|reported| *reported <= deletion.until).map_or(lost, |reported| lost.max(reported));
-    (first < deletion.until).then_some(first)
-}
-
 /// Returns the text form of a `numeric[]`. PostgreSQL orders such arrays as [`Position`] does.
 fn array(position: Position) -> String {
     match position.sequence() {
@@ -221,21 +245,5 @@ fn parse(text: &str) -> sqlx::Result<Position> {
     match text.split_once('-') {
         Some((time, sequence)) => Ok(Position::timed(number(time)?, number(sequence)?)),
         None => number(text).map(Position::new),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reported_part_of_a_deletion_is_left_out() {
-        let deletion = Deletion::new("", None, Position::new(8), true);
-        for (reported, first) in
-            [(None, Some(3)), (Some(2), Some(3)), (Some(5), Some(5)), (Some(8), None), (Some(9), Some(3))]
-        {
-            let found = first_unreported(&deletion, Some(Position::new(3)), reported.map(Position::new));
-            assert_eq!(found, first.map(Position::new), "{reported:?}");
-        }
     }
 }

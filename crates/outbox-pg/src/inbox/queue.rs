@@ -2,13 +2,13 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use outbox_core::wire::Received;
-use outbox_core::{Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, Position, Span, StoreError, Undecodable};
+use outbox_core::{Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, Span, StoreError, Undecodable};
 use serde_json::{Value, json};
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction, Row as _};
-use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::access::{if_accessible, lock};
@@ -33,6 +33,7 @@ pub struct LocalQueue {
     inbox: SchemaName,
     store: Arc<str>,
     store_and_advance: Arc<str>,
+    pass: Arc<str>,
     count: Arc<str>,
     complete: Arc<str>,
     complete_all: Arc<str>,
@@ -76,6 +77,11 @@ impl LocalQueue {
             consumer: consumer.to_owned(),
             store: store(&schema.sql(include_str!("sql/positions_unused.sql"))).into(),
             store_and_advance: store(&Advance::sql(&schema, 13)).into(),
+            pass: filled(
+                &schema.sql(include_str!("sql/positions_pass.sql")),
+                &[parts[1], ("{advance}", &Advance::sql(&schema, 2))],
+            )
+            .into(),
             count,
             complete,
             complete_all: schema.sql(include_str!("sql/queue_complete_all.sql")),
@@ -122,7 +128,7 @@ impl LocalQueue {
     }
 
     /// Like [`store`](Self::store), and advances the broker's positions in the same statement. Returns `None`, and stores
-    /// nothing, if the database may lack earlier messages.
+    /// nothing, unless each span continues its position.
     ///
     /// # Errors
     /// As for [`store`](Self::store).
@@ -169,21 +175,6 @@ impl LocalQueue {
     #[must_use]
     pub fn positions(&self) -> Positions {
         Positions::new(self.schema.clone())
-    }
-
-    /// Advances the positions over spans that hold nothing to store. If the database may lack earlier messages, it
-    /// instead returns the positions from which to receive again. The spans' ends must not be older than `ends_read_at`.
-    ///
-    /// # Errors
-    /// Returns the database error.
-    #[doc(hidden)]
-    pub async fn advance(
-        &self,
-        conn: &mut PgConnection,
-        advance: Advance<'_>,
-        ends_read_at: Instant,
-    ) -> Result<Vec<(String, Position)>, StoreError> {
-        self.positions().advance(conn, advance, ends_read_at, &self.inbox, &self.consumer).await
     }
 
     /// Begins a transaction that excludes the other replicas' changes.
@@ -251,14 +242,15 @@ impl LocalQueue {
             .collect())
     }
 
-    /// Whether the inbox shows that this consumer has received a message.
+    /// Whether the inbox shows that this consumer has received a message, ever or `within` that time.
     ///
     /// # Errors
     /// Returns the database error. A missing inbox is none.
     #[doc(hidden)]
-    pub async fn has_received(&self, conn: &mut PgConnection) -> Result<bool, StoreError> {
+    pub async fn has_received(&self, conn: &mut PgConnection, within: Option<Duration>) -> Result<bool, StoreError> {
         let query = sqlx::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/queue_has_received.sql"))));
-        let found = if_accessible("reading the inbox", session::fetch_one(conn, query.bind(&self.consumer)).await)?;
+        let query = query.bind(&self.consumer).bind(within.map(|time| time.as_secs_f64()));
+        let found = if_accessible("reading the inbox", session::fetch_one(conn, query).await)?;
         Ok(found == Some((true,)))
     }
 
@@ -332,7 +324,7 @@ impl LocalQueue {
         deliveries: &[Delivery],
         intent: Intent<'_>,
     ) -> Result<Option<u64>, StoreError> {
-        if deliveries.is_empty() {
+        if deliveries.is_empty() && !matches!(intent, Intent::Received(Some(_))) {
             return Ok(Some(0));
         }
         let mut seen = HashSet::new();
@@ -451,22 +443,27 @@ impl LocalQueue {
             Intent::Received(advance) => advance,
             Intent::Redriven => None,
         };
-        let sql = if advance.is_some() { &self.store_and_advance } else { &self.store };
+        let sql = match advance {
+            Some(_) if rows.is_empty() => &self.pass,
+            Some(_) => &self.store_and_advance,
+            None => &self.store,
+        };
         let text = |name: &str| -> Vec<Option<&str>> { rows.iter().map(|row| row.fields[name].as_str()).collect() };
-        let mut query = sqlx::query(AssertSqlSafe(Arc::clone(sql)))
-            .persistent(is_named)
-            .bind(self.schema.as_str())
-            .bind(rows.iter().map(|row| row.event_id).collect::<Vec<_>>())
-            .bind(text("aggregate_type"))
-            .bind(text("aggregate_id"))
-            .bind(text("event_type"))
-            .bind(text("content_type"))
-            .bind(text("headers"))
-            .bind(rows.iter().map(|row| row.fields["created_at"].as_i64()).collect::<Vec<_>>())
-            .bind(rows.iter().map(|row| row.is_json).collect::<Vec<_>>())
-            .bind(rows.iter().map(|row| row.payload).collect::<Vec<_>>())
-            .bind(matches!(intent, Intent::Redriven))
-            .bind(&self.consumer);
+        let mut query = sqlx::query(AssertSqlSafe(Arc::clone(sql))).persistent(is_named).bind(self.schema.as_str());
+        if !rows.is_empty() {
+            query = query
+                .bind(rows.iter().map(|row| row.event_id).collect::<Vec<_>>())
+                .bind(text("aggregate_type"))
+                .bind(text("aggregate_id"))
+                .bind(text("event_type"))
+                .bind(text("content_type"))
+                .bind(text("headers"))
+                .bind(rows.iter().map(|row| row.fields["created_at"].as_i64()).collect::<Vec<_>>())
+                .bind(rows.iter().map(|row| row.is_json).collect::<Vec<_>>())
+                .bind(rows.iter().map(|row| row.payload).collect::<Vec<_>>())
+                .bind(matches!(intent, Intent::Redriven))
+                .bind(&self.consumer);
+        }
         if let Some(advance) = advance {
             query = advance.bind(query);
         }

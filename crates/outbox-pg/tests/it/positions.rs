@@ -1,10 +1,11 @@
 //! Tests of a consumer's stored position.
 
-use outbox_core::{Position, Span};
+use outbox_core::{Cursor, Log, Position, Span};
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{Advance, Inbox, LocalQueue, SubscriptionKey};
+use outbox_pg::inbox::{
+    Advance, ConsumerMigrations, Inbox, Jump, JumpKind, LocalQueue, Mark, Revision, SubscriptionKey,
+};
 use sqlx::PgConnection;
-use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::database::{Database, number, run};
@@ -14,36 +15,73 @@ const STORED: &str = "SELECT stored_until[1]::bigint FROM outbox.positions";
 async fn prepared(name: &str) -> (Database, PgConnection, LocalQueue) {
     let database = Database::migrated(name).await;
     let mut conn = database.connect().await;
-    Inbox::default().create(&mut conn).await.unwrap();
-    let queue = LocalQueue::new(&Inbox::default(), "billing", SchemaName::default());
-    queue.positions().create(&mut conn).await.unwrap();
-    (database, conn, queue)
+    ConsumerMigrations::new(Inbox::default(), SchemaName::default()).apply(&mut conn).await.unwrap();
+    (database, conn, LocalQueue::new(&Inbox::default(), "billing", SchemaName::default()))
 }
 
-async fn advance(queue: &LocalQueue, conn: &mut PgConnection, span: Span, read_at: Instant) {
-    let subscription = SubscriptionKey { id: Uuid::nil(), name: "orders".to_owned() };
-    let advance = Advance { subscription: &subscription, spans: &[span] };
-    assert_eq!(queue.advance(conn, advance, read_at).await.unwrap(), []);
+fn key() -> SubscriptionKey {
+    SubscriptionKey { id: Uuid::nil(), name: "orders".to_owned() }
 }
 
-fn span(from: u64, until: u64) -> Span {
-    Span::new("", Position::new(from), Position::new(until))
+/// Sets the position to 3 in the log `a`.
+async fn revise(queue: &LocalQueue, conn: &mut PgConnection, jumps: Vec<Jump>) {
+    let mark = Mark {
+        subscription: key().name,
+        partition: String::new(),
+        stored_until: Position::new(3),
+        log: Some("a".to_owned()),
+        server: String::new(),
+        missing_until: None,
+    };
+    queue.positions().revise(conn, &key(), |_| Revision { marks: vec![mark], jumps }).await.unwrap();
+}
+
+async fn is_stored(queue: &LocalQueue, conn: &mut PgConnection, log: &str, span: std::ops::Range<u64>) -> bool {
+    let [start, end] = [span.start, span.end].map(Position::new);
+    let log = Log { partition: String::new(), identity: Some(log.to_owned()), start, end, cursor: Cursor::Unknown };
+    let advance =
+        Advance { subscription: &key(), spans: &[Span::new("", start, end)], logs: &[(String::new(), log)].into() };
+    queue.store_at(conn, &[], Some(advance)).await.unwrap().is_some()
 }
 
 #[tokio::test]
-async fn end_read_before_another_replica_stored_does_not_move_the_position_back() {
-    let (_database, mut conn, queue) = prepared("positions_stale_end").await;
-    let read_at = Instant::now();
-    advance(&queue, &mut conn, span(1, 9), Instant::now()).await;
-    advance(&queue, &mut conn, span(5, 5).with_end(Position::new(5)), read_at).await;
-    assert_eq!(number(&mut conn, STORED).await, 9);
+async fn span_is_stored_only_if_it_continues_its_position_in_the_same_log() {
+    let (_database, mut conn, queue) = prepared("positions_continue").await;
+    assert!(!is_stored(&queue, &mut conn, "a", 0..3).await, "there is no position yet");
+    revise(&queue, &mut conn, Vec::new()).await;
+    for (log, span, expected, position) in
+        [("a", 4..6, false, 3), ("b", 3..6, false, 3), ("a", 2..6, true, 6), ("a", 1..2, true, 6)]
+    {
+        assert_eq!(is_stored(&queue, &mut conn, log, span).await, expected);
+        assert_eq!(number(&mut conn, STORED).await, position);
+    }
 }
 
 #[tokio::test]
-async fn position_moves_back_to_the_end_of_a_recreated_partition() {
-    let (_database, mut conn, queue) = prepared("positions_recreated").await;
-    advance(&queue, &mut conn, span(1, 9), Instant::now()).await;
-    run(&mut conn, "UPDATE outbox.positions SET seen_at = now() - interval '1 hour'").await.unwrap();
-    advance(&queue, &mut conn, span(1, 1).with_end(Position::new(3)), Instant::now()).await;
-    assert_eq!(number(&mut conn, STORED).await, 3);
+async fn table_of_0_1_5_works_until_it_is_migrated() {
+    let (_database, mut conn, queue) = prepared("positions_released").await;
+    run(&mut conn, "ALTER TABLE outbox.positions DROP log").await.unwrap();
+    revise(&queue, &mut conn, Vec::new()).await;
+    assert!(is_stored(&queue, &mut conn, "a", 3..5).await);
+    let migrations = ConsumerMigrations::new(Inbox::default(), SchemaName::default());
+    assert_eq!(migrations.pending(&mut conn).await.unwrap(), ["outbox.positions"]);
+    migrations.apply(&mut conn).await.unwrap();
+    assert!(migrations.pending(&mut conn).await.unwrap().is_empty());
+    assert_eq!(number(&mut conn, STORED).await, 5);
+}
+
+#[tokio::test]
+async fn every_jump_is_audited_and_a_certain_gap_stays_certain() {
+    let (_database, mut conn, queue) = prepared("positions_jumps").await;
+    let jump = |(kind, from)| Jump {
+        partition: String::new(),
+        from: Position::new(from),
+        until: Position::new(from + 1),
+        kind,
+    };
+    revise(&queue, &mut conn, [(JumpKind::Skip, 0), (JumpKind::Gap, 1), (JumpKind::PossibleGap, 2)].map(jump).into())
+        .await;
+    let [gap] = queue.positions().gaps(&mut conn).await.unwrap().try_into().unwrap();
+    assert_eq!((gap.range().as_str(), gap.is_certain), ("1 to 2", true));
+    assert_eq!(number(&mut conn, "SELECT count(DISTINCT action) FROM outbox.audit").await, 3);
 }

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Backoff, Delivery, Position, Subscriber};
+use outbox_core::{Backoff, Coverage, Delivery, Position, Start, Subscriber};
 use outbox_pg::inbox::HandledType;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{Counts, Gate};
+use super::database::{Batch, Database};
 use super::decoder::Decoded;
-use super::store::{Batch, Store, Stored};
 use super::subscription::Subscription;
-use super::tracker::Tracker;
+use super::tracker::{Names, Next, STALL, Schedule, Tracker};
 
 const BATCH: u64 = 500;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -37,9 +37,11 @@ pub(super) struct Intake {
     max_backlog: u64,
     /// How many more events fit, as of the last count. Handling only ever adds to it.
     room: u64,
-    store: Store,
+    /// The subscriber has given back its prefetched messages while the queue was full.
+    has_released: bool,
+    store: Box<dyn Database>,
     tracker: Tracker,
-    survey_started_at: Instant,
+    schedule: Schedule,
     health: Arc<Subscription>,
 }
 
@@ -48,7 +50,8 @@ impl Intake {
         subscriber: Box<dyn Subscriber>,
         gate: Arc<Gate>,
         max_backlog: u64,
-        store: Store,
+        store: Box<dyn Database>,
+        names: Names,
         health: Arc<Subscription>,
     ) -> Self {
         Self {
@@ -57,8 +60,9 @@ impl Intake {
             max_backlog,
             room: 0,
             store,
-            tracker: Tracker::default(),
-            survey_started_at: Instant::now(),
+            has_released: false,
+            tracker: Tracker::new(names),
+            schedule: Schedule::default(),
             health,
         }
     }
@@ -88,10 +92,16 @@ impl Intake {
             Ok(max) => max,
             Err(problem) => return Some(Err(problem)),
         };
+        let start = self.tracker.take_start();
+        if matches!(start, Start::At(_)) {
+            self.schedule.survey_soon();
+        }
+        self.subscriber.set_start(start);
         match with_grace(stop, RECEIVE_GRACE, self.subscriber.receive(max)).await? {
             Ok(batch) => with_grace(stop, CLOSE_TIMEOUT, self.accept(batch)).await,
             Err(error) => {
-                self.tracker.on_broker_failure();
+                // The subscription or its log may be gone.
+                self.schedule.survey_soon();
                 self.health.forget_lag();
                 Some(Err(format!("broker: {error}")))
             }
@@ -113,9 +123,14 @@ impl Intake {
                 sleep(FULL_INTERVAL).await;
             }
             if self.room == 0 && started.elapsed() > FULL_TOO_LONG {
+                self.has_released |= self.subscriber.release().await;
                 return Err(format!("the local queue is full ({limit} events); look for blocked or failing events"));
             }
             self.survey().await?;
+        }
+        // Each release counts against a queue's delivery limit, so those messages must not be held back again.
+        if std::mem::take(&mut self.has_released) {
+            self.room = self.room.max(BATCH);
         }
         self.store.close_if_idle().await;
         Ok(usize::try_from(self.room.min(BATCH)).unwrap_or(1))
@@ -124,32 +139,44 @@ impl Intake {
     /// If that is due, reads the subscription's state and compares it with the stored positions. This finds lost and
     /// deleted messages even if no later one arrives.
     async fn survey(&mut self) -> Result<(), String> {
-        if self.tracker.is_survey_due(Instant::now()) {
-            self.survey_started_at = Instant::now();
+        while self.schedule.is_survey_due(Instant::now()) {
             let progress = self.subscriber.progress().await;
-            self.tracker.on_survey(progress.as_ref().ok(), Instant::now());
+            let is_checkpoint_due = self.schedule.on_survey(progress.as_ref().ok(), Instant::now());
+            if let Ok(progress) = &progress {
+                self.tracker.on_survey(progress);
+            }
             if self.health.on_progress(progress) && self.store.has_asynchronous_standby().await {
                 self.health.warn_of_failover();
             }
+            if is_checkpoint_due && self.tracker.has_positions() {
+                match self.checkpoint().await {
+                    Ok(Next::Survey) => continue,
+                    Ok(Next::Rewind(positions)) => self.rewind(&positions).await?,
+                    Ok(Next::Continue) => {}
+                    // Each batch is checked when it is stored, so receiving can go on. The relay reports a database outage.
+                    Err(error) => tracing::debug!(error, "failed to check the positions"),
+                }
+            }
+            break;
         }
-        if !self.tracker.is_checkpoint_due(Instant::now()) {
-            return Ok(());
-        }
-        let checkpoint = self.store.checkpoint(&self.tracker.unsaved(), self.survey_started_at).await;
-        self.tracker.on_checkpoint(checkpoint.is_ok(), Instant::now());
-        // Each batch is checked when it is stored, so receiving can go on. The relay reports a database outage.
-        let Ok(checkpoint) = checkpoint.inspect_err(|error| tracing::debug!(error, "failed to check the positions"))
-        else {
-            return Ok(());
+        Ok(())
+    }
+
+    async fn checkpoint(&mut self) -> Result<Next, String> {
+        let Some((proposal, gaps)) = self.store.checkpoint(&self.tracker).await? else {
+            self.health.on_untracked(&self.tracker.on_untracked());
+            return Ok(Next::Continue);
         };
-        self.health.on_checkpoint(checkpoint.gaps);
-        self.rewind(&checkpoint.missing).await
+        self.health.on_checkpoint(&proposal, gaps);
+        let next = self.tracker.on_checkpoint(proposal);
+        self.schedule.on_positions(self.tracker.positions());
+        if next == Next::Survey {
+            self.schedule.survey_soon();
+        }
+        Ok(next)
     }
 
     async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), String> {
-        if positions.is_empty() {
-            return Ok(());
-        }
         self.health.on_rewind(positions);
         self.subscriber.rewind(positions).await.map_err(|error| format!("broker: {error}"))
     }
@@ -159,18 +186,8 @@ impl Intake {
     async fn accept(&mut self, batch: Vec<Delivery>) -> Result<(), String> {
         let received = batch.len() as u64;
         let coverage = self.subscriber.coverage();
-        let is_drained = self.tracker.on_batch(received, coverage);
+        let is_drained = self.schedule.on_batch(received);
         let mut failures = 0;
-        // The batch's positions would hide a gap before it.
-        while let Some(deletions) = self.tracker.deletions() {
-            match self.store.checkpoint(&deletions, self.survey_started_at).await {
-                Ok(checkpoint) => {
-                    self.tracker.on_deletions_saved();
-                    self.health.on_checkpoint(checkpoint.gaps);
-                }
-                Err(problem) => back_off(&self.health, &mut failures, problem).await,
-            }
-        }
         let mut recorded = Vec::new();
         if batch.iter().any(|delivery| self.gate.needs_record(delivery)) {
             recorded = loop {
@@ -182,16 +199,9 @@ impl Intake {
         }
         let batch = Batch::new(batch.into_iter().filter_map(|delivery| self.admit(delivery, &recorded)).collect());
         let admitted = batch.len();
-        let mut stored = 0;
-        if admitted > 0 {
-            let spans = self.tracker.take_spans();
-            stored = loop {
-                match self.store.insert(&batch, &spans, &self.health.misfits).await {
-                    Ok(Stored::Events(count)) => break count,
-                    Ok(Stored::Missing(positions)) => return self.rewind(&positions).await,
-                    Err(problem) => back_off(&self.health, &mut failures, problem).await,
-                }
-            };
+        let Some(stored) = self.store(&batch, &coverage).await? else { return Ok(()) };
+        if received > 0 {
+            self.schedule.on_received();
         }
         self.room = self.room.saturating_sub(admitted);
         let counts = Counts { received, duplicates: admitted - stored, skipped: received - admitted };
@@ -199,7 +209,52 @@ impl Intake {
             admission.on_stored(counts);
         }
         self.health.count(counts, is_drained);
-        self.subscriber.acknowledge().await.map_err(|error| format!("broker: {error}"))
+        self.subscriber.acknowledge().await.map_err(|error| format!("broker: {error}"))?;
+        self.check_stall().await
+    }
+
+    /// Returns the number of new events, or `None` if the subscriber has been rewound instead. A span is stored even
+    /// without an event, because acknowledging it would otherwise look like a skip.
+    async fn store(&mut self, batch: &Batch, coverage: &Coverage) -> Result<Option<u64>, String> {
+        let mut needs_checkpoint = self.tracker.on_batch(coverage);
+        let mut failures = 0;
+        loop {
+            let next = if needs_checkpoint { self.checkpoint().await } else { Ok(Next::Continue) };
+            let inserted = match next {
+                Ok(Next::Continue) if batch.len() == 0 && coverage.spans.is_empty() => return Ok(Some(0)),
+                Ok(Next::Continue) => {
+                    self.store.insert(batch, &coverage.spans, &self.tracker, &self.health.misfits).await
+                }
+                Ok(Next::Rewind(positions)) => return self.rewind(&positions).await.map(|()| None),
+                Ok(Next::Survey) => {
+                    let starts: Vec<_> =
+                        coverage.spans.iter().map(|span| (span.partition.clone(), span.from)).collect();
+                    self.subscriber.rewind(&starts).await.map_err(|error| format!("broker: {error}"))?;
+                    return Err("broker: the stream or topic was recreated".to_owned());
+                }
+                Err(problem) => Err(problem),
+            };
+            match inserted {
+                Ok(Some(count)) => {
+                    self.tracker.on_stored(&coverage.spans);
+                    return Ok(Some(count));
+                }
+                Ok(None) => needs_checkpoint = true,
+                Err(problem) => back_off(&self.health, &mut failures, problem).await,
+            }
+        }
+    }
+
+    /// Fails if messages wait although every call succeeds.
+    async fn check_stall(&mut self) -> Result<(), String> {
+        if !self.schedule.is_stalled(Instant::now()) {
+            return Ok(());
+        }
+        if self.schedule.is_blind() && self.store.has_received(STALL).await? {
+            self.schedule.on_received();
+            return Ok(());
+        }
+        Err(format!("messages wait at the broker, but none has been received for {} minutes", STALL.as_secs() / 60))
     }
 
     fn admit(&self, mut delivery: Delivery, recorded: &[HandledType]) -> Option<Decoded> {
@@ -215,6 +270,7 @@ impl Intake {
 /// Runs `call` until `grace` after `stop`.
 async fn with_grace<T>(stop: &CancellationToken, grace: Duration, call: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
+        biased;
         output = call => Some(output),
         () = async { stop.cancelled().await; sleep(grace).await } => None,
     }

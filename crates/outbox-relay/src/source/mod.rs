@@ -5,6 +5,7 @@
 
 mod admission;
 mod clash;
+mod database;
 mod decoder;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -46,6 +47,7 @@ use self::subscription::Subscription;
 #[cfg(feature = "cli")]
 pub(crate) use self::subscription::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE};
 pub(crate) use self::tables::Tables;
+use self::tracker::Names;
 use self::upkeep::Upkeep;
 
 /// Leaves room for `consumer_` in a schema name.
@@ -152,6 +154,7 @@ impl Source {
         let mut intakes = Vec::new();
         let mut gates = Vec::new();
         let mut subscriptions = Vec::new();
+        let configured: Vec<String> = config.subscribers.iter().filter_map(Subscriber::subscription).collect();
         for mut subscriber in config.subscribers {
             let subscription = Arc::new(Subscription::new(&config.name, subscriber.subscription()));
             let decoder = Decoder::new(subscriber.subscription(), subscriber.decoding(), config.mapping.clone());
@@ -160,6 +163,7 @@ impl Source {
             }
             let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
             let name = subscriber.subscription().unwrap_or_else(|| format!("subscriber {}", intakes.len() + 1));
+            let names = Names { own: name.clone(), configured: configured.clone() };
             let key = SubscriptionKey { id: derived_id("subscription", &name).as_uuid(), name };
             // A pool of its own, because the pool times the checks of one connection.
             let store = Store::new(Arc::new(HandlerPool::for_intake(database)?), queue.clone(), key);
@@ -167,7 +171,8 @@ impl Source {
                 subscriber,
                 Arc::clone(&gate),
                 config.max_backlog,
-                store,
+                Box::new(store),
+                names,
                 Arc::clone(&subscription),
             ));
             gates.push(gate);

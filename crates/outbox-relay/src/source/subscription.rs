@@ -3,16 +3,20 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use outbox_core::{Position, Progress, SubscribeError};
-use outbox_pg::inbox::Gap;
+use outbox_core::{Deletion, Position, Progress, SubscribeError};
+use outbox_pg::inbox::{Gap, Jump, JumpKind};
 use tokio::sync::watch;
 
 use super::admission::Counts;
 use super::misfits::Misfits;
+use super::tracker::Proposal;
 
 pub(crate) const POSITIONS_UNUSABLE: &str = "the table `positions` of the consumer's schema is missing or not writable for \
                                              this role; run `outbox-relay migrate up`, and apply the SQL from \
                                              `outbox-relay migrate roles`";
+
+const POSITIONS_OUTDATED: &str = "the table `positions` lacks a migration, so a recreated stream or topic can go \
+                                  unnoticed; run `outbox-relay migrate up`";
 
 pub(crate) const FAILOVER_CAN_LOSE: &str = "a database failover can lose received events, because the standby is \
                                             asynchronous and this subscription cannot rewind; set \
@@ -25,7 +29,8 @@ pub(super) struct Standing {
     pub(super) is_standby: bool,
     /// What keeps the subscriber from reporting positions.
     limitation: Option<String>,
-    lacks_table: bool,
+    /// What keeps the database from storing them in full.
+    table_problem: Option<&'static str>,
     /// Those of all the consumer's subscriptions, including former ones.
     pub(super) gaps: Vec<Gap>,
     has_progress: bool,
@@ -35,7 +40,7 @@ pub(super) struct Standing {
 impl Standing {
     /// Returns why a failover or a gap could go unnoticed.
     pub(super) fn untracked(&self) -> Option<String> {
-        self.limitation.clone().or_else(|| self.lacks_table.then(|| POSITIONS_UNUSABLE.to_owned()))
+        self.limitation.clone().or_else(|| self.table_problem.map(str::to_owned))
     }
 }
 
@@ -148,20 +153,44 @@ impl Subscription {
         tracing::warn!(consumer = self.consumer, source = self.name, "{FAILOVER_CAN_LOSE}");
     }
 
-    /// Records the gaps that are not acknowledged, or `None` if positions cannot be stored.
-    pub(super) fn on_checkpoint(&self, gaps: Option<Vec<Gap>>) {
+    /// Logs the jumps of a checkpoint, and records the gaps that are not acknowledged.
+    pub(super) fn on_checkpoint(&self, proposal: &Proposal, gaps: Vec<Gap>) {
+        let Self { consumer, name: source, .. } = self;
+        for Jump { partition, from, until, kind } in proposal.jumps() {
+            let partition = (!partition.is_empty()).then_some(partition);
+            let until = (from < until).then(|| until.to_string());
+            match kind {
+                JumpKind::Skip => {
+                    tracing::warn!(consumer, source, partition, %from, until, "the subscription was moved past messages")
+                }
+                JumpKind::PossibleGap => {
+                    tracing::warn!(consumer, source, partition, %from, until, "messages may be lost; receiving continues")
+                }
+                JumpKind::Gap => {
+                    tracing::error!(consumer, source, partition, %from, until, "messages were lost; receiving continues")
+                }
+            }
+        }
+        self.set_table((!proposal.stores_logs()).then_some(POSITIONS_OUTDATED), gaps);
+    }
+
+    /// Records that positions cannot be stored, and logs the deletions instead.
+    pub(super) fn on_untracked(&self, deletions: &[Deletion]) {
+        for deletion @ Deletion { partition, until, .. } in deletions {
+            if let Some(from) = deletion.first_lost(None) {
+                tracing::error!(source = self.name, partition, %from, %until, "the broker may have deleted unread messages");
+            }
+        }
+        self.set_table(Some(POSITIONS_UNUSABLE), Vec::new());
+    }
+
+    fn set_table(&self, problem: Option<&'static str>, gaps: Vec<Gap>) {
         let Self { consumer, name: source, .. } = self;
         let mut standing = lock(&self.standing);
-        if gaps.is_none() && !standing.lacks_table {
-            let error = POSITIONS_UNUSABLE;
+        if let Some(error) = problem.filter(|_| problem != standing.table_problem) {
             tracing::warn!(consumer, source, error, "a database failover or a gap could go unnoticed");
         }
-        standing.lacks_table = gaps.is_none();
-        let gaps = gaps.unwrap_or_default();
-        let is_new = |gap: &&Gap| standing.gaps.iter().all(|known| known.found_at != gap.found_at);
-        for gap in gaps.iter().filter(|gap| source.as_ref() == Some(&gap.subscription)).filter(is_new) {
-            tracing::error!(consumer, %gap, "messages were lost; receiving continues");
-        }
+        standing.table_problem = problem;
         standing.gaps = gaps;
     }
 

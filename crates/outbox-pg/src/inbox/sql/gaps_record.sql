@@ -1,12 +1,8 @@
--- Called by: Positions::record_gaps, after queue_lock.sql. $1 the subscription, $2 its name, $3 the partition, $4 and
--- $5 the lost range, $6 whether it certainly held messages. A partition has one gap, which grows until it is
--- acknowledged. It is uncertain once it includes messages that were received.
+-- Called by: Positions::revise, after positions_write.sql. $1 the subscription, $2 the partition, $3 and $4 the range, $5
+-- whether it certainly held unread messages. A partition has one gap, which grows until it is acknowledged.
 -- Index: positions_pkey. Locks: that row.
-INSERT INTO {schema}.positions AS p
-       (subscription_id, subscription, partition, stored_until, server, gap_from, gap_until, gap_is_certain, gap_found_at)
-VALUES ($1, $2, $3, $4::numeric[], '', $4::numeric[], $5::numeric[], $6, now())
-    ON CONFLICT (subscription_id, partition) DO UPDATE
-   SET gap_from = least(p.gap_from, excluded.gap_from),
-       gap_until = CASE WHEN p.gap_from IS NULL THEN excluded.gap_until ELSE greatest(p.gap_until, excluded.gap_until) END,
-       gap_is_certain = $6 AND (p.gap_from IS NULL OR (p.gap_is_certain AND p.gap_until >= excluded.gap_from)),
-       gap_found_at = coalesce(p.gap_found_at, now())
+UPDATE {schema}.positions
+   SET gap_from = least(gap_from, $3::numeric[]),
+       gap_until = CASE WHEN gap_from IS NULL THEN $4::numeric[] ELSE greatest(gap_until, $4::numeric[]) END,
+       gap_is_certain = $5 OR gap_is_certain IS TRUE, gap_found_at = coalesce(gap_found_at, now())
+ WHERE subscription_id = $1 AND partition = $2

@@ -1,33 +1,24 @@
--- Called by: queue_store.sql and positions_check.sql, as {advance}, after a subquery `locked` that holds the queue's
--- lock. Advances the positions of subscription {id}, named {name}, over the spans in the arrays {partitions}, {froms}
--- and {untils}. If `behind` has a row, it changes nothing, and the caller must store nothing. $1 the queue's schema.
+-- Called by: queue_store.sql and positions_pass.sql, as {advance}, after a subquery `locked` that holds the queue's
+-- lock. Advances the positions of subscription {id} over the spans in the arrays {partitions}, {logs}, {froms} and
+-- {untils}, provided that each continues its position in the same log. Otherwise `behind` has a row, nothing changes,
+-- and the caller must store nothing.
 --
--- A span may start beyond its stored position, because 0.1.4 stores none, skipped batches commit nothing, and an
--- operator can move the broker's position. That is refused only if the database may have lost commits:
--- - The row was written by another `server`. That changes with every restart, failover and restore.
--- - A refusal has shown that messages are missing, up to `missing_until`.
--- - Either was true in the last five minutes. Other replicas may still acknowledge what the old server stored.
---
--- The snapshot may be older than the lock. That can only cause a needless refusal.
+-- The snapshot may be older than the lock, so the update repeats the condition. to_jsonb also reads a table that lacks
+-- the column `log`.
 -- Index: positions_pkey. Locks: the changed rows.
 spans AS MATERIALIZED (
-  SELECT s.partition, s.first::numeric[], s.until::numeric[], here.server, p.stored_until, p.seen_at,
-         p.server <> here.server OR p.stored_until < p.missing_until AS is_recovering, p.strict_until
+  SELECT partition, log, first::numeric[], until::numeric[]
     FROM locked,
-         (SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), oid,
-                           format('%I.positions', $1::text)::regclass::oid) AS server
-            FROM pg_database WHERE datname = current_database()) AS here,
-         unnest({partitions}::text[], {froms}::text[], {untils}::text[]) AS s (partition, first, until)
-    LEFT JOIN {schema}.positions AS p ON p.subscription_id = {id} AND p.partition = s.partition
+         unnest({partitions}::text[], {logs}::text[], {froms}::text[], {untils}::text[]) AS s (partition, log, first, until)
 ), behind AS MATERIALIZED (
-  SELECT partition, first FROM spans WHERE first > stored_until AND (is_recovering OR strict_until > now())
+  SELECT FROM spans AS s WHERE NOT EXISTS (
+    SELECT FROM {schema}.positions AS p
+     WHERE p.subscription_id = {id} AND p.partition = s.partition
+       AND s.first <= p.stored_until AND (to_jsonb(p) ->> 'log' = s.log) IS NOT FALSE)
 ), advanced AS (
-  INSERT INTO {schema}.positions AS p (subscription_id, partition, subscription, stored_until, server, strict_until)
-  SELECT {id}, partition, {name}, until, server, CASE WHEN is_recovering THEN now() + interval '5 minutes' END
-    FROM spans
-   WHERE NOT EXISTS (SELECT FROM behind)
-     AND (stored_until IS NULL OR stored_until < until OR is_recovering OR seen_at < now() - interval '1 day')
-      ON CONFLICT (subscription_id, partition) DO UPDATE
-     SET stored_until = greatest(p.stored_until, excluded.stored_until), server = excluded.server,
-         strict_until = greatest(p.strict_until, excluded.strict_until), seen_at = now()
+  UPDATE {schema}.positions AS p SET stored_until = s.until, seen_at = now()
+    FROM spans AS s
+   WHERE NOT EXISTS (SELECT FROM behind) AND p.stored_until < s.until
+     AND p.subscription_id = {id} AND p.partition = s.partition
+     AND s.first <= p.stored_until AND (to_jsonb(p) ->> 'log' = s.log) IS NOT FALSE
 )

@@ -1,0 +1,57 @@
+//! The rows of the table `positions`, and the changes that a consumer decides on.
+
+use outbox_core::Position;
+
+/// How far one partition of a subscription is accounted for.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mark {
+    pub subscription: String,
+    pub partition: String,
+    /// Every earlier message was stored, or lies in a [`Jump`].
+    pub stored_until: Position,
+    /// The broker's identity of the log.
+    pub log: Option<String>,
+    /// The database server for which `missing_until` holds. On any other, every later message may have been lost.
+    pub server: String,
+    /// Messages before this may have been acknowledged for commits that the database has lost.
+    pub missing_until: Option<Position>,
+}
+
+/// The marks of all of a consumer's subscriptions, including former ones.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default)]
+pub struct Marks {
+    pub rows: Vec<Mark>,
+    /// Changes with every restart, failover and restore.
+    pub server: String,
+    /// `false` until the table has been migrated to hold [`Mark::log`].
+    pub stores_logs: bool,
+}
+
+/// A range that a position has passed without storing its messages. An empty one stands for the rest of a former log.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Jump {
+    pub partition: String,
+    pub from: Position,
+    pub until: Position,
+    pub kind: JumpKind,
+}
+
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JumpKind {
+    /// Another client has moved the broker's position.
+    Skip,
+    PossibleGap,
+    Gap,
+}
+
+/// The changes to one subscription.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default)]
+pub struct Revision {
+    pub marks: Vec<Mark>,
+    pub jumps: Vec<Jump>,
+}

@@ -1,0 +1,72 @@
+//! What an intake needs of its database. The simulation has its own.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outbox_core::{Delivery, Span};
+use outbox_pg::inbox::{Gap, HandledType};
+
+use super::admission::Gate;
+use super::decoder::Decoded;
+use super::misfits::Misfits;
+use super::tracker::{Proposal, Tracker};
+
+/// Admitted messages.
+#[derive(Debug)]
+pub(super) enum Batch {
+    Final(Vec<Delivery>),
+    /// Some IDs or aggregates depend on what the queue holds.
+    Provisional(Vec<Decoded>),
+}
+
+impl Batch {
+    pub(super) fn new(messages: Vec<Decoded>) -> Self {
+        if messages
+            .iter()
+            .any(|message| !message.distinctions.is_empty() || message.variant.is_some() || message.former.is_some())
+        {
+            return Self::Provisional(messages);
+        }
+        Self::Final(messages.into_iter().map(|message| message.delivery).collect())
+    }
+
+    pub(super) const fn len(&self) -> u64 {
+        match self {
+            Self::Final(messages) => messages.len() as u64,
+            Self::Provisional(messages) => messages.len() as u64,
+        }
+    }
+}
+
+/// A proposal that has committed, and the gaps that are not acknowledged.
+pub(super) type Checkpoint = (Proposal, Vec<Gap>);
+
+/// After an error, a call may still have committed.
+#[async_trait]
+pub(super) trait Database: std::fmt::Debug + Send {
+    /// Counts the events in the local queue, up to `limit`.
+    async fn count(&mut self, limit: u64) -> Result<u64, String>;
+
+    async fn recorded(&mut self, gate: &Gate) -> Result<Vec<HandledType>, String>;
+
+    /// Whether any replica has stored an event this recently.
+    async fn has_received(&mut self, within: Duration) -> Result<bool, String>;
+
+    /// Returns `false` if it cannot find out.
+    async fn has_asynchronous_standby(&mut self) -> bool;
+
+    /// Stores what the tracker proposes for the current marks. Returns `None` if positions cannot be stored.
+    async fn checkpoint(&mut self, tracker: &Tracker) -> Result<Option<Checkpoint>, String>;
+
+    /// Stores a batch with its spans, and returns the number of new events. Returns `None`, and stores nothing, unless
+    /// each span continues its mark in the log that the tracker knows.
+    async fn insert(
+        &mut self,
+        batch: &Batch,
+        spans: &[Span],
+        tracker: &Tracker,
+        misfits: &Misfits,
+    ) -> Result<Option<u64>, String>;
+
+    async fn close_if_idle(&mut self);
+}

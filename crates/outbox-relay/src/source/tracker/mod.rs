@@ -1,0 +1,181 @@
+//! Decides what becomes of a subscription's positions, and when to look at the broker. No I/O.
+//!
+//! A *survey* reads the subscription's state at the broker. A *checkpoint* compares a survey or a refused batch with the
+//! stored marks, by the [`rule`].
+
+mod lineage;
+mod rule;
+mod schedule;
+
+use std::collections::BTreeMap;
+
+use outbox_core::{Coverage, Cursor, Deletion, Log, Position, Progress, Span, Start};
+use outbox_pg::inbox::{Jump, Marks, Revision};
+
+pub(super) use self::lineage::Names;
+use self::rule::{Facts, Verdict};
+pub(super) use self::schedule::{STALL, Schedule};
+
+/// What the intake does after a checkpoint.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    Continue,
+    /// Discard any batch, and receive again from these positions.
+    Rewind(Vec<(String, Position)>),
+    /// Discard any batch, because the last survey is out of date.
+    Survey,
+}
+
+/// A checkpoint that is not known to have committed.
+#[derive(Debug)]
+pub(super) struct Proposal {
+    marks: Marks,
+    verdict: Option<Verdict>,
+}
+
+impl Proposal {
+    pub(super) fn revision(&self) -> Revision {
+        self.verdict.as_ref().map(|verdict| verdict.revision.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn jumps(&self) -> &[Jump] {
+        self.verdict.as_ref().map_or(&[], |verdict| &verdict.revision.jumps)
+    }
+
+    pub(super) const fn stores_logs(&self) -> bool {
+        self.marks.stores_logs
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Tracker {
+    names: Names,
+    /// As of the last survey that succeeded.
+    logs: BTreeMap<String, Log>,
+    keeps_messages: bool,
+    /// Whether the subscriber has ever reported a position.
+    has_positions: bool,
+    /// As of the last checkpoint, and of this replica's batches since.
+    marks: Marks,
+    /// The spans of the last survey or batch, and the deletions that are not stored yet.
+    unsaved: Coverage,
+    is_of_survey: bool,
+    start: Start,
+}
+
+impl Tracker {
+    pub(super) fn new(names: Names) -> Self {
+        Self {
+            names,
+            logs: BTreeMap::new(),
+            keeps_messages: true,
+            has_positions: false,
+            marks: Marks::default(),
+            unsaved: Coverage::default(),
+            is_of_survey: false,
+            start: Start::Deferred,
+        }
+    }
+
+    pub(super) const fn has_positions(&self) -> bool {
+        self.has_positions
+    }
+
+    pub(super) const fn logs(&self) -> &BTreeMap<String, Log> {
+        &self.logs
+    }
+
+    /// Returns the subscription's positions, which change whenever any replica receives.
+    pub(super) fn positions(&self) -> Vec<Position> {
+        lineage::marks(&self.names, &self.marks, &self.logs).values().map(|mark| mark.stored_until).collect()
+    }
+
+    /// Returns what the next receive call does about a missing subscription. Positions are valid for one call.
+    pub(super) fn take_start(&mut self) -> Start {
+        match self.start {
+            Start::Configured => Start::Configured,
+            _ => std::mem::replace(&mut self.start, Start::Deferred),
+        }
+    }
+
+    pub(super) fn on_survey(&mut self, progress: &Progress) {
+        self.start = if progress.logs.is_empty() { Start::Configured } else { Start::Deferred };
+        self.keeps_messages = progress.can_rewind;
+        self.has_positions |= progress.can_rewind || !progress.logs.is_empty();
+        let reported = progress.coverage.spans.iter().filter_map(log_of_span).chain(progress.logs.iter().cloned());
+        let earlier = std::mem::replace(&mut self.logs, reported.map(|log| (log.partition.clone(), log)).collect());
+        // A deletion says nothing about a log that has been replaced since.
+        self.unsaved.deletions.retain(|deletion| {
+            let identity = |logs: &BTreeMap<String, Log>| logs.get(&deletion.partition)?.identity.clone();
+            identity(&earlier) == identity(&self.logs)
+        });
+        self.note(progress.coverage.spans.clone(), &progress.coverage.deletions, true);
+    }
+
+    /// Returns whether a checkpoint must precede the batch, whose positions would hide a gap.
+    pub(super) fn on_batch(&mut self, coverage: &Coverage) -> bool {
+        let starts = coverage.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from));
+        self.note(starts.collect(), &coverage.deletions, false);
+        !self.unsaved.deletions.is_empty()
+    }
+
+    pub(super) fn on_stored(&mut self, spans: &[Span]) {
+        for mark in self.marks.rows.iter_mut().filter(|mark| mark.subscription == self.names.own) {
+            if let Some(span) = spans.iter().find(|span| span.partition == mark.partition) {
+                mark.stored_until = mark.stored_until.max(span.until);
+            }
+        }
+    }
+
+    pub(super) fn propose(&self, marks: Marks) -> Proposal {
+        let facts = Facts {
+            names: &self.names,
+            logs: &self.logs,
+            before_survey: self.is_of_survey.then_some(&self.marks),
+            coverage: &self.unsaved,
+            keeps_messages: self.keeps_messages,
+        };
+        Proposal { verdict: rule::judge(&facts, &marks), marks }
+    }
+
+    pub(super) fn on_checkpoint(&mut self, Proposal { marks, verdict }: Proposal) -> Next {
+        self.marks = marks;
+        let Some(Verdict { revision, rewind, starts }) = verdict else { return Next::Survey };
+        for mark in revision.marks {
+            self.marks.rows.retain(|old| (&old.subscription, &old.partition) != (&mark.subscription, &mark.partition));
+            self.marks.rows.push(mark);
+        }
+        self.unsaved.deletions.clear();
+        if self.is_of_survey && !starts.is_empty() {
+            self.start = Start::At(starts);
+        }
+        if rewind.is_empty() { Next::Continue } else { Next::Rewind(rewind) }
+    }
+
+    /// Records that positions cannot be stored, and returns the deletions that therefore go unrecorded.
+    pub(super) fn on_untracked(&mut self) -> Vec<Deletion> {
+        self.start = Start::Configured;
+        self.marks = Marks::default();
+        std::mem::take(&mut self.unsaved.deletions)
+    }
+
+    fn note(&mut self, spans: Vec<Span>, deletions: &[Deletion], is_of_survey: bool) {
+        self.has_positions |= !spans.is_empty();
+        self.is_of_survey = is_of_survey;
+        self.unsaved.spans = spans;
+        for deletion in deletions {
+            // A later report of the same loss includes the earlier one.
+            let is_same = |old: &Deletion| {
+                (&old.partition, old.from, old.is_certain) == (&deletion.partition, deletion.from, deletion.is_certain)
+            };
+            self.unsaved.deletions.retain(|old| !is_same(old));
+            self.unsaved.deletions.push(deletion.clone());
+        }
+    }
+}
+
+/// A custom subscriber reports only the end of a log.
+fn log_of_span(span: &Span) -> Option<Log> {
+    let partition = span.partition.clone();
+    Some(Log { partition, identity: None, start: span.from, end: span.end?, cursor: Cursor::At(span.from) })
+}

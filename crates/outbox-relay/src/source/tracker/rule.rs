@@ -1,0 +1,207 @@
+//! Compares what a subscriber reports with the stored marks. Pure.
+//!
+//! **A position never jumps without a record.** The broker is ahead of a mark either because the database has lost
+//! commits, or because another client has moved the subscription. Lost commits can only cover messages that existed when
+//! the database server changed. The first survey on a new server therefore stores the log's end as `missing_until`. Below
+//! that, the subscriber rewinds. Beyond it, the jump is recorded as a skip.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use outbox_core::{Coverage, Cursor, Deletion, Log, Position, Span};
+use outbox_pg::inbox::{Jump, JumpKind, Mark, Marks, Revision};
+
+use super::lineage::{self, Names};
+
+/// What the subscriber has reported.
+#[derive(Debug)]
+pub(super) struct Facts<'a> {
+    pub(super) names: &'a Names,
+    pub(super) logs: &'a BTreeMap<String, Log>,
+    /// The marks as they were before `logs` were read. `None` for a batch, whose `logs` are from an earlier survey.
+    pub(super) before_survey: Option<&'a Marks>,
+    /// Its spans hold nothing to store.
+    pub(super) coverage: &'a Coverage,
+    /// If the broker drops acknowledged messages, it also moves the subscription by itself.
+    pub(super) keeps_messages: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Verdict {
+    pub(super) revision: Revision,
+    /// The positions from which to receive again.
+    pub(super) rewind: Vec<(String, Position)>,
+    /// Where a missing subscription starts.
+    pub(super) starts: Vec<(String, Position)>,
+}
+
+/// Returns `None` if the facts may be older than the marks, so that only a new survey can decide.
+pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
+    if facts.before_survey.is_some_and(|before| before.server != marks.server) {
+        return None;
+    }
+    let known = lineage::marks(facts.names, marks, facts.logs);
+    let before = facts.before_survey.map(|before| lineage::marks(facts.names, before, facts.logs));
+    let Coverage { spans, deletions, .. } = facts.coverage;
+    let mut partitions: BTreeSet<&str> = spans.iter().map(|span| span.partition.as_str()).collect();
+    partitions.extend(deletions.iter().map(|deletion| deletion.partition.as_str()));
+    partitions.extend(facts.logs.keys().filter(|_| before.is_some()).map(String::as_str));
+
+    let mut verdict = Verdict::default();
+    for name in partitions {
+        let log = facts.logs.get(name);
+        let span = spans.iter().find(|span| span.partition == name);
+        let stored = known.get(name).copied();
+        let mut partition = match stored {
+            Some(mark) => Partition::new(Mark { subscription: facts.names.own.clone(), ..mark.clone() }, marks),
+            None => match Partition::first_seen(facts, marks, &known, name, span) {
+                Some(partition) => partition,
+                None => continue,
+            },
+        };
+        match (log, &before) {
+            (Some(log), Some(before)) => partition.survey(log, before.get(name).copied())?,
+            (Some(log), None) if partition.has_other_log(log) => return None,
+            _ => {}
+        }
+        for deletion in deletions.iter().filter(|deletion| deletion.partition == name) {
+            partition.delete(deletion);
+        }
+        if span.is_some_and(|span| !partition.pass(span)) {
+            verdict.rewind.push((name.to_owned(), partition.mark.stored_until));
+        }
+        if log.is_some_and(|log| matches!(log.cursor, Cursor::Missing(_))) {
+            verdict.starts.push((name.to_owned(), partition.mark.stored_until));
+        }
+        let Partition { mark, jumps, .. } = partition;
+        verdict
+            .revision
+            .jumps
+            .extend(jumps.into_iter().filter(|jump| facts.keeps_messages || jump.kind != JumpKind::Skip));
+        verdict.revision.marks.extend(Some(mark).filter(|mark| Some(mark) != stored));
+    }
+    Some(verdict)
+}
+
+/// One mark while it is revised.
+struct Partition<'a> {
+    mark: Mark,
+    jumps: Vec<Jump>,
+    table: &'a Marks,
+}
+
+impl<'a> Partition<'a> {
+    const fn new(mark: Mark, table: &'a Marks) -> Self {
+        Self { mark, jumps: Vec::new(), table }
+    }
+
+    /// Starts a partition that has no mark. Returns `None` while the subscription's place in it is unknown.
+    fn first_seen(
+        facts: &Facts<'_>,
+        table: &'a Marks,
+        siblings: &BTreeMap<&str, &Mark>,
+        name: &str,
+        span: Option<&Span>,
+    ) -> Option<Self> {
+        let log = facts.logs.get(name);
+        let cursor = log.filter(|_| facts.before_survey.is_some()).map_or(Cursor::Unknown, |log| log.cursor);
+        let next = match cursor {
+            Cursor::At(next) | Cursor::Missing(next) => next,
+            Cursor::Unknown => span?.from,
+        };
+        let start = log.map_or(Position::new(0), |log| log.start).min(next);
+        let mark = Mark {
+            subscription: facts.names.own.clone(),
+            partition: name.to_owned(),
+            stored_until: start,
+            log: log.and_then(|log| log.identity.clone()).filter(|_| table.stores_logs),
+            server: table.server.clone(),
+            missing_until: None,
+        };
+        let mut partition = Self::new(mark, table);
+        if !siblings.is_empty() {
+            // It was added to the subscription, so all its messages are due, and a restore can have lost its mark.
+            if siblings.values().all(|sibling| sibling.server != table.server) {
+                partition.mark.server.clear();
+            }
+        } else if matches!(cursor, Cursor::Missing(_)) {
+            partition.mark.stored_until = next;
+        } else {
+            // Either another client has read up to here, or the database has lost the whole subscription.
+            let was_replaced =
+                table.rows.iter().any(|mark| mark.server != table.server || mark.missing_until.is_some());
+            partition.jump(next, if was_replaced { JumpKind::PossibleGap } else { JumpKind::Skip });
+        }
+        Some(partition)
+    }
+
+    fn has_other_log(&self, log: &Log) -> bool {
+        self.mark.log.as_ref().zip(log.identity.as_ref()).is_some_and(|(stored, reported)| stored != reported)
+    }
+
+    /// Applies the state of the log. `before` is the mark from before that was read. Returns `None` as [`judge`] does.
+    fn survey(&mut self, log: &Log, before: Option<&Mark>) -> Option<()> {
+        let is_beyond_end = |mark: &Mark| mark.stored_until > log.end;
+        if self.has_other_log(log) {
+            // Another replica may have seen a newer log.
+            before.filter(|before| before.log == self.mark.log)?;
+            self.restart(log.start);
+        } else if is_beyond_end(&self.mark) {
+            // Another replica may have stored later messages meanwhile.
+            match (before.is_some_and(is_beyond_end), log.cursor) {
+                (true, Cursor::Missing(_)) => self.restart(log.start),
+                (true, Cursor::At(next)) => self.restart(next.min(log.end)),
+                (true, Cursor::Unknown) => self.restart(log.end),
+                (false, Cursor::Missing(_)) => return None,
+                (false, _) => {}
+            }
+        }
+        if self.table.stores_logs && log.identity.is_some() {
+            self.mark.log.clone_from(&log.identity);
+        }
+        if self.mark.server != self.table.server {
+            self.mark.server.clone_from(&self.table.server);
+            self.mark.missing_until = Some(log.end);
+        }
+        Some(())
+    }
+
+    /// Leaves a log that was recreated or truncated. Acknowledgements for it may have moved the subscription in the new one.
+    fn restart(&mut self, position: Position) {
+        let from = std::mem::replace(&mut self.mark.stored_until, position);
+        self.jumps.push(Jump {
+            partition: self.mark.partition.clone(),
+            from,
+            until: from,
+            kind: JumpKind::PossibleGap,
+        });
+        self.mark.server.clear();
+    }
+
+    fn delete(&mut self, deletion: &Deletion) {
+        let Some(unread) = deletion.first_lost(Some(self.mark.stored_until)) else { return };
+        self.jump(unread, if self.may_lack_messages() { JumpKind::PossibleGap } else { JumpKind::Skip });
+        self.jump(deletion.until, if deletion.is_certain { JumpKind::Gap } else { JumpKind::PossibleGap });
+    }
+
+    /// Moves over a span without messages. Returns `false` if those before it must be received again.
+    fn pass(&mut self, span: &Span) -> bool {
+        if span.from > self.mark.stored_until && self.may_lack_messages() {
+            return false;
+        }
+        self.jump(span.from, JumpKind::Skip);
+        self.mark.stored_until = self.mark.stored_until.max(span.until);
+        true
+    }
+
+    fn may_lack_messages(&self) -> bool {
+        self.mark.server != self.table.server || Some(self.mark.stored_until) < self.mark.missing_until
+    }
+
+    fn jump(&mut self, until: Position, kind: JumpKind) {
+        let from = self.mark.stored_until;
+        if from < until {
+            self.jumps.push(Jump { partition: self.mark.partition.clone(), from, until, kind });
+            self.mark.stored_until = until;
+        }
+    }
+}
