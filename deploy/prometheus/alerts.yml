@@ -211,6 +211,15 @@ groups:
           summary: The database can lose or reorder events
           description: Delivery continues. `outbox-relay status` gives the cause. On Citus, run `outbox-relay migrate up`.
 
+      - alert: OutboxPossibleGap
+        expr: |
+          max by (job, outbox) (max_over_time(outbox_problems{code="possible_gap"}[5m])) > 0
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxPossibleGap.md
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer may have missed messages"
+          description: Receiving continues. `outbox-relay gaps list` gives the range, and `gaps acknowledge` ends the alert.
+
       - alert: OutboxPositionsUntracked
         expr: |
           max by (job, outbox) (outbox_problems{code="positions_untracked"}) > 0

@@ -206,6 +206,7 @@ tests:
       - { series: 'outbox_problems{job="gap",instance="a",route="*",code="messages_lost",severity="error"}', values: '1x70 stale _x8 1x20' }
       - { series: 'outbox_problems{job="gap",instance="b",route="*",code="messages_lost",severity="error"}', values: '1x70 stale _x8 1x20' }
       - { series: 'outbox_problems{job="acknowledged",instance="a",route="*",code="messages_lost",severity="error"}', values: '1x20 0x80' }
+      - { series: 'outbox_problems{job="trimmed",instance="a",route="*",code="possible_gap",severity="warning"}', values: '1x100' }
       - { series: 'outbox_problems{job="acl",instance="a",route="*",code="positions_untracked",severity="warning"}', values: '1x100' }
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
@@ -213,6 +214,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="OutboxMessagesLost",job="gap"}', value: 1 }
           - { labels: '{alertname="OutboxPositionsUntracked",job="acl"}', value: 1 }
+          - { labels: '{alertname="OutboxPossibleGap",job="trimmed"}', value: 1 }
 
   - name: a relay that has yielded warns, unless the destination is down for all
     interval: 15s

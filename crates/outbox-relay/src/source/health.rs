@@ -21,11 +21,12 @@ pub struct IntakeHealth {
     pub(super) subscriptions: Vec<Arc<Subscription>>,
 }
 
-/// Returns the problem that names the first of `gaps`, if there are any.
+/// Returns the problem that names the first certain gap, or else the first possible one.
 pub(crate) fn gap_problem(gaps: &[Gap]) -> Option<Problem> {
-    let (first, others) = gaps.split_first()?;
-    let more = if others.is_empty() { String::new() } else { format!(", and {} more gaps", others.len()) };
-    Some(Problem::new(Code::MessagesLost, format!("{first}{more}")).starting(Some(first.found_at)))
+    let first = gaps.iter().find(|gap| gap.is_certain).or(gaps.first())?;
+    let code = if first.is_certain { Code::MessagesLost } else { Code::PossibleGap };
+    let more = if gaps.len() == 1 { String::new() } else { format!(", and {} more gaps", gaps.len() - 1) };
+    Some(Problem::new(code, format!("{first}{more}")).starting(Some(first.found_at)))
 }
 
 impl IntakeHealth {

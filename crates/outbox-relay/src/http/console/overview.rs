@@ -111,7 +111,7 @@ fn details(problem: &Problem) -> Option<String> {
         Code::Stalled | Code::Lagging => "events?state=pending",
         Code::DeadLetters => "dead-letters",
         Code::CaptureHalted | Code::CaptureStopped => "#capture",
-        Code::IntakeFailing | Code::MessagesLost | Code::PositionsUntracked => "#source",
+        Code::IntakeFailing | Code::MessagesLost | Code::PossibleGap | Code::PositionsUntracked => "#source",
         Code::NoRoute => "routes",
         _ => return Some(Params::of("route", problem.scope.route.as_ref()?).url("route")),
     };

@@ -114,6 +114,8 @@ codes! {
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
     IdsShared(30) = "ids_shared", Warning, "Different events share an ID",
         "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or to the position. If the messages have copies of the relay's headers, also set `always = true` there.";
+    PossibleGap(36) = "possible_gap", Warning, "Received messages may have a gap",
+        "If the range held unread messages, have the producer send them again. Then run `outbox-relay gaps acknowledge`.";
     PositionsUntracked(32) = "positions_untracked", Warning, "A source's position is not tracked",
         "Fix the cause. Until then, events that a database failover loses or that the broker deletes can go unnoticed.";
     QueueDraining(26) = "queue_draining", Warning, "A former queue is being emptied",
