@@ -191,7 +191,11 @@ impl Start {
             Self::Deferred => {
                 Err("the subscription is missing, and is created once its stored position has been checked")
             }
-            Self::At(positions) => Ok(positions.iter().find(|(name, _)| name == partition).map(|(_, at)| *at)),
+            Self::At(positions) => {
+                // A partition without one has been added since, so all its messages are due.
+                let stored = positions.iter().find(|(name, _)| name == partition);
+                Ok(Some(stored.map_or(Position::new(0), |(_, position)| *position)))
+            }
         }
     }
 }

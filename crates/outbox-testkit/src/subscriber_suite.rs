@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use outbox_core::wire::Received;
 use outbox_core::{
     Coverage, Delivery, Envelope, EventId, MAX_RECEIVE_BYTES, NewEvent, Payload, Position, Progress, Subscriber,
     Undecodable,
@@ -12,7 +13,7 @@ use outbox_core::{
 use tokio::time::{sleep, timeout};
 
 use crate::history::History;
-use crate::memory::MemoryQueue;
+use crate::memory::{MemoryLog, MemoryQueue};
 
 /// The timeout of one check. It covers several takeovers on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -41,6 +42,11 @@ pub trait Subscription: Send + Sync {
         false
     }
 
+    /// Deletes the stream, topic or queue, and creates an empty one. Returns `false`, the default, if it cannot.
+    async fn recreate(&self) -> bool {
+        false
+    }
+
     /// Returns another subscriber, with a short takeover time.
     fn subscriber(&self) -> Box<dyn Subscriber>;
 }
@@ -57,6 +63,35 @@ impl Subscription for MemoryQueue {
 
     fn subscriber(&self) -> Box<dyn Subscriber> {
         Box::new(Self::subscriber(self))
+    }
+}
+
+#[async_trait]
+impl Subscription for MemoryLog {
+    async fn publish(&self, events: &[Envelope]) {
+        for event in events {
+            let new =
+                NewEvent::new(&*event.aggregate_type, &*event.aggregate_id, &*event.event_type, event.payload.clone());
+            self.append(0, Delivery::Event(Received::new(event.event_id, new)));
+        }
+    }
+
+    async fn publish_raw(&self, body: &str) {
+        self.append(0, Delivery::Undecodable(Undecodable::new("raw", BTreeMap::new(), body.to_owned().into())));
+    }
+
+    async fn delete_all(&self) -> bool {
+        self.retain(0);
+        true
+    }
+
+    async fn recreate(&self) -> bool {
+        Self::recreate(self);
+        true
+    }
+
+    fn subscriber(&self) -> Box<dyn Subscriber> {
+        Self::subscriber(self, false)
     }
 }
 
@@ -393,4 +428,35 @@ pub async fn progress_and_rewind_agree_with_the_messages(subscription: &dyn Subs
         }
     })
     .await;
+}
+
+/// A subscriber that was not receiving when its stream, topic or queue was recreated reads the new one from its beginning.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn recreated_destination_is_read_from_its_beginning(subscription: &dyn Subscription) {
+    let mut subscriber = subscription.subscriber();
+    subscription.publish_raw("old").await;
+    receive_raw(&mut *subscriber, 1).await;
+    let before = subscriber.progress().await.expect("the broker is healthy").logs;
+    if !subscription.recreate().await {
+        return;
+    }
+    for body in ["first", "second"] {
+        subscription.publish_raw(body).await;
+    }
+    let resume = async {
+        loop {
+            if let Ok(progress) = subscriber.progress().await {
+                let is_old = |identity| before.iter().any(|log| log.identity.as_ref() == Some(identity));
+                assert!(!progress.logs.iter().filter_map(|log| log.identity.as_ref()).any(is_old), "{progress:?}");
+            }
+            match subscriber.receive(1).await.map(|mut batch| batch.pop()) {
+                Ok(Some(delivery)) => return delivery,
+                _ => sleep(Duration::from_millis(100)).await,
+            }
+        }
+    };
+    let delivery = timeout(TIMEOUT, resume).await.expect("receiving resumes");
+    assert!(matches!(delivery, Delivery::Undecodable(message) if message.body == "first"));
 }

@@ -1,7 +1,7 @@
 //! Every subscriber passes the same suite.
 
 use outbox_fixtures::subscription::{Connected, Subscription};
-use outbox_testkit::memory::MemoryQueue;
+use outbox_testkit::memory::{MemoryLog, MemoryQueue};
 use outbox_testkit::subscriber_suite as suite;
 
 use crate::fixtures::deadline::{seconds, until};
@@ -21,6 +21,7 @@ macro_rules! conformance {
             conformance!(@ $subscription, equal_foreign_messages_have_different_origins);
             conformance!(@ $subscription, batches_are_bounded_by_bytes);
             conformance!(@ $subscription, progress_and_rewind_agree_with_the_messages);
+            conformance!(@ $subscription, recreated_destination_is_read_from_its_beginning);
         }
     };
     (@ $subscription:expr, $check:ident) => {
@@ -40,6 +41,14 @@ conformance!(nats, connected("nats").await);
 conformance!(kafka, connected("kafka").await);
 conformance!(redis, connected("redis").await);
 conformance!(sqs, connected("sqs").await);
+
+/// The simulation's broker carries no real messages, so only the checks of order and positions apply.
+mod memory_log {
+    conformance!(@ MemoryLog::default(), successor_of_a_crashed_subscriber_leaves_no_gap);
+    conformance!(@ MemoryLog::default(), concurrent_subscribers_keep_each_aggregates_order);
+    conformance!(@ MemoryLog::default(), progress_and_rewind_agree_with_the_messages);
+    conformance!(@ MemoryLog::default(), recreated_destination_is_read_from_its_beginning);
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_destination_is_an_error_that_names_it() {

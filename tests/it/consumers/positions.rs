@@ -108,6 +108,7 @@ async fn deletion_of_nothing_unread_is_no_gap(broker: &str, option: &str) {
         broker.delete_all().await;
     }
     assert_eq!(db.psql("SELECT count(*) > 0, count(gap_until) FROM consumer_ledger.positions"), "t|0");
+    assert_eq!(db.psql("SELECT filter FROM consumer_ledger.audit"), "", "nothing was skipped");
 }
 
 #[tokio::test(flavor = "multi_thread")]

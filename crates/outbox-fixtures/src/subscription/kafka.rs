@@ -17,8 +17,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(super) async fn create() -> (String, String) {
     let (address, name) = (shared_address(), format!("subscription-{}", Uuid::now_v7().simple()));
-    let config = KafkaConfig::new(&address).with_topic(&name).with_partitions(PARTITIONS);
-    KafkaPublisher::connect(config).unwrap().provision(Provision::Create).await.unwrap();
+    create_topic(&address, &name).await;
     (format!("kafka://{address}"), name)
 }
 
@@ -60,6 +59,26 @@ pub(super) async fn delete_all(url: &str, name: &str) {
     {
         deleted.unwrap();
     }
+}
+
+pub(super) async fn forget(url: &str, name: &str) -> bool {
+    let admin = client(brokers(url)).await.admin();
+    admin.delete_consumer_groups([name], Default::default()).await.unwrap()[name].is_ok()
+}
+
+pub(super) async fn recreate(url: &str, name: &str) {
+    let admin = client(brokers(url)).await.admin();
+    admin.delete_topics([name], Default::default()).await.unwrap().remove(name).unwrap().unwrap();
+    // The broker learns of the deletion with a delay.
+    while admin.describe_topics([name], Default::default()).await.unwrap()[name].is_ok() {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    create_topic(brokers(url), name).await;
+}
+
+async fn create_topic(address: &str, name: &str) {
+    let config = KafkaConfig::new(address).with_topic(name).with_partitions(PARTITIONS);
+    KafkaPublisher::connect(config).unwrap().provision(Provision::Create).await.unwrap();
 }
 
 fn brokers(url: &str) -> &str {

@@ -92,6 +92,18 @@ impl Subscription {
         [publisher, subscriber].map(|options| format!("{address}{options}"))
     }
 
+    /// Deletes the group or durable consumer of [`urls`](Self::urls). Returns `false` if Kafka refuses, as it does while the
+    /// group has members.
+    pub async fn forget(&self) -> bool {
+        match &*self.broker {
+            "kafka" => return Box::pin(kafka::forget(&self.url, &self.name)).await,
+            "nats" => Box::pin(nats::forget(&self.url, &self.name)).await,
+            "redis" => crate::redis::command(&self.url, &["XGROUP", "DESTROY", &self.name, "example"]).await,
+            other => panic!("on {other}, the subscription is the queue"),
+        }
+        true
+    }
+
     /// Returns a new subscriber.
     #[must_use]
     pub fn subscriber(&self) -> Box<dyn Subscriber> {
@@ -127,6 +139,11 @@ impl outbox_testkit::subscriber_suite::Subscription for Connected {
             "redis" => redis::delete_all(url, name).await,
             _ => return false,
         }
+        true
+    }
+
+    async fn recreate(&self) -> bool {
+        Box::pin(async { on_broker!(&*self.0.broker, recreate(&self.0.url, &self.0.name).await) }).await;
         true
     }
 

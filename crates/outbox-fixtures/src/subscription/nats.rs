@@ -17,10 +17,14 @@ use crate::nats::topic_template;
 pub(super) async fn create() -> (String, String) {
     let url = crate::nats::shared_url(Version::New);
     let name = format!("sub{}", Uuid::now_v7().simple());
-    let mut config = NatsConfig::new(&url, topic_template(&name));
-    config.expected_stream = Some(name.clone());
-    NatsPublisher::connect(config).unwrap().provision(Provision::Create).await.unwrap();
+    create_stream(&url, &name).await;
     (url, name)
+}
+
+async fn create_stream(url: &str, name: &str) {
+    let mut config = NatsConfig::new(url, topic_template(name));
+    config.expected_stream = Some(name.to_owned());
+    NatsPublisher::connect(config).unwrap().provision(Provision::Create).await.unwrap();
 }
 
 pub(super) fn publisher(url: &str, name: &str) -> Arc<dyn Publisher> {
@@ -65,6 +69,15 @@ pub(super) async fn send_odd(url: &str, name: &str) -> usize {
 
 pub(super) async fn delete_all(url: &str, name: &str) {
     context(url).await.get_stream(name).await.unwrap().purge().await.unwrap();
+}
+
+pub(super) async fn forget(url: &str, name: &str) {
+    context(url).await.delete_consumer_from_stream("example", name).await.unwrap();
+}
+
+pub(super) async fn recreate(url: &str, name: &str) {
+    context(url).await.delete_stream(name).await.unwrap();
+    create_stream(url, name).await;
 }
 
 async fn context(url: &str) -> jetstream::Context {

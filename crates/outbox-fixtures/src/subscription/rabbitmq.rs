@@ -96,3 +96,12 @@ async fn forward_as_latin1(listener: TcpListener, broker: String) -> std::io::Re
     }
     Ok(())
 }
+
+/// The new queue is a classic one.
+pub(super) async fn recreate(url: &str, name: &str) {
+    let topology = Topology::connect(url, name, name).await;
+    topology.channel.queue_delete(name.into(), Default::default()).await.unwrap();
+    topology.declare_expiring_queue(&[Kind::Classic.argument()]).await;
+    topology.bind("#").await;
+    topology.close().await;
+}

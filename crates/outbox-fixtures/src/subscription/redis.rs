@@ -39,3 +39,8 @@ pub(super) async fn send_odd(url: &str, name: &str) -> usize {
 pub(super) async fn delete_all(url: &str, name: &str) {
     command::<u64>(url, &["XTRIM", name, "MAXLEN", "0"]).await;
 }
+
+pub(super) async fn recreate(url: &str, name: &str) {
+    command::<()>(url, &["DEL", name]).await;
+    create_stream(url, name).await;
+}

@@ -59,3 +59,8 @@ pub(super) fn queue_url(url: &str, name: &str) -> String {
     let created = QUEUE_URLS.lock().unwrap().get(name).cloned();
     created.unwrap_or_else(|| format!("{}/000000000000/{name}", url.trim_end_matches('/')))
 }
+
+pub(super) async fn recreate(url: &str, name: &str) {
+    Box::pin(sqs::client(url).delete_queue().queue_url(queue_url(url, name)).send()).await.unwrap();
+    Box::pin(sqs::create_queue(&sqs::client(url), name, &[])).await;
+}

@@ -93,6 +93,8 @@ async fn lag_on_redis_is_shown_and_a_position_that_an_operator_has_moved_is_kept
     let _relay = config.start_with(&[]).await;
     wait_for_status(&config, "0 at the broker").await;
     wait_for(&db, RECEIVED, "3").await;
+    assert!(call(&config, &["audit", "list"], 0).contains("skip-messages"));
+    assert_eq!(db.psql("SELECT count(gap_from) FROM consumer_billing.positions"), "0");
 }
 
 #[tokio::test(flavor = "multi_thread")]

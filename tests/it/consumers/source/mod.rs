@@ -8,6 +8,7 @@ mod gaps;
 mod handlers;
 mod mappings;
 mod one_file;
+mod recreated;
 mod released;
 mod schemas;
 
