@@ -14,6 +14,8 @@ mod intake;
 mod misfits;
 mod order;
 mod redriven;
+#[cfg(test)]
+mod simulation;
 mod store;
 mod subscription;
 mod tables;

@@ -1,0 +1,268 @@
+//! Runs two intakes through seeded faults of the broker, the database and the network, under paused time.
+
+mod parts;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+
+use outbox_core::wire::Received;
+use outbox_core::{Delivery, EventId, NewEvent, Payload, Position};
+use outbox_pg::inbox::JumpKind;
+use outbox_testkit::memory::MemoryLog;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use uuid::Uuid;
+
+use self::parts::{Network, Record, RemoteSubscriber, SimulatedDatabase, World};
+use super::admission::Gate;
+use super::decoder::Decoder;
+use super::intake::Intake;
+use super::subscription::Subscription;
+use super::tracker::{Names, STALL};
+
+#[derive(Debug)]
+struct Message {
+    id: EventId,
+    log: usize,
+    partition: String,
+    position: Position,
+    /// An operator has moved the subscription past it.
+    is_skipped: bool,
+}
+
+impl Message {
+    fn lies_in(&self, Record { jump, log, .. }: &Record) -> bool {
+        if jump.from == jump.until {
+            return self.log < *log;
+        }
+        (self.log, &self.partition) == (*log, &jump.partition) && (jump.from..jump.until).contains(&self.position)
+    }
+}
+
+struct Replica {
+    health: Arc<Subscription>,
+    _task: AbortOnDropHandle<()>,
+}
+
+struct Run {
+    broker: MemoryLog,
+    network: Network,
+    starts_from_now: bool,
+    /// Parts of the subscription's name, for replicas that start from now on.
+    address: u32,
+    partitions: usize,
+    log: usize,
+    has_deleted: bool,
+    messages: Vec<Message>,
+}
+
+impl Run {
+    fn new(starts_from_now: bool) -> Self {
+        let network = Network(Arc::default());
+        Self {
+            broker: MemoryLog::default(),
+            network,
+            starts_from_now,
+            address: 0,
+            partitions: 1,
+            log: 0,
+            has_deleted: false,
+            messages: Vec::new(),
+        }
+    }
+
+    fn world(&self) -> MutexGuard<'_, World> {
+        self.network.0.lock().unwrap()
+    }
+
+    fn replica(&self, is_stuck: bool) -> Replica {
+        let name = format!("group `test` of topic `{}` at {}", self.partitions, self.address);
+        let inner = self.broker.subscriber(self.starts_from_now);
+        let health = Arc::new(Subscription::new("test", None));
+        let intake = Intake::new(
+            Box::new(RemoteSubscriber { network: self.network.clone(), inner, is_stuck }),
+            Arc::new(Gate { decoder: Decoder::new(None, None, None), admission: None }),
+            fastrand::u64(1..6),
+            Box::new(SimulatedDatabase { network: self.network.clone(), subscription: name.clone() }),
+            Names { own: name, configured: Vec::new() },
+            Arc::clone(&health),
+        );
+        let task = tokio::spawn(async move { intake.run(&CancellationToken::new()).await });
+        Replica { health, _task: AbortOnDropHandle::new(task) }
+    }
+
+    fn publish(&mut self, partition: usize) -> EventId {
+        let id = EventId::from_uuid(Uuid::from_u128(self.messages.len() as u128));
+        let event = Received::new(id, NewEvent::new("order", "1", "placed", Payload::raw_json("1")));
+        let position = self.broker.append(partition, Delivery::Event(event));
+        self.messages.push(Message {
+            id,
+            log: self.log,
+            partition: partition.to_string(),
+            position,
+            is_skipped: false,
+        });
+        id
+    }
+
+    /// Moves to a new server that lacks up to this many commits.
+    fn fail_over(&self, most: usize) {
+        let mut world = self.world();
+        let kept = world.commits.len() - fastrand::usize(..world.commits.len().min(most));
+        world.commits.truncate(kept);
+        world.tables = world.commits[kept - 1].clone();
+        world.server += 1;
+    }
+
+    fn inject(&mut self, fault: Fault, replicas: &mut [Replica; 2]) {
+        match fault {
+            Fault::Crash => replicas[fastrand::usize(..2)] = self.replica(false),
+            Fault::Failover => self.fail_over(6),
+            Fault::Restore => self.fail_over(usize::MAX),
+            Fault::FullQueue => self.world().is_full ^= true,
+            Fault::Forget => self.broker.forget_subscription(),
+            Fault::Retention => {
+                self.has_deleted = true;
+                self.broker.retain(fastrand::usize(..4));
+            }
+            Fault::Skip => {
+                let passed = self.broker.skip(0);
+                for message in self.messages.iter_mut().filter(|each| each.log == self.log && each.partition == "0") {
+                    message.is_skipped |= passed.contains(&message.position);
+                }
+            }
+            Fault::AddPartition if self.partitions < 3 => {
+                self.partitions += 1;
+                self.broker.add_partition();
+            }
+            // Another log at another address is a move to another broker, which starts afresh.
+            Fault::Respell if self.log == 0 => self.address += 1,
+            Fault::Recreate if self.address == 0 => {
+                self.log += 1;
+                self.broker.recreate();
+            }
+            Fault::AddPartition | Fault::Respell | Fault::Recreate => {}
+        }
+    }
+
+    fn judge(&self) -> Result<(), String> {
+        let tables = &self.world().tables;
+        let place = |message: &Message| tables.events.iter().position(|id| *id == message.id);
+        let mut last_places = BTreeMap::new();
+        for message in &self.messages {
+            let excuses =
+                |record: &Record| message.lies_in(record) && (record.jump.kind != JumpKind::Skip || message.is_skipped);
+            if tables.records.iter().any(excuses) {
+                continue;
+            }
+            let place = place(message).ok_or_else(|| format!("lost {message:?}"))?;
+            if last_places.insert((message.log, &message.partition), place) > Some(place) {
+                return Err(format!("reordered {message:?}"));
+            }
+        }
+        for record in &tables.records {
+            let mut within = self.messages.iter().filter(|message| message.lies_in(record));
+            let is_true = match record.jump.kind {
+                JumpKind::Gap => {
+                    self.has_deleted && within.any(|each| place(each).is_none_or(|at| at >= record.stored))
+                }
+                JumpKind::PossibleGap => self.has_deleted || self.log > 0,
+                JumpKind::Skip => within.any(|message| message.is_skipped),
+            };
+            if !is_true {
+                return Err(format!("false {record:?}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Crash,
+    Failover,
+    Restore,
+    FullQueue,
+    Forget,
+    Retention,
+    Skip,
+    AddPartition,
+    Respell,
+    Recreate,
+}
+
+async fn simulate(seed: u64) -> Result<(), String> {
+    use Fault::*;
+    fastrand::seed(seed);
+    let mut faults = vec![Failover, Restore, FullQueue, Forget, Retention, Skip, AddPartition, Respell, Recreate];
+    faults.retain(|_| fastrand::bool());
+    faults.push(Crash);
+    let mut run = Run::new(fastrand::bool());
+    let mut replicas = [run.replica(false), run.replica(false)];
+    sleep(Duration::from_millis(100)).await;
+    let first_backup = run.world().tables.clone();
+    run.world().commits.push(first_backup);
+
+    run.world().has_faults = true;
+    let mut history = Vec::new();
+    for _ in 0..40 {
+        if fastrand::u8(..3) == 0 {
+            let fault = faults[fastrand::usize(..faults.len())];
+            history.push((run.messages.len(), fault));
+            run.inject(fault, &mut replicas);
+        } else {
+            run.publish(fastrand::usize(..run.partitions));
+        }
+        sleep(Duration::from_millis(fastrand::u64(..1_200))).await;
+    }
+    run.world().has_faults = false;
+    run.world().is_full = false;
+    sleep(Duration::from_secs(30)).await;
+
+    let explain = |problem: String, run: &Run| {
+        format!("seed {seed}: {problem} after {history:?}: {:?}", run.world().tables.records)
+    };
+    run.judge().map_err(|problem| explain(problem, &run))?;
+    let last: Vec<EventId> = (0..run.partitions).map(|partition| run.publish(partition)).collect();
+    sleep(Duration::from_secs(2)).await;
+    let has_resumed = last.iter().all(|id| run.world().tables.events.contains(id));
+    if !has_resumed || replicas.iter().any(|replica| replica.health.problem().is_some()) {
+        return Err(explain("receiving did not resume".to_owned(), &run));
+    }
+    Ok(())
+}
+
+fn run_seeds(seeds: std::ops::Range<u64>) {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let failures: Vec<String> = seeds.filter_map(|seed| runtime().block_on(simulate(seed)).err()).take(8).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn every_message_is_stored_in_order_or_lies_in_a_record() {
+    run_seeds(0..500);
+}
+
+mod slow {
+    #[test]
+    #[ignore = "takes minutes; runs with --full"]
+    fn many_seeds() {
+        super::run_seeds(0..100_000);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscriber_that_silently_receives_nothing_is_an_error_unless_a_peer_receives() {
+    let mut run = Run::new(false);
+    let stuck = run.replica(true);
+    sleep(2 * STALL).await;
+    assert_eq!(stuck.health.problem(), None);
+    run.publish(0);
+    sleep(2 * STALL).await;
+    assert!(stuck.health.problem().unwrap().contains("messages wait at the broker"));
+    let _peer = run.replica(false);
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(stuck.health.problem(), None);
+}
