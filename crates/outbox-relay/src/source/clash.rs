@@ -113,10 +113,13 @@ async fn separate_by(
     let known = queue.known(tx, &ids, true).await?;
     // No aggregate ID or event type is empty, so no event has this ID.
     let marker = |id: EventId| distinct_id(distinction, id, "", "");
-    let markers: Vec<EventId> = known.keys().copied().map(marker).collect();
+    let type_marker = |id: EventId| distinct_id(Distinction::EventType, id, "", "");
+    let markers: Vec<EventId> = known.keys().flat_map(|id| [marker(*id), type_marker(*id)]).collect();
     let marked = queue.known(tx, &markers, false).await?;
 
     let mut shared = visible_clashes(distinction, &events, &known);
+    // IDs that are derived from the type include the aggregate, and must not change when a second one appears.
+    shared.retain(|id| !marked.contains_key(&type_marker(*id)));
     shared.extend(known.keys().copied().filter(|id| marked.contains_key(&marker(*id))));
     if shared.is_empty() {
         return Ok(None);

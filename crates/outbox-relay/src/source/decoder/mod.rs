@@ -185,8 +185,7 @@ impl Decoder {
 
     /// Keeps an event in the relay's own format as it is.
     fn own(&self, event: Received, raw: &Undecodable) -> Decoded {
-        let mapped_id = self.mapped_id(raw).filter(|id| id.parse().ok() != Some(event.event_id));
-        Decoded { variant: mapped_id.map(Variant::MappedId), ..Delivery::Event(event).into() }
+        Decoded { variant: self.mapped_id(raw).map(Variant::MappedId), ..Delivery::Event(event).into() }
     }
 
     /// Returns the mapping's ID of a message, unless that is its position, which a producer's retry changes.
