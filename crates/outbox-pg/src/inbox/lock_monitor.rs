@@ -66,8 +66,14 @@ impl LockMonitor {
     async fn ask(&self, sql: &'static str, process: i32) -> Result<bool, String> {
         // The application may have given its pool a new password.
         self.own.set_connect_options((*self.handlers.connect_options()).clone());
-        let call = async { session::fetch_one(&mut *self.own.acquire().await?, sqlx::query(sql).bind(process)).await };
-        let answer = timeout(TIMEOUT, Box::pin(call)).await.map_err(|_| format!("no response within {TIMEOUT:?}"))?;
-        answer.map(|(is_true,)| is_true).map_err(|error: sqlx::Error| error.to_string())
+        let pool = self.own.clone();
+        // A connection that opens too slowly for this check still serves the next one.
+        let call = tokio::spawn(timeout(IDLE_TIMEOUT, async move {
+            session::fetch_one(&mut *pool.acquire().await?, sqlx::query(sql).bind(process)).await
+        }));
+        match timeout(TIMEOUT, call).await {
+            Ok(Ok(Ok(answer))) => answer.map(|(is_true,)| is_true).map_err(|error: sqlx::Error| error.to_string()),
+            _ => Err(format!("one more connection did not respond within {TIMEOUT:?}")),
+        }
     }
 }
