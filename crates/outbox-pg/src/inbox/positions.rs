@@ -139,16 +139,20 @@ impl Positions {
         stores_logs: bool,
     ) -> sqlx::Result<()> {
         let column = |value: fn(&Mark) -> Option<String>| marks.iter().map(value).collect::<Vec<_>>();
-        let keyed = |sql| self.query(sql).bind(subscription.id).bind(column(|mark| Some(mark.partition.clone())));
-        let write = keyed(include_str!("sql/positions_write.sql"))
-            .bind(column(|mark| Some(mark.subscription.clone())))
+        let names = column(|mark| Some(mark.subscription.clone()));
+        let partitions = column(|mark| Some(mark.partition.clone()));
+        let write = self
+            .query(include_str!("sql/positions_write.sql"))
+            .bind(subscription.id)
+            .bind(&partitions)
+            .bind(&names)
             .bind(column(|mark| Some(array(mark.stored_until))))
             .bind(column(|mark| Some(mark.server.clone())))
             .bind(column(|mark| mark.missing_until.map(array)));
         tx.execute(write).await?;
         if stores_logs {
-            tx.execute(keyed(include_str!("sql/positions_write_logs.sql")).bind(column(|mark| mark.log.clone())))
-                .await?;
+            let write = self.query(include_str!("sql/positions_write_logs.sql")).bind(names).bind(partitions);
+            tx.execute(write.bind(column(|mark| mark.log.clone()))).await?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use super::admission::{Counts, Gate};
 use super::database::{Batch, Database};
 use super::decoder::Decoded;
 use super::subscription::Subscription;
-use super::tracker::{Names, Next, STALL, Schedule, Tracker};
+use super::tracker::{Names, Next, STALL, Schedule, Tracker, after_deletions};
 
 const BATCH: u64 = 500;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -185,7 +185,7 @@ impl Intake {
     /// aggregate's later events before these.
     async fn accept(&mut self, batch: Vec<Delivery>) -> Result<(), String> {
         let received = batch.len() as u64;
-        let coverage = self.subscriber.coverage();
+        let coverage = after_deletions(self.subscriber.coverage());
         let is_drained = self.schedule.on_batch(received);
         let mut failures = 0;
         let mut recorded = Vec::new();
@@ -216,9 +216,10 @@ impl Intake {
     /// Returns the number of new events, or `None` if the subscriber has been rewound instead. A span is stored even
     /// without an event, because acknowledging it would otherwise look like a skip.
     async fn store(&mut self, batch: &Batch, coverage: &Coverage) -> Result<Option<u64>, String> {
-        let mut needs_checkpoint = self.tracker.on_batch(coverage);
+        let mut was_refused = false;
         let mut failures = 0;
         loop {
+            let needs_checkpoint = self.tracker.on_batch(coverage) || was_refused;
             let next = if needs_checkpoint { self.checkpoint().await } else { Ok(Next::Continue) };
             let inserted = match next {
                 Ok(Next::Continue) if batch.len() == 0 && coverage.spans.is_empty() => return Ok(Some(0)),
@@ -230,7 +231,7 @@ impl Intake {
                     let starts: Vec<_> =
                         coverage.spans.iter().map(|span| (span.partition.clone(), span.from)).collect();
                     self.subscriber.rewind(&starts).await.map_err(|error| format!("broker: {error}"))?;
-                    return Err("broker: the stream or topic was recreated".to_owned());
+                    return Err("broker: the stream or topic may have changed; checking it again".to_owned());
                 }
                 Err(problem) => Err(problem),
             };
@@ -239,7 +240,7 @@ impl Intake {
                     self.tracker.on_stored(&coverage.spans);
                     return Ok(Some(count));
                 }
-                Ok(None) => needs_checkpoint = true,
+                Ok(None) => was_refused = true,
                 Err(problem) => back_off(&self.health, &mut failures, problem).await,
             }
         }

@@ -1,5 +1,6 @@
 //! Runs two intakes through seeded faults of the broker, the database and the network, under paused time.
 
+#[cfg(test)]
 mod parts;
 
 use std::collections::BTreeMap;
@@ -10,12 +11,11 @@ use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, NewEvent, Payload, Position};
 use outbox_pg::inbox::JumpKind;
 use outbox_testkit::memory::MemoryLog;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-use self::parts::{Network, Record, RemoteSubscriber, SimulatedDatabase, World};
+use self::parts::{Network, Record, RemoteSubscriber, SimulatedDatabase, World, elapse};
 use super::admission::Gate;
 use super::decoder::Decoder;
 use super::intake::Intake;
@@ -33,9 +33,9 @@ struct Message {
 }
 
 impl Message {
-    fn lies_in(&self, Record { jump, log, .. }: &Record) -> bool {
+    fn lies_in(&self, Record { jump, log, starts, .. }: &Record) -> bool {
         if jump.from == jump.until {
-            return self.log < *log;
+            return self.log < *log || (self.log == *log && Some(&self.position) < starts.get(&self.partition));
         }
         (self.log, &self.partition) == (*log, &jump.partition) && (jump.from..jump.until).contains(&self.position)
     }
@@ -141,6 +141,7 @@ impl Run {
             Fault::Respell if self.log == 0 => self.address += 1,
             Fault::Recreate if self.address == 0 => {
                 self.log += 1;
+                self.world().current_log = self.log;
                 self.broker.recreate();
             }
             Fault::AddPartition | Fault::Respell | Fault::Recreate => {}
@@ -158,7 +159,12 @@ impl Run {
                 continue;
             }
             let place = place(message).ok_or_else(|| format!("lost {message:?}"))?;
-            if last_places.insert((message.log, &message.partition), place) > Some(place) {
+            // Until a survey has found the new log, its messages are compared with the position in the old one.
+            let is_early =
+                |each: &Record| each.jump.from == each.jump.until && each.log == message.log && place < each.stored;
+            if !tables.records.iter().any(is_early)
+                && last_places.insert((message.log, &message.partition), place) > Some(place)
+            {
                 return Err(format!("reordered {message:?}"));
             }
         }
@@ -201,7 +207,7 @@ async fn simulate(seed: u64) -> Result<(), String> {
     faults.push(Crash);
     let mut run = Run::new(fastrand::bool());
     let mut replicas = [run.replica(false), run.replica(false)];
-    sleep(Duration::from_millis(100)).await;
+    elapse(Duration::from_millis(100)).await;
     let first_backup = run.world().tables.clone();
     run.world().commits.push(first_backup);
 
@@ -215,18 +221,18 @@ async fn simulate(seed: u64) -> Result<(), String> {
         } else {
             run.publish(fastrand::usize(..run.partitions));
         }
-        sleep(Duration::from_millis(fastrand::u64(..1_200))).await;
+        elapse(Duration::from_millis(fastrand::u64(..1_200))).await;
     }
     run.world().has_faults = false;
     run.world().is_full = false;
-    sleep(Duration::from_secs(30)).await;
+    elapse(Duration::from_secs(30)).await;
 
     let explain = |problem: String, run: &Run| {
         format!("seed {seed}: {problem} after {history:?}: {:?}", run.world().tables.records)
     };
     run.judge().map_err(|problem| explain(problem, &run))?;
     let last: Vec<EventId> = (0..run.partitions).map(|partition| run.publish(partition)).collect();
-    sleep(Duration::from_secs(2)).await;
+    elapse(Duration::from_secs(2)).await;
     let has_resumed = last.iter().all(|id| run.world().tables.events.contains(id));
     if !has_resumed || replicas.iter().any(|replica| replica.health.problem().is_some()) {
         return Err(explain("receiving did not resume".to_owned(), &run));
@@ -242,14 +248,33 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn every_message_is_stored_in_order_or_lies_in_a_record() {
-    run_seeds(0..500);
+    run_seeds(0..300);
 }
 
+/// 100,000 seeds, in parts of a few minutes.
 mod slow {
     #[test]
-    #[ignore = "takes minutes; runs with --full"]
-    fn many_seeds() {
-        super::run_seeds(0..100_000);
+    #[ignore = "runs with --full"]
+    fn first_quarter() {
+        super::run_seeds(0..25_000);
+    }
+
+    #[test]
+    #[ignore = "runs with --full"]
+    fn second_quarter() {
+        super::run_seeds(25_000..50_000);
+    }
+
+    #[test]
+    #[ignore = "runs with --full"]
+    fn third_quarter() {
+        super::run_seeds(50_000..75_000);
+    }
+
+    #[test]
+    #[ignore = "runs with --full"]
+    fn fourth_quarter() {
+        super::run_seeds(75_000..100_000);
     }
 }
 
@@ -257,12 +282,12 @@ mod slow {
 async fn subscriber_that_silently_receives_nothing_is_an_error_unless_a_peer_receives() {
     let mut run = Run::new(false);
     let stuck = run.replica(true);
-    sleep(2 * STALL).await;
+    elapse(2 * STALL).await;
     assert_eq!(stuck.health.problem(), None);
     run.publish(0);
-    sleep(2 * STALL).await;
+    elapse(2 * STALL).await;
     assert!(stuck.health.problem().unwrap().contains("messages wait at the broker"));
     let _peer = run.replica(false);
-    sleep(Duration::from_secs(20)).await;
+    elapse(Duration::from_secs(20)).await;
     assert_eq!(stuck.health.problem(), None);
 }

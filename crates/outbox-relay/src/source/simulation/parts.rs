@@ -1,5 +1,6 @@
 //! A database that can lose commits, and a network that delays and loses calls and responses.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ pub(super) struct Record {
     pub(super) log: usize,
     /// How many events had been stored by then.
     pub(super) stored: usize,
+    /// The first retained position of each partition.
+    pub(super) starts: BTreeMap<String, Position>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -34,6 +37,8 @@ pub(super) struct World {
     /// The tables after each commit.
     pub(super) commits: Vec<Tables>,
     pub(super) server: u32,
+    /// For a mark that does not know its log.
+    pub(super) current_log: usize,
     pub(super) is_full: bool,
     pub(super) has_faults: bool,
 }
@@ -48,10 +53,11 @@ impl Network {
         let longest = match luck {
             0 => 15_000,
             1..20 => 500,
-            _ => 2,
+            20..23 => return Err("lost".to_owned()),
+            _ => return Ok(()),
         };
-        tokio::time::sleep(Duration::from_millis(fastrand::u64(1..longest))).await;
-        if (20..23).contains(&luck) { Err("lost".to_owned()) } else { Ok(()) }
+        elapse(Duration::from_millis(fastrand::u64(1..longest))).await;
+        Ok(())
     }
 
     async fn commit<T>(&self, change: impl FnOnce(&mut World) -> T) -> Result<T, String> {
@@ -100,14 +106,19 @@ impl Database for SimulatedDatabase {
     }
 
     async fn checkpoint(&mut self, tracker: &Tracker) -> Result<Option<Checkpoint>, String> {
-        let revise = |World { tables, server, .. }: &mut World| {
+        let revise = |World { tables, server, current_log, .. }: &mut World| {
             let proposal =
                 tracker.propose(Marks { rows: tables.marks.clone(), server: server.to_string(), stores_logs: true });
             let revision = proposal.revision();
             for mark in revision.marks {
-                let log = mark.log.as_ref().map_or(usize::MAX, |log| log.parse().unwrap());
-                for jump in revision.jumps.iter().filter(|jump| jump.partition == mark.partition) {
-                    tables.records.push(Record { jump: jump.clone(), log, stored: tables.events.len() });
+                let log = mark.log.as_ref().map_or(*current_log, |log| log.parse().unwrap());
+                for jump in revision
+                    .jumps
+                    .iter()
+                    .filter(|jump| jump.partition == mark.partition && mark.subscription == self.subscription)
+                {
+                    let starts = tracker.logs().values().map(|log| (log.partition.clone(), log.start)).collect();
+                    tables.records.push(Record { jump: jump.clone(), log, stored: tables.events.len(), starts });
                 }
                 tables.marks.retain(|old| (&old.subscription, &old.partition) != (&mark.subscription, &mark.partition));
                 tables.marks.push(mark);
@@ -188,4 +199,9 @@ impl Subscriber for RemoteSubscriber {
     fn set_start(&mut self, start: Start) {
         self.inner.set_start(start);
     }
+}
+
+pub(super) async fn elapse(time: Duration) {
+    // tidy: the clock is paused
+    tokio::time::sleep(time).await;
 }

@@ -15,23 +15,26 @@ pub(in crate::source) struct Names {
     pub(in crate::source) configured: Vec<String>,
 }
 
-/// Returns the best mark of each partition, under any name of the subscription.
-pub(super) fn marks<'a>(names: &Names, marks: &'a Marks, logs: &BTreeMap<String, Log>) -> BTreeMap<&'a str, &'a Mark> {
+/// Returns the marks of the subscription, under any of its names.
+pub(super) fn related<'a>(names: &Names, marks: &'a Marks, logs: &BTreeMap<String, Log>) -> Vec<&'a Mark> {
     let is_same_log = |mark: &Mark| Some(mark.log.as_ref()? == logs.get(&mark.partition)?.identity.as_ref()?);
     let (group, address) = parts(&names.own);
     let is_elsewhere = |mark: &&Mark| parts(&mark.subscription).1 != address && is_same_log(mark) == Some(false);
     let mut others: BTreeSet<&String> = marks.rows.iter().filter(is_elsewhere).map(|mark| &mark.subscription).collect();
     others.extend(names.configured.iter().filter(|name| **name != names.own));
+    marks
+        .rows
+        .iter()
+        .filter(|mark| parts(&mark.subscription).0 == group && !others.contains(&mark.subscription))
+        .collect()
+}
 
-    // During a deploy, replicas advance the same log under both names. Without an identity, only the own name is certain.
-    let rank = |mark: &Mark| {
-        let in_same_log = (is_same_log(mark) == Some(true)).then_some(mark.stored_until);
-        (in_same_log, mark.subscription == names.own, mark.stored_until)
-    };
+/// Returns the furthest of those for each partition. During a deploy, replicas advance under both names.
+pub(super) fn marks<'a>(names: &Names, marks: &'a Marks, logs: &BTreeMap<String, Log>) -> BTreeMap<&'a str, &'a Mark> {
+    let rank = |mark: &Mark| (mark.stored_until, mark.subscription == names.own);
     let mut best: BTreeMap<&str, &Mark> = BTreeMap::new();
-    for mark in &marks.rows {
-        let is_related = parts(&mark.subscription).0 == group && !others.contains(&mark.subscription);
-        if is_related && best.get(mark.partition.as_str()).is_none_or(|other| rank(other) < rank(mark)) {
+    for mark in related(names, marks, logs) {
+        if best.get(mark.partition.as_str()).is_none_or(|other| rank(other) < rank(mark)) {
             best.insert(&mark.partition, mark);
         }
     }

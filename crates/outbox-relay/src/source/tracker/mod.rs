@@ -52,6 +52,7 @@ pub(super) struct Tracker {
     names: Names,
     /// As of the last survey that succeeded.
     logs: BTreeMap<String, Log>,
+    has_surveyed: bool,
     keeps_messages: bool,
     /// Whether the subscriber has ever reported a position.
     has_positions: bool,
@@ -68,6 +69,7 @@ impl Tracker {
         Self {
             names,
             logs: BTreeMap::new(),
+            has_surveyed: false,
             keeps_messages: true,
             has_positions: false,
             marks: Marks::default(),
@@ -100,6 +102,7 @@ impl Tracker {
 
     pub(super) fn on_survey(&mut self, progress: &Progress) {
         self.start = if progress.logs.is_empty() { Start::Configured } else { Start::Deferred };
+        self.has_surveyed = true;
         self.keeps_messages = progress.can_rewind;
         self.has_positions |= progress.can_rewind || !progress.logs.is_empty();
         let reported = progress.coverage.spans.iter().filter_map(log_of_span).chain(progress.logs.iter().cloned());
@@ -132,6 +135,7 @@ impl Tracker {
             names: &self.names,
             logs: &self.logs,
             before_survey: self.is_of_survey.then_some(&self.marks),
+            has_surveyed: self.has_surveyed,
             coverage: &self.unsaved,
             keeps_messages: self.keeps_messages,
         };
@@ -172,6 +176,16 @@ impl Tracker {
             self.unsaved.deletions.push(deletion.clone());
         }
     }
+}
+
+/// Starts each span after its partition's deletions. A batch is then refused if a failover loses the record of those.
+pub(super) fn after_deletions(mut coverage: Coverage) -> Coverage {
+    for deletion in &coverage.deletions {
+        for span in coverage.spans.iter_mut().filter(|span| span.partition == deletion.partition) {
+            span.from = span.from.max(deletion.until.min(span.until));
+        }
+    }
+    coverage
 }
 
 /// A custom subscriber reports only the end of a log.

@@ -19,6 +19,8 @@ pub(super) struct Facts<'a> {
     pub(super) logs: &'a BTreeMap<String, Log>,
     /// The marks as they were before `logs` were read. `None` for a batch, whose `logs` are from an earlier survey.
     pub(super) before_survey: Option<&'a Marks>,
+    /// `false` until a survey has succeeded.
+    pub(super) has_surveyed: bool,
     /// Its spans hold nothing to store.
     pub(super) coverage: &'a Coverage,
     /// If the broker drops acknowledged messages, it also moves the subscription by itself.
@@ -51,6 +53,11 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
         let log = facts.logs.get(name);
         let span = spans.iter().find(|span| span.partition == name);
         let stored = known.get(name).copied();
+        if let Some(log) = log.filter(|log| before.is_some() && known.is_empty() && begins_with_backlog(log)) {
+            // Its first batch sets the mark, so messages that expire until then are no gap.
+            verdict.starts.push((name.to_owned(), log.start));
+            continue;
+        }
         let mut partition = match stored {
             Some(mark) => Partition::new(Mark { subscription: facts.names.own.clone(), ..mark.clone() }, marks),
             None => match Partition::first_seen(facts, marks, &known, name, span) {
@@ -61,6 +68,9 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
         match (log, &before) {
             (Some(log), Some(before)) => partition.survey(log, before.get(name).copied())?,
             (Some(log), None) if partition.has_other_log(log) => return None,
+            (None, None) if !facts.has_surveyed && known.values().any(|mark| mark.log.is_some()) => return None,
+            // The partition was added since the survey.
+            (None, None) if facts.logs.values().any(|log| log.identity.is_some()) => return None,
             _ => {}
         }
         for deletion in deletions.iter().filter(|deletion| deletion.partition == name) {
@@ -73,6 +83,13 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
             verdict.starts.push((name.to_owned(), partition.mark.stored_until));
         }
         let Partition { mark, jumps, .. } = partition;
+        if jumps.iter().any(|jump| jump.from == jump.until) {
+            // A former name must not keep its position in the former log.
+            let related = lineage::related(facts.names, marks, facts.logs).into_iter();
+            for former in related.filter(|other| other.partition == name && other.subscription != mark.subscription) {
+                verdict.revision.marks.push(Mark { subscription: former.subscription.clone(), ..mark.clone() });
+            }
+        }
         verdict
             .revision
             .jumps
@@ -80,6 +97,10 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
         verdict.revision.marks.extend(Some(mark).filter(|mark| Some(mark) != stored));
     }
     Some(verdict)
+}
+
+fn begins_with_backlog(log: &Log) -> bool {
+    log.cursor == Cursor::Missing(log.start) && log.start < log.end
 }
 
 /// One mark while it is revised.
@@ -123,9 +144,17 @@ impl<'a> Partition<'a> {
             if siblings.values().all(|sibling| sibling.server != table.server) {
                 partition.mark.server.clear();
             }
+            // Unlike an added topic, an added partition had no messages before it was subscribed to.
+            let identity = |name: &str| facts.logs.get(name)?.identity.as_ref();
+            if identity(name).is_some() && siblings.keys().any(|sibling| identity(sibling) == identity(name)) {
+                partition.mark.stored_until = Position::new(0);
+                partition.jump(start, JumpKind::PossibleGap);
+            }
         } else if matches!(cursor, Cursor::Missing(_)) {
             partition.mark.stored_until = next;
         } else {
+            let expired = facts.coverage.deletions.iter().filter(|each| each.partition == name && each.from.is_none());
+            partition.mark.stored_until = expired.map(|deletion| deletion.until).fold(start, Position::max);
             // Either another client has read up to here, or the database has lost the whole subscription.
             let was_replaced =
                 table.rows.iter().any(|mark| mark.server != table.server || mark.missing_until.is_some());
@@ -141,9 +170,10 @@ impl<'a> Partition<'a> {
     /// Applies the state of the log. `before` is the mark from before that was read. Returns `None` as [`judge`] does.
     fn survey(&mut self, log: &Log, before: Option<&Mark>) -> Option<()> {
         let is_beyond_end = |mark: &Mark| mark.stored_until > log.end;
+        let before = before.filter(|before| before.log == self.mark.log);
         if self.has_other_log(log) {
             // Another replica may have seen a newer log.
-            before.filter(|before| before.log == self.mark.log)?;
+            before?;
             self.restart(log.start);
         } else if is_beyond_end(&self.mark) {
             // Another replica may have stored later messages meanwhile.

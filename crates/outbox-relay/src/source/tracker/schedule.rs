@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{Position, Progress};
+use outbox_core::{Cursor, Log, Position, Progress};
 use tokio::time::Instant;
 
 /// How often the subscription's state is read, and compared with the database.
@@ -55,10 +55,10 @@ impl Schedule {
         self.activity = Activity::None;
         let was_standby = std::mem::replace(&mut self.is_standby, progress.is_some_and(|progress| progress.is_standby));
         self.lag = progress.and_then(|progress| progress.lag);
-        if progress.is_none() {
-            return false;
-        }
-        self.waiting_since = self.has_lag().then(|| self.waiting_since.unwrap_or(now));
+        let Some(progress) = progress else { return false };
+        let is_behind = |log: &Log| matches!(log.cursor, Cursor::At(next) if next < log.end);
+        let has_messages = self.lag.map_or_else(|| progress.logs.iter().any(is_behind), |lag| lag > 0);
+        self.waiting_since = has_messages.then(|| self.waiting_since.unwrap_or(now));
         // A standby is surveyed too often to involve the database each time.
         let is_due = !(was_standby && self.is_standby) || self.checked_at.is_none_or(|at| now - at >= INTERVAL);
         if is_due {
@@ -95,7 +95,7 @@ impl Schedule {
 
     /// Whether another replica could be receiving without a position that shows it.
     pub(in crate::source) const fn is_blind(&self) -> bool {
-        self.is_standby && self.positions.is_empty()
+        self.positions.is_empty()
     }
 
     fn has_lag(&self) -> bool {
