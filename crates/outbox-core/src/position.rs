@@ -176,27 +176,32 @@ pub enum Start {
     Configured,
     /// It fails, because the caller must first compare the log with its positions.
     Deferred,
-    /// It creates the subscription, and these positions take the place of "now".
-    At(Vec<(String, Position)>),
+    /// It creates the subscription, and the position beside each log takes the place of "now".
+    At(Vec<(Log, Position)>),
 }
 
 impl Start {
-    /// Returns the position that replaces the end of a partition.
-    ///
     /// # Errors
     /// Fails if the subscription must not be created yet.
-    pub fn position(&self, partition: &str) -> Result<Option<Position>, &'static str> {
+    pub const fn permits(&self) -> Result<(), &'static str> {
         match self {
-            Self::Configured => Ok(None),
             Self::Deferred => {
                 Err("the subscription is missing, and is created once its stored position has been checked")
             }
-            Self::At(positions) => {
-                // A partition without one has been added since, so all its messages are due.
-                let stored = positions.iter().find(|(name, _)| name == partition);
-                Ok(Some(stored.map_or(Position::new(0), |(_, position)| *position)))
-            }
+            Self::Configured | Self::At(_) => Ok(()),
         }
+    }
+
+    /// Returns the position that replaces the end of a partition, whose log now has this identity.
+    ///
+    /// # Errors
+    /// Fails if the subscription must not be created yet.
+    pub fn position(&self, partition: &str, identity: Option<&str>) -> Result<Option<Position>, &'static str> {
+        let Self::At(positions) = self else { return self.permits().map(|()| None) };
+        // A partition without one has been added or recreated since, so all its messages are due.
+        let stored =
+            positions.iter().find(|(log, _)| log.partition == partition && log.identity.as_deref() == identity);
+        Ok(Some(stored.map_or(Position::new(0), |(_, position)| *position)))
     }
 }
 

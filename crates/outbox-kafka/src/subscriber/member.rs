@@ -284,7 +284,8 @@ async fn start_new_group(
     let partitions = offsets::partitions(topics);
     let mut starts = bounded(Box::pin(offsets::list(admin, &partitions, OffsetSpec::Latest)), limit, &context).await?;
     for (partition, offset) in &mut starts {
-        if let Some(stored) = start.position(&positions::name(partition)).map_err(SubscribeError::new)? {
+        let stored = start.position(&positions::name(partition), positions::identity(topics, partition).as_deref());
+        if let Some(stored) = stored.map_err(SubscribeError::new)? {
             *offset = i64::try_from(stored.number()).unwrap_or(i64::MAX).min(*offset);
         }
     }

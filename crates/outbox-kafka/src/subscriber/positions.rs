@@ -146,7 +146,7 @@ pub(super) fn logs(topics: &Topics, offsets: &HashMap<TopicPartition, Offsets>, 
     let starts_at_end = starts_from_now && offsets.values().all(|offsets| offsets.committed.is_none());
     let log = |(partition, &Offsets { start, end, committed }): (&TopicPartition, &Offsets)| Log {
         partition: name(partition),
-        identity: topics.get(&*partition.topic).filter(|topic| topic.id != 0).map(|topic| format!("{:032x}", topic.id)),
+        identity: identity(topics, partition),
         start: position(start),
         end: position(end),
         cursor: match committed {
@@ -156,6 +156,10 @@ pub(super) fn logs(topics: &Topics, offsets: &HashMap<TopicPartition, Offsets>, 
         },
     };
     offsets.iter().map(log).collect()
+}
+
+pub(super) fn identity(topics: &Topics, partition: &TopicPartition) -> Option<String> {
+    topics.get(&*partition.topic).filter(|topic| topic.id != 0).map(|topic| format!("{:032x}", topic.id))
 }
 
 /// Compaction leaves the start offset as it is, so only retention and `DeleteRecords` can pass an unread offset.

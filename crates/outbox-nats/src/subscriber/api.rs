@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::{Message, Request, Subject};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use outbox_core::{MAX_RECEIVE_BYTES, Provision, Start, SubscribeError};
+use outbox_core::{MAX_RECEIVE_BYTES, Provision, Start, SubscribeError, parse_rfc3339, rfc3339_micros};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -176,6 +176,7 @@ impl Api<'_> {
                 "max_deliver": -1,
                 "max_ack_pending": MAX_ACK_PENDING,
             });
+            self.start.permits().map_err(|problem| self.error(problem))?;
             let filters = self.supported_filters()?;
             if !filters.is_empty() {
                 settings["description"] = json!(FILTERED);
@@ -184,11 +185,9 @@ impl Api<'_> {
                     several => settings["filter_subjects"] = json!(several),
                 }
             }
-            let stored = self.start.position("").map_err(|problem| self.error(problem))?;
             if self.config.start_from_now {
                 // Unlike the policy `new`, this records the start, which a replay needs as its lower bound.
-                let end = self.last_sequence().await? + 1;
-                settings["opt_start_seq"] = Value::from(stored.map_or(end, |stored| stored.number().clamp(1, end)));
+                settings["opt_start_seq"] = Value::from(self.first_sequence().await?);
                 settings["deliver_policy"] = json!("by_start_sequence");
             }
             let subject = format!("$JS.API.CONSUMER.DURABLE.CREATE.{stream}.{consumer}");
@@ -434,10 +433,14 @@ impl Api<'_> {
         self.bounded(self.session.client().send_request(subject, request)).await
     }
 
-    async fn last_sequence(&self) -> Result<u64, SubscribeError> {
+    /// Returns where a consumer that starts from now begins.
+    async fn first_sequence(&self) -> Result<u64, SubscribeError> {
         let info = self.call(format!("$JS.API.STREAM.INFO.{}", self.config.stream), Bytes::new()).await?;
         self.check_response(&info)?;
-        info.state["last_seq"].as_u64().ok_or_else(|| self.error(INVALID_RESPONSE))
+        let end = info.state["last_seq"].as_u64().ok_or_else(|| self.error(INVALID_RESPONSE))? + 1;
+        let identity = parse_rfc3339(&info.created).map(rfc3339_micros);
+        let stored = self.start.position("", identity.as_deref()).map_err(|problem| self.error(problem))?;
+        Ok(stored.map_or(end, |stored| stored.number().clamp(1, end)))
     }
 
     async fn create(&self, subject: String, settings: Value) -> Result<ConsumerInfo, SubscribeError> {

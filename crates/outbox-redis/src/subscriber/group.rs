@@ -191,7 +191,7 @@ impl<'a> Group<'a> {
 
     /// Creates the group. By default it does not create the stream, so that a misspelled key is reported.
     async fn create(&self) -> Result<(), SubscribeError> {
-        let stored = self.start.position("").map_err(|problem| self.error(problem))?.map(EntryId::from);
+        let stored = self.start.position("", None).map_err(|problem| self.error(problem))?.map(EntryId::from);
         let stream = self.stream_info().await?;
         let mut command = redis::cmd("XGROUP");
         command.arg("CREATE").arg(&self.config.stream).arg(&self.config.group);

@@ -133,8 +133,9 @@ impl Reader {
     fn next_batch(&mut self, state: &mut State, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
         self.follow(state);
         if !state.is_subscribed {
+            let identity = state.identity.to_string();
             for (index, partition) in state.partitions.iter_mut().enumerate() {
-                let stored = self.start.position(&index.to_string()).map_err(SubscribeError::new)?;
+                let stored = self.start.position(&index.to_string(), Some(&identity)).map_err(SubscribeError::new)?;
                 let configured = self.configured_start(partition);
                 partition.acknowledged = stored.map_or(configured, |stored| number(stored).min(configured));
             }

@@ -33,7 +33,7 @@ pub(super) struct Verdict {
     /// The positions from which to receive again.
     pub(super) rewind: Vec<(String, Position)>,
     /// Where a missing subscription starts.
-    pub(super) starts: Vec<(String, Position)>,
+    pub(super) starts: Vec<(Log, Position)>,
 }
 
 /// Returns `None` if the facts may be older than the marks, so that only a new survey can decide.
@@ -55,7 +55,7 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
         let stored = known.get(name).copied();
         if let Some(log) = log.filter(|log| before.is_some() && known.is_empty() && begins_with_backlog(log)) {
             // Its first batch sets the mark, so messages that expire until then are no gap.
-            verdict.starts.push((name.to_owned(), log.start));
+            verdict.starts.push((log.clone(), log.start));
             continue;
         }
         let mut partition = match stored {
@@ -79,8 +79,8 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
         if span.is_some_and(|span| !partition.pass(span)) {
             verdict.rewind.push((name.to_owned(), partition.mark.stored_until));
         }
-        if log.is_some_and(|log| matches!(log.cursor, Cursor::Missing(_))) {
-            verdict.starts.push((name.to_owned(), partition.mark.stored_until));
+        if let Some(log) = log.filter(|log| matches!(log.cursor, Cursor::Missing(_))) {
+            verdict.starts.push((log.clone(), partition.mark.stored_until));
         }
         let Partition { mark, jumps, .. } = partition;
         if jumps.iter().any(|jump| jump.from == jump.until) {
@@ -90,10 +90,8 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
                 verdict.revision.marks.push(Mark { subscription: former.subscription.clone(), ..mark.clone() });
             }
         }
-        verdict
-            .revision
-            .jumps
-            .extend(jumps.into_iter().filter(|jump| facts.keeps_messages || jump.kind != JumpKind::Skip));
+        let is_recorded = |jump: &Jump| facts.keeps_messages || jump.kind != JumpKind::Skip;
+        verdict.revision.jumps.extend(jumps.into_iter().filter(is_recorded));
         verdict.revision.marks.extend(Some(mark).filter(|mark| Some(mark) != stored));
     }
     Some(verdict)
