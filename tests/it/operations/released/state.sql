@@ -30,6 +30,7 @@ SELECT setval('scheduled_id_seq', 10);
 INSERT INTO history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, published_at)
 VALUES (6, lpad('6', 32, '0')::uuid, current_schema, '6', 'placed', '{}', '2020-01-01Z', 0, '2020-01-01Z');
 
--- A Rust consumer would create this table.
-CREATE TABLE IF NOT EXISTS handled_types AS
-SELECT 'order' AS aggregate_type, 'placed' AS event_type, timestamptz '2020-01-01Z' AS seen_at;
+-- A Rust consumer would create and fill this table.
+CREATE TABLE IF NOT EXISTS handled_types (aggregate_type text, event_type text, seen_at timestamptz);
+TRUNCATE handled_types;
+INSERT INTO handled_types VALUES ('order', 'placed', '2020-01-01Z');
