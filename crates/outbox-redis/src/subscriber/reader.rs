@@ -38,7 +38,11 @@ pub(super) struct Reader {
 impl Reader {
     /// Returns the oldest unacknowledged entries. Reads new ones only if none is pending, which bounds the pending list.
     pub(super) async fn next(&mut self, group: &Group<'_>, max: usize) -> Result<Batch, SubscribeError> {
-        let (mut oldest, before) = try_join!(group.oldest_pending(), group.info())?;
+        let (mut oldest, mut before) = try_join!(group.oldest_pending(), group.info())?;
+        if before.is_none() && group.is_tracked() {
+            // The group has only just been created.
+            before = group.info().await?;
+        }
         if let Some(from) = self.rewind {
             let through = before.ok_or_else(|| group.cannot_rewind())?.last_delivered;
             if from <= through {

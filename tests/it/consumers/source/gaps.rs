@@ -87,6 +87,7 @@ async fn lag_on_redis_is_shown_and_a_position_that_an_operator_has_moved_is_kept
     assert!(relay.scrape().await.contains(r#"outbox_consumer_lag_messages{route="billing"} 5"#));
     assert_eq!(relay.stop().await, Some(0));
 
+    assert!(!call(&config, &["audit", "list"], 0).contains("skip-messages"), "a new group has skipped nothing");
     let skip = ["XGROUP", "SETID", &subscription.name, "example", "$"];
     outbox_fixtures::redis::command::<()>(&subscription.url, &skip).await;
     publish(&subscription, &orders(7..8)).await;
