@@ -29,7 +29,13 @@ fn line_of(original: &Envelope, id: u32, sent_at: u32) -> Envelope {
 
 fn mapping(always: bool) -> String {
     let event_id = json!({ "path": ["id"], "fallback": { "from": "position" } });
-    json!({ "event_id": event_id, "event_type": { "value": "line" }, "aggregate_id": { "value": "1" }, "always": always }).to_string()
+    let mapping = json!({
+        "event_id": event_id,
+        "event_type": { "value": "line" },
+        "aggregate_id": { "value": "1" },
+        "always": always,
+    });
+    mapping.to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
