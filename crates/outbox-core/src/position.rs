@@ -3,6 +3,7 @@
 //! A consumer stores these positions with the events. It can then tell that its database has lost acknowledged
 //! messages, or that the broker has deleted unread ones.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 /// A place in a partition: a Kafka offset, a NATS stream sequence or a Redis entry ID.
@@ -120,6 +121,9 @@ pub struct Coverage {
     pub spans: Vec<Span>,
     /// The same one may be reported repeatedly.
     pub deletions: Vec<Deletion>,
+    /// The [`Log::identity`] of each partition from which the batch was read, where the subscriber knows it.
+    #[doc(hidden)]
+    pub identities: BTreeMap<String, String>,
 }
 
 /// The state of a subscription between two batches. The default knows nothing.

@@ -21,8 +21,8 @@ use crate::connection::connect_client;
 
 /// How long an empty poll waits for a record.
 const POLL: Duration = Duration::from_secs(1);
-/// How often the topics are checked while records arrive. They are also checked after each empty poll.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the topics are checked while records arrive. They are also checked after each empty poll or restart.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A member learns of a rebalance from its next heartbeat.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member may spend on the group's offsets. A partition without a leader must not hold up the others.
@@ -38,7 +38,7 @@ pub(super) struct Member {
     /// Has its own connections, so that a check never queues behind a request that waits for a rebalance.
     admin: AdminClient,
     topics: Topics,
-    checked_at: Instant,
+    next_check: Instant,
     /// Records that were polled but not yet returned. The client gives up partitions only during a poll, and a poll
     /// starts only when this is empty. If the broker evicts the member in between, the next commit fails.
     buffered: VecDeque<ConsumerRecord>,
@@ -87,7 +87,7 @@ impl Member {
             consumer,
             admin,
             topics,
-            checked_at: Instant::now(),
+            next_check: Instant::now(),
             buffered: VecDeque::new(),
             assignments,
             positions: Positions::default(),
@@ -110,7 +110,7 @@ impl Member {
     }
 
     pub(super) fn coverage(&self) -> Coverage {
-        self.positions.coverage()
+        self.positions.coverage(&self.topics)
     }
 
     pub(super) async fn next_batch(
@@ -135,13 +135,13 @@ impl Member {
                     .await?
                     .into();
             // The client retries failed fetches and joins internally, so an outage looks like an empty poll.
-            if self.buffered.is_empty() || self.checked_at.elapsed() >= CHECK_INTERVAL {
+            if self.buffered.is_empty() || Instant::now() >= self.next_check {
                 if topics(&self.admin, config).await? != self.topics {
                     return Err(SubscribeError::new(
                         "a topic was recreated or its partition count changed; rejoining the consumer group",
                     ));
                 }
-                self.checked_at = Instant::now();
+                self.next_check = Instant::now() + CHECK_INTERVAL;
                 self.note_idle_partitions().await;
             }
         }
@@ -164,6 +164,7 @@ impl Member {
                 self.positions.on_assigned(assigned, &offsets::committed(&self.admin, group).await?);
             }
             let Err(KrafkaError::NoOffset { partitions }) = polled else { return polled };
+            self.next_check = Instant::now();
             let partitions: Vec<_> =
                 partitions.into_iter().map(|(topic, index)| TopicPartition::new(topic, index)).collect();
             let starts = offsets::list(&self.admin, &partitions, OffsetSpec::Earliest).await?;

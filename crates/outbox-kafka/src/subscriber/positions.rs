@@ -113,13 +113,14 @@ impl Positions {
         offsets
     }
 
-    pub(super) fn coverage(&self) -> Coverage {
+    pub(super) fn coverage(&self, topics: &Topics) -> Coverage {
         let span = |(partition, covered): (&TopicPartition, &Covered)| {
             Span::new(name(partition), position(covered.from), position(covered.next.offset))
         };
         let mut coverage = Coverage::default();
         coverage.spans = self.batch.iter().map(span).collect();
         coverage.deletions.clone_from(&self.deletions);
+        coverage.identities = self.batch.keys().filter_map(|key| Some((name(key), identity(topics, key)?))).collect();
         coverage
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Coverage, Cursor, Position, Progress, Span, SubscribeError, parse_rfc3339};
+use outbox_core::{Coverage, Cursor, Position, Progress, Span, SubscribeError};
 use tokio::time::Instant;
 
 use super::api::{Api, ConsumerInfo};
@@ -26,6 +26,9 @@ pub(super) struct Positions {
     /// The stream's last sequence at the previous survey. The consumer counts new messages with a delay.
     earlier_last_seq: u64,
     stream_created: Option<SystemTime>,
+    /// The creation time of the consumer whose stream has `identity`.
+    consumer_created: String,
+    identity: Option<String>,
 }
 
 impl Positions {
@@ -38,6 +41,11 @@ impl Positions {
         let has_kept_up = batch.is_last && self.has_kept_up();
         self.drained_at = batch.is_last.then(Instant::now);
         let Some((after, last)) = batch.range else { return Ok(()) };
+        if batch.created != self.consumer_created {
+            self.identity = self.stream(api).await?.and_then(|stream| stream.identity(&batch.created));
+            self.consumer_created.clone_from(&batch.created);
+        }
+        self.coverage.identities.extend(self.identity.clone().map(|identity| (String::new(), identity)));
         let first = batch.messages.first().map_or(last + 1, |first| first.stream_seq);
         let expected = if is_rewind { Some(after + 1) } else { self.next };
         if !has_kept_up
@@ -88,10 +96,11 @@ impl Positions {
         self.is_filtered = info.is_filtered();
         progress.lag = Some(info.num_pending + info.num_ack_pending as u64);
         let floor = info.ack_floor.stream_seq;
+        self.identity = stream.and_then(|stream| stream.identity(&info.created));
+        self.consumer_created.clone_from(&info.created);
         for log in &mut progress.logs {
             log.cursor = Cursor::At(Position::new(floor + 1).max(log.start));
-            // A consumer does not outlive its stream, so a later time is that of a restore or a new replica.
-            log.identity.take_if(|_| parse_rfc3339(&info.created) < created);
+            log.identity.clone_from(&self.identity);
         }
         // The active subscriber knows better whether it has kept up.
         if is_standby {

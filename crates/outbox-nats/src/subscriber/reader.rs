@@ -15,6 +15,8 @@ pub(super) struct Batch {
     pub(super) messages: Vec<Pulled>,
     /// The stream sequences that the batch covers: those after the first number, up to the second.
     pub(super) range: Option<(u64, u64)>,
+    /// The creation time of the consumer to which the range applies.
+    pub(super) created: String,
     /// Another subscriber is pulling too, and is not behind this one.
     pub(super) has_rival: bool,
     /// The consumer had no further message.
@@ -182,8 +184,9 @@ impl Reader {
         }
         let range = stored.map(|stored| (stored, claim.stream_seq));
         let is_last = last.remaining == 0 && messages.len() < max;
+        let created = claim.created.clone();
         self.claim = Some(Claim { returned: claim.stream_seq, ..claim });
-        Ok(Batch { messages, range, has_rival, is_last })
+        Ok(Batch { messages, range, created, has_rival, is_last })
     }
 
     /// Reads the next messages up to the claimed one from the stream.
@@ -293,5 +296,10 @@ async fn reread(
     } else {
         api.replay(info, after, through, max).await?
     };
-    Ok(Batch { messages, range: (last > after).then_some((after, last)), ..Batch::default() })
+    Ok(Batch {
+        messages,
+        range: (last > after).then_some((after, last)),
+        created: info.created.clone(),
+        ..Batch::default()
+    })
 }

@@ -41,6 +41,12 @@ impl Retention {
         Log { partition: String::new(), identity: self.created.map(rfc3339_micros), start, end, cursor }
     }
 
+    /// Returns the stream's identity, given its consumer's creation time. A consumer does not outlive its stream, so a
+    /// later time of the stream is that of a restore or a new replica.
+    pub(super) fn identity(self, consumer_created: &str) -> Option<String> {
+        self.created.filter(|_| self.created <= parse_rfc3339(consumer_created)).map(rfc3339_micros)
+    }
+
     /// Returns the deletion of messages before sequence `before`. `next` follows the last sequence that this subscriber
     /// has acknowledged, and `floor` is the consumer's acknowledgement floor.
     ///

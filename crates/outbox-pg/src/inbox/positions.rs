@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Log, Position, Span, StoreError};
+use outbox_core::{Position, Span, StoreError};
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres, Row as _};
@@ -42,8 +42,8 @@ pub struct Advance<'a> {
     pub subscription: &'a SubscriptionKey,
     /// At most one per partition.
     pub spans: &'a [Span],
-    /// The logs from which they were read, by partition, as far as that is known.
-    pub logs: &'a BTreeMap<String, Log>,
+    /// The identities of the logs from which they were read, by partition, as far as that is known.
+    pub logs: &'a BTreeMap<String, String>,
 }
 
 impl Advance<'_> {
@@ -57,7 +57,7 @@ impl Advance<'_> {
 
     /// Binds the parameters of [`sql`](Self::sql).
     pub(super) fn bind(self, query: Query<'_, Postgres, PgArguments>) -> Query<'_, Postgres, PgArguments> {
-        let identity = |span: &Span| self.logs.get(&span.partition)?.identity.as_deref();
+        let identity = |span: &Span| self.logs.get(&span.partition).map(String::as_str);
         let column = |value: fn(&Span) -> String| self.spans.iter().map(value).collect::<Vec<_>>();
         query
             .bind(self.subscription.id)

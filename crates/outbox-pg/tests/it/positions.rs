@@ -1,6 +1,6 @@
 //! Tests of a consumer's stored position.
 
-use outbox_core::{Cursor, Log, Position, Span};
+use outbox_core::{Position, Span};
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::{
     Advance, ConsumerMigrations, Inbox, Jump, JumpKind, LocalQueue, Mark, Revision, SubscriptionKey,
@@ -38,9 +38,11 @@ async fn revise(queue: &LocalQueue, conn: &mut PgConnection, jumps: Vec<Jump>) {
 
 async fn is_stored(queue: &LocalQueue, conn: &mut PgConnection, log: &str, span: std::ops::Range<u64>) -> bool {
     let [start, end] = [span.start, span.end].map(Position::new);
-    let log = Log { partition: String::new(), identity: Some(log.to_owned()), start, end, cursor: Cursor::Unknown };
-    let advance =
-        Advance { subscription: &key(), spans: &[Span::new("", start, end)], logs: &[(String::new(), log)].into() };
+    let advance = Advance {
+        subscription: &key(),
+        spans: &[Span::new("", start, end)],
+        logs: &[(String::new(), log.to_owned())].into(),
+    };
     queue.store_at(conn, &[], Some(advance)).await.unwrap().is_some()
 }
 

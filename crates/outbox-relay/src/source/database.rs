@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Delivery, Span};
+use outbox_core::{Coverage, Delivery};
 use outbox_pg::inbox::{Gap, HandledType};
 
 use super::admission::Gate;
@@ -59,14 +59,8 @@ pub(super) trait Database: std::fmt::Debug + Send {
     async fn checkpoint(&mut self, tracker: &Tracker) -> Result<Option<Checkpoint>, String>;
 
     /// Stores a batch with its spans, and returns the number of new events. Returns `None`, and stores nothing, unless
-    /// each span continues its mark in the log that the tracker knows.
-    async fn insert(
-        &mut self,
-        batch: &Batch,
-        spans: &[Span],
-        tracker: &Tracker,
-        misfits: &Misfits,
-    ) -> Result<Option<u64>, String>;
+    /// each span continues its mark in the same log.
+    async fn insert(&mut self, batch: &Batch, coverage: &Coverage, misfits: &Misfits) -> Result<Option<u64>, String>;
 
     async fn close_if_idle(&mut self);
 }

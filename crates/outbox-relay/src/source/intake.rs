@@ -12,7 +12,7 @@ use super::admission::{Counts, Gate};
 use super::database::{Batch, Database};
 use super::decoder::Decoded;
 use super::subscription::Subscription;
-use super::tracker::{Names, Next, STALL, Schedule, Tracker, after_deletions};
+use super::tracker::{Names, Next, STALL, Schedule, Tracker};
 
 const BATCH: u64 = 500;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -185,7 +185,7 @@ impl Intake {
     /// aggregate's later events before these.
     async fn accept(&mut self, batch: Vec<Delivery>) -> Result<(), String> {
         let received = batch.len() as u64;
-        let coverage = after_deletions(self.subscriber.coverage());
+        let coverage = self.subscriber.coverage();
         let is_drained = self.schedule.on_batch(received);
         let mut failures = 0;
         let mut recorded = Vec::new();
@@ -216,6 +216,7 @@ impl Intake {
     /// Returns the number of new events, or `None` if the subscriber has been rewound instead. A span is stored even
     /// without an event, because acknowledging it would otherwise look like a skip.
     async fn store(&mut self, batch: &Batch, coverage: &Coverage) -> Result<Option<u64>, String> {
+        let Some(coverage) = &self.tracker.attribute(coverage) else { return Err(self.discard(coverage).await) };
         let mut was_refused = false;
         let mut failures = 0;
         loop {
@@ -223,16 +224,9 @@ impl Intake {
             let next = if needs_checkpoint { self.checkpoint().await } else { Ok(Next::Continue) };
             let inserted = match next {
                 Ok(Next::Continue) if batch.len() == 0 && coverage.spans.is_empty() => return Ok(Some(0)),
-                Ok(Next::Continue) => {
-                    self.store.insert(batch, &coverage.spans, &self.tracker, &self.health.misfits).await
-                }
+                Ok(Next::Continue) => self.store.insert(batch, coverage, &self.health.misfits).await,
                 Ok(Next::Rewind(positions)) => return self.rewind(&positions).await.map(|()| None),
-                Ok(Next::Survey) => {
-                    let starts: Vec<_> =
-                        coverage.spans.iter().map(|span| (span.partition.clone(), span.from)).collect();
-                    self.subscriber.rewind(&starts).await.map_err(|error| format!("broker: {error}"))?;
-                    return Err("broker: the stream or topic may have changed; checking it again".to_owned());
-                }
+                Ok(Next::Survey) => return Err(self.discard(coverage).await),
                 Err(problem) => Err(problem),
             };
             match inserted {
@@ -243,6 +237,16 @@ impl Intake {
                 Ok(None) => was_refused = true,
                 Err(problem) => back_off(&self.health, &mut failures, problem).await,
             }
+        }
+    }
+
+    /// Gives back a batch that only a new survey can place, and returns the problem to report.
+    async fn discard(&mut self, coverage: &Coverage) -> String {
+        self.schedule.survey_soon();
+        let starts: Vec<_> = coverage.spans.iter().map(|span| (span.partition.clone(), span.from)).collect();
+        match self.subscriber.rewind(&starts).await {
+            Ok(()) => "broker: the stream or topic may have changed; checking it again".to_owned(),
+            Err(error) => format!("broker: {error}"),
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Delivery, Span, StoreError, StoreErrorKind};
+use outbox_core::{Coverage, Delivery, StoreError, StoreErrorKind};
 use outbox_pg::inbox::{
     Advance, FailoverWatch, HandledType, HandlerPool, LocalQueue, SubscriptionKey, has_asynchronous_standby,
 };
@@ -190,17 +190,11 @@ impl Database for Store {
         result
     }
 
-    async fn insert(
-        &mut self,
-        batch: &Batch,
-        spans: &[Span],
-        tracker: &Tracker,
-        misfits: &Misfits,
-    ) -> Result<Option<u64>, String> {
+    async fn insert(&mut self, batch: &Batch, coverage: &Coverage, misfits: &Misfits) -> Result<Option<u64>, String> {
         self.last_used = Instant::now();
         let subscription = &self.subscription.clone();
-        let advance =
-            (self.has_positions && !spans.is_empty()).then_some(Advance { subscription, spans, logs: tracker.logs() });
+        let Coverage { spans, identities: logs, .. } = coverage;
+        let advance = (self.has_positions && !spans.is_empty()).then_some(Advance { subscription, spans, logs });
         let insert = async |store: &mut Self, connection: &mut PgConnection| {
             let result = match batch {
                 Batch::Final(messages) => store.queue.store_at(connection, messages, advance).await,

@@ -125,6 +125,7 @@ impl Reader {
             if from < first {
                 coverage.deletions.push(Deletion::new(&name, Some(position(from)), position(first), true));
             }
+            coverage.identities.insert(name.clone(), state.identity.to_string());
             coverage.spans.push(Span::new(name, position(from), position(until)));
         }
         (batch, coverage)

@@ -159,12 +159,7 @@ impl Run {
                 continue;
             }
             let place = place(message).ok_or_else(|| format!("lost {message:?}"))?;
-            // Until a survey has found the new log, its messages are compared with the position in the old one.
-            let is_early =
-                |each: &Record| each.jump.from == each.jump.until && each.log == message.log && place < each.stored;
-            if !tables.records.iter().any(is_early)
-                && last_places.insert((message.log, &message.partition), place) > Some(place)
-            {
+            if last_places.insert((message.log, &message.partition), place) > Some(place) {
                 return Err(format!("reordered {message:?}"));
             }
         }
@@ -251,13 +246,35 @@ fn every_message_is_stored_in_order_or_lies_in_a_record() {
     run_seeds(0..300);
 }
 
-/// A batch is attributed to the log of the last survey. That can give a wrong range if the log is recreated in between,
-/// as with seeds 45,726, 71,281, 79,518, 80,288, 94,902 and 98,846. Extend this run once spans name their log.
 mod slow {
     #[test]
     #[ignore = "takes minutes; runs with --full"]
-    fn more_seeds() {
-        super::run_seeds(0..25_000);
+    fn seeds_below_20_000() {
+        super::run_seeds(0..20_000);
+    }
+
+    #[test]
+    #[ignore = "takes minutes; runs with --full"]
+    fn seeds_below_40_000() {
+        super::run_seeds(20_000..40_000);
+    }
+
+    #[test]
+    #[ignore = "takes minutes; runs with --full"]
+    fn seeds_below_60_000() {
+        super::run_seeds(40_000..60_000);
+    }
+
+    #[test]
+    #[ignore = "takes minutes; runs with --full"]
+    fn seeds_below_80_000() {
+        super::run_seeds(60_000..80_000);
+    }
+
+    #[test]
+    #[ignore = "takes minutes; runs with --full"]
+    fn seeds_below_100_000() {
+        super::run_seeds(80_000..100_000);
     }
 }
 

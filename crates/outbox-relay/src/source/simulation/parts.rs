@@ -129,16 +129,11 @@ impl Database for SimulatedDatabase {
     }
 
     /// Follows `queue_store.sql` and `positions_advance.sql`.
-    async fn insert(
-        &mut self,
-        batch: &Batch,
-        spans: &[Span],
-        tracker: &Tracker,
-        _: &Misfits,
-    ) -> Result<Option<u64>, String> {
+    async fn insert(&mut self, batch: &Batch, coverage: &Coverage, _: &Misfits) -> Result<Option<u64>, String> {
         let Batch::Final(messages) = batch else { panic!("{batch:?}") };
+        let Coverage { spans, identities, .. } = coverage;
         let continues = |span: &Span, mark: &Mark| {
-            let log = tracker.logs().get(&span.partition).and_then(|log| log.identity.as_ref());
+            let log = identities.get(&span.partition);
             (&mark.subscription, &mark.partition) == (&self.subscription, &span.partition)
                 && span.from <= mark.stored_until
                 && mark.log.as_ref().zip(log).is_none_or(|(stored, known)| stored == known)

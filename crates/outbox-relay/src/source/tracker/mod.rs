@@ -83,6 +83,7 @@ impl Tracker {
         self.has_positions
     }
 
+    #[cfg(test)]
     pub(super) const fn logs(&self) -> &BTreeMap<String, Log> {
         &self.logs
     }
@@ -113,6 +114,19 @@ impl Tracker {
             identity(&earlier) == identity(&self.logs)
         });
         self.note(progress.coverage.spans.clone(), &progress.coverage.deletions, true);
+    }
+
+    /// Returns a batch's coverage as it is stored, or `None` if the batch is from another log than the last survey.
+    pub(super) fn attribute(&self, coverage: &Coverage) -> Option<Coverage> {
+        let mut coverage = after_deletions(coverage.clone());
+        for (partition, log) in &self.logs {
+            if let Some(surveyed) = &log.identity
+                && coverage.identities.entry(partition.clone()).or_insert_with(|| surveyed.clone()) != surveyed
+            {
+                return None;
+            }
+        }
+        Some(coverage)
     }
 
     /// Returns whether a checkpoint must precede the batch, whose positions would hide a gap.
@@ -179,7 +193,7 @@ impl Tracker {
 }
 
 /// Starts each span after its partition's deletions. A batch is then refused if a failover loses the record of those.
-pub(super) fn after_deletions(mut coverage: Coverage) -> Coverage {
+fn after_deletions(mut coverage: Coverage) -> Coverage {
     for deletion in &coverage.deletions {
         for span in coverage.spans.iter_mut().filter(|span| span.partition == deletion.partition) {
             span.from = span.from.max(deletion.until.min(span.until));
