@@ -47,6 +47,7 @@ pub(super) static NEEDS: &[Need] = &[
         tests: Scope(&[
             ("outbox-pg", "db::primary::* db::session::* store::settle::*"),
             (PG, "*"),
+            ("outbox-relay", "source::simulation::conformance::*"),
             (RELAY, "cli::*"),
             (CONSUMER, "*"),
             (KAFKA, "relay_config::*"),

@@ -18,12 +18,20 @@ pub(super) struct Connection {
     pub(super) owner: Uuid,
     pub(super) database: Arc<Database>,
     plan: Mutex<Plan>,
+    /// For a consumer, the epoch of the server from which its route reads.
+    pub(super) fence: Mutex<Option<u64>>,
     reports: Mutex<HashMap<String, RouteReport>>,
 }
 
 impl Connection {
     pub(super) fn new(database: Arc<Database>) -> Self {
-        Self { owner: Uuid::now_v7(), database, plan: Mutex::new(Plan::default()), reports: Mutex::default() }
+        Self {
+            owner: Uuid::now_v7(),
+            database,
+            plan: Mutex::new(Plan::default()),
+            fence: Mutex::default(),
+            reports: Mutex::default(),
+        }
     }
 
     pub(super) fn set_report(&self, route: &str, report: RouteReport) {
@@ -45,6 +53,13 @@ impl Connection {
 
     pub(super) fn calls(&self, call: Call) -> u64 {
         lock(&self.plan).calls(call)
+    }
+
+    pub(super) fn check_fence(&self, tables: &Tables) -> Result<(), StoreError> {
+        if lock(&self.fence).is_some_and(|epoch| epoch != tables.epoch) {
+            return Err(StoreError::new(StoreErrorKind::Restarted, "the server was replaced"));
+        }
+        Ok(())
     }
 
     /// Counts a `Store` or `Lane` call and runs it with its next scripted fault.

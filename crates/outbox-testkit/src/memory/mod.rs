@@ -28,7 +28,7 @@ pub use publisher::MemoryPublisher;
 pub use script::Scripted;
 pub use store::MemoryStore;
 pub use subscriber::{MemoryQueue, MemorySubscriber};
-pub use tables::{DeadLetter, Inserted, RetryRow};
+pub use tables::{Backup, DeadLetter, Inserted, RetryRow};
 pub use transaction::MemoryTransaction;
 pub use view::StoreView;
 

@@ -16,7 +16,8 @@ use super::database::Database;
 use super::faults::{Call, Fault};
 use super::hold::PATIENCE;
 use super::lane::{EventFilter, MemoryLane};
-use super::tables::{Inserted, RetryRow, Tables};
+use super::lock;
+use super::tables::{Backup, Inserted, RetryRow, Tables};
 use super::transaction::MemoryTransaction;
 use super::view::StoreView;
 
@@ -165,6 +166,39 @@ impl MemoryStore {
         self.statement(|tables, _| tables.epoch += 1);
     }
 
+    #[doc(hidden)]
+    #[must_use]
+    pub fn backup(&self) -> Backup {
+        self.connection.database.query(|tables, _| tables.backup())
+    }
+
+    /// Moves to a new server that has lost every change to events since the backup.
+    #[doc(hidden)]
+    pub fn restore(&self, backup: Backup) {
+        self.statement(|tables, _| tables.restore(backup));
+    }
+
+    /// Creates another relay that, as a consumer does, removes events only on the server from which it has read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn another_consumer(&self) -> Self {
+        let store = self.another_relay();
+        *lock(&store.connection.fence) = Some(0);
+        store
+    }
+
+    /// Removes an event as a handler's transaction does. Returns `false` if it is gone.
+    ///
+    /// # Errors
+    /// Fails on another server than the consumer has read from.
+    #[doc(hidden)]
+    pub fn complete(&self, id: i64, event_id: EventId) -> Result<bool, StoreError> {
+        self.statement(|tables, _| {
+            self.connection.check_fence(tables)?;
+            Ok(tables.has(id, event_id) && tables.rows.remove(&id).is_some())
+        })
+    }
+
     /// Empties the outbox and restarts IDs at 1. Open lanes return [`StoreErrorKind::Restarted`].
     pub fn truncate(&self) {
         self.statement(|tables, _| tables.truncate());
@@ -269,6 +303,9 @@ impl Store for MemoryStore {
 
     async fn open_lane(&self, ownership: &Ownership) -> Result<Box<dyn Lane>, StoreError> {
         let epoch = self.connection.call(Call::OpenLane, |tables, _| tables.epoch).await?;
+        if let Some(fence) = &mut *lock(&self.connection.fence) {
+            *fence = epoch;
+        }
         let filter = EventFilter::Route(ownership.selection.clone());
         Ok(Box::new(MemoryLane::new(Arc::clone(&self.connection), epoch, filter, ownership.buckets())))
     }
@@ -280,7 +317,8 @@ impl Store for MemoryStore {
     }
 
     async fn settle(&self, _route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.connection.call(Call::Settle, |tables, _| tables.settle(confirmed)).await
+        let settle = |tables: &mut Tables, _| self.connection.check_fence(tables).map(|()| tables.settle(confirmed));
+        self.connection.call(Call::Settle, settle).await?
     }
 
     async fn promote(&self, _route: &str) -> Result<Promotion, StoreError> {

@@ -108,7 +108,31 @@ pub(super) struct Tables {
     pub(super) epoch: u64,
 }
 
+/// The events of a store at one moment.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default)]
+pub struct Backup {
+    last_id: i64,
+    rows: BTreeMap<i64, Row>,
+    retries: BTreeMap<i64, RetryRow>,
+    dead: Vec<DeadLetter>,
+}
+
 impl Tables {
+    pub(super) fn backup(&self) -> Backup {
+        Backup {
+            last_id: self.last_id,
+            rows: self.rows.clone(),
+            retries: self.retries.clone(),
+            dead: self.dead.clone(),
+        }
+    }
+
+    pub(super) fn restore(&mut self, backup: Backup) {
+        Backup { last_id: self.last_id, rows: self.rows, retries: self.retries, dead: self.dead } = backup;
+        self.epoch += 1;
+    }
+
     /// The sequence's last value.
     pub(super) const fn last_id(&self) -> i64 {
         self.last_id
@@ -178,7 +202,7 @@ impl Tables {
         }
     }
 
-    fn has(&self, id: i64, event_id: EventId) -> bool {
+    pub(super) fn has(&self, id: i64, event_id: EventId) -> bool {
         self.rows.get(&id).is_some_and(|row| row.envelope.event_id == event_id)
     }
 

@@ -1,5 +1,7 @@
-//! Runs two intakes through seeded faults of the broker, the database and the network, under paused time.
+//! Runs two replicas of a consumer through seeded faults of the broker, the database and the network, under paused time.
 
+#[cfg(test)]
+mod conformance;
 #[cfg(test)]
 mod parts;
 
@@ -11,8 +13,8 @@ use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, NewEvent, Payload, Position};
 use outbox_pg::inbox::JumpKind;
 use outbox_testkit::memory::MemoryLog;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use self::parts::{Network, Record, RemoteSubscriber, SimulatedDatabase, World, elapse};
@@ -21,6 +23,7 @@ use super::decoder::Decoder;
 use super::intake::Intake;
 use super::subscription::Subscription;
 use super::tracker::{Names, STALL};
+use crate::{HandlerPublisher, Relay, RouteConfig};
 
 #[derive(Debug)]
 struct Message {
@@ -43,7 +46,7 @@ impl Message {
 
 struct Replica {
     health: Arc<Subscription>,
-    _task: AbortOnDropHandle<()>,
+    _tasks: JoinSet<()>,
 }
 
 struct Run {
@@ -89,13 +92,32 @@ impl Run {
             Names { own: name, configured: Vec::new() },
             Arc::clone(&health),
         );
-        let task = tokio::spawn(async move { intake.run(&CancellationToken::new()).await });
-        Replica { health, _task: AbortOnDropHandle::new(task) }
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move { intake.run(&CancellationToken::new()).await });
+        if self.world().has_handlers {
+            let relay = self.relay();
+            tasks.spawn(async { relay.run(std::future::pending()).await.unwrap() });
+        }
+        Replica { health, _tasks: tasks }
+    }
+
+    fn relay(&self) -> Relay {
+        let queue = self.world().queue.another_consumer();
+        let relay = Relay::builder(Arc::new(queue.clone()));
+        let network = self.network.clone();
+        let handler = HandlerPublisher::new(move |event| network.clone().handle(queue.clone(), event));
+        let route = RouteConfig {
+            poll_interval: Duration::from_secs(1),
+            lease: Duration::from_secs(6),
+            reads_after_failure: true,
+            ..RouteConfig::new("handlers")
+        };
+        relay.publish(route, handler).build().unwrap()
     }
 
     fn publish(&mut self, partition: usize) -> EventId {
         let id = EventId::from_uuid(Uuid::from_u128(self.messages.len() as u128));
-        let event = Received::new(id, NewEvent::new("order", "1", "placed", Payload::raw_json("1")));
+        let event = Received::new(id, NewEvent::new("order", partition.to_string(), "placed", Payload::raw_json("1")));
         let position = self.broker.append(partition, Delivery::Event(event));
         self.messages.push(Message {
             id,
@@ -107,20 +129,11 @@ impl Run {
         id
     }
 
-    /// Moves to a new server that lacks up to this many commits.
-    fn fail_over(&self, most: usize) {
-        let mut world = self.world();
-        let kept = world.commits.len() - fastrand::usize(..world.commits.len().min(most));
-        world.commits.truncate(kept);
-        world.tables = world.commits[kept - 1].clone();
-        world.server += 1;
-    }
-
     fn inject(&mut self, fault: Fault, replicas: &mut [Replica; 2]) {
         match fault {
             Fault::Crash => replicas[fastrand::usize(..2)] = self.replica(false),
-            Fault::Failover => self.fail_over(6),
-            Fault::Restore => self.fail_over(usize::MAX),
+            Fault::Failover => self.world().fail_over(6),
+            Fault::Restore => self.world().fail_over(usize::MAX),
             Fault::FullQueue => self.world().is_full ^= true,
             Fault::Forget => self.broker.forget_subscription(),
             Fault::Retention => {
@@ -146,6 +159,23 @@ impl Run {
             }
             Fault::AddPartition | Fault::Respell | Fault::Recreate => {}
         }
+    }
+
+    /// Each partition is an aggregate. Its stored events are handled once and in order, or are dead letters.
+    fn judge_handlers(&self) -> Result<(), String> {
+        let world = self.world();
+        let is_dead =
+            |id| world.queue.view(|queue| queue.dead_letters().iter().any(|dead| dead.envelope.event_id == id));
+        for partition in (0..self.partitions).map(|partition| partition.to_string()) {
+            let is_own =
+                |id: &&EventId| self.messages.iter().any(|each| each.id == **id && each.partition == partition);
+            let stored: Vec<_> = world.tables.events.iter().filter(is_own).filter(|id| !is_dead(**id)).collect();
+            let handled: Vec<_> = world.tables.effects.iter().filter(is_own).collect();
+            if world.has_handlers && handled != stored {
+                return Err(format!("handled {handled:?} of {stored:?}"));
+            }
+        }
+        Ok(())
     }
 
     fn judge(&self) -> Result<(), String> {
@@ -201,10 +231,11 @@ async fn simulate(seed: u64) -> Result<(), String> {
     faults.retain(|_| fastrand::bool());
     faults.push(Crash);
     let mut run = Run::new(fastrand::bool());
+    // The engines make a seed several times slower.
+    run.world().has_handlers = seed.is_multiple_of(10);
     let mut replicas = [run.replica(false), run.replica(false)];
     elapse(Duration::from_millis(100)).await;
-    let first_backup = run.world().tables.clone();
-    run.world().commits.push(first_backup);
+    run.world().back_up();
 
     run.world().has_faults = true;
     let mut history = Vec::new();
@@ -225,7 +256,7 @@ async fn simulate(seed: u64) -> Result<(), String> {
     let explain = |problem: String, run: &Run| {
         format!("seed {seed}: {problem} after {history:?}: {:?}", run.world().tables.records)
     };
-    run.judge().map_err(|problem| explain(problem, &run))?;
+    run.judge().and_then(|()| run.judge_handlers()).map_err(|problem| explain(problem, &run))?;
     let last: Vec<EventId> = (0..run.partitions).map(|partition| run.publish(partition)).collect();
     elapse(Duration::from_secs(2)).await;
     let has_resumed = last.iter().all(|id| run.world().tables.events.contains(id));
@@ -235,15 +266,20 @@ async fn simulate(seed: u64) -> Result<(), String> {
     Ok(())
 }
 
-fn run_seeds(seeds: std::ops::Range<u64>) {
+fn run_seeds(seeds: impl Iterator<Item = u64>) {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let failures: Vec<String> = seeds.filter_map(|seed| runtime().block_on(simulate(seed)).err()).take(8).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
-fn every_message_is_stored_in_order_or_lies_in_a_record() {
+fn every_message_is_handled_once_in_order_or_lies_in_a_record() {
     run_seeds(0..300);
+}
+
+#[test]
+fn batch_from_a_recreated_log_does_not_move_the_old_position() {
+    run_seeds([45_726, 71_281, 79_518, 80_288, 94_902, 98_846].into_iter());
 }
 
 mod slow {

@@ -5,9 +5,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Coverage, Delivery, EventId, Position, Progress, Span, Start, SubscribeError, Subscriber};
+use outbox_core::{
+    Coverage, Delivery, Envelope, ErrorKind, EventId, NewEvent, Payload, Position, Progress, PublishError, Span, Start,
+    SubscribeError, Subscriber,
+};
 use outbox_pg::inbox::{HandledType, Jump, Mark, Marks};
+use outbox_testkit::memory::{Backup, MemoryStore};
 
+use crate::HandlerError;
 use crate::source::admission::Gate;
 use crate::source::database::{Batch, Checkpoint, Database};
 use crate::source::misfits::Misfits;
@@ -27,20 +32,42 @@ pub(super) struct Record {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tables {
     pub(super) marks: Vec<Mark>,
+    /// The inbox, in the order of arrival.
     pub(super) events: Vec<EventId>,
+    /// What the handlers have committed.
+    pub(super) effects: Vec<EventId>,
     pub(super) records: Vec<Record>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct World {
     pub(super) tables: Tables,
-    /// The tables after each commit.
-    pub(super) commits: Vec<Tables>,
+    pub(super) queue: MemoryStore,
+    /// Without handlers, the queue stays empty.
+    pub(super) has_handlers: bool,
+    /// The database after each commit.
+    pub(super) commits: Vec<(Tables, Backup)>,
     pub(super) server: u32,
     /// For a mark that does not know its log.
     pub(super) current_log: usize,
     pub(super) is_full: bool,
     pub(super) has_faults: bool,
+}
+
+impl World {
+    pub(super) fn back_up(&mut self) {
+        self.commits.push((self.tables.clone(), self.queue.backup()));
+    }
+
+    /// Moves to a new server that lacks up to this many commits.
+    pub(super) fn fail_over(&mut self, most: usize) {
+        let kept = self.commits.len() - fastrand::usize(..self.commits.len().min(most));
+        self.commits.truncate(kept);
+        let (tables, queue) = self.commits[kept - 1].clone();
+        self.tables = tables;
+        self.queue.restore(queue);
+        self.server += 1;
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -66,11 +93,23 @@ impl Network {
             let world = &mut *self.0.lock().unwrap();
             let output = change(world);
             if world.has_faults {
-                world.commits.push(world.tables.clone());
+                world.back_up();
             }
             output
         };
         self.carry().await.map(|()| output)
+    }
+
+    /// Runs the transaction of a Rust handler, which commits its effect with the removal of the event.
+    pub(super) async fn handle(self, queue: MemoryStore, event: Envelope) -> Result<(), HandlerError> {
+        let transaction = |world: &mut World| {
+            if queue.complete(event.id, event.event_id).map_err(|error| error.to_string())? {
+                world.tables.effects.push(event.event_id);
+            }
+            Ok(())
+        };
+        let result = self.commit(transaction).await.flatten();
+        result.map_err(|problem| PublishError::new(ErrorKind::Unavailable, problem).into())
     }
 
     async fn request<T>(&self, call: impl Future<Output = Result<T, SubscribeError>>) -> Result<T, SubscribeError> {
@@ -138,7 +177,7 @@ impl Database for SimulatedDatabase {
                 && span.from <= mark.stored_until
                 && mark.log.as_ref().zip(log).is_none_or(|(stored, known)| stored == known)
         };
-        let store = |World { tables, .. }: &mut World| {
+        let store = |World { tables, queue, has_handlers, .. }: &mut World| {
             let rows = spans.iter().map(|span| tables.marks.iter().position(|mark| continues(span, mark)));
             for (row, span) in rows.collect::<Option<Vec<_>>>()?.into_iter().zip(spans) {
                 tables.marks[row].stored_until = tables.marks[row].stored_until.max(span.until);
@@ -149,6 +188,10 @@ impl Database for SimulatedDatabase {
                     && !tables.events.contains(&event.event_id)
                 {
                     tables.events.push(event.event_id);
+                    if *has_handlers {
+                        let copy = NewEvent::new("order", &event.aggregate_id, "placed", Payload::raw_json("1"));
+                        queue.insert(&copy.with_event_id(event.event_id));
+                    }
                 }
             }
             Some((tables.events.len() - before) as u64)
