@@ -59,7 +59,7 @@
 //! |---|---|
 //! | Publish | [`Publisher`], [`Capabilities`], [`PublishReport`], [`Receipt`] |
 //! | Classify errors | [`PublishError`], [`ErrorKind`] |
-//! | Render topics and messages | [`TopicTemplate`], [`wire`] |
+//! | Render topics and messages | [`TopicTemplate`], [`MessageTemplate`], [`wire`] |
 //! | Subscribe | [`Subscriber`], [`Delivery`], [`Decoding`], [`SubscribeError`] |
 //! | Create queues, streams and topics | [`Provision`], [`BrokerObject`], [`ProvisionError`] |
 //! | Validate settings and hide secrets | [`ConfigError`], [`units`], [`SecretSource`], [`Redactor`] |
@@ -98,6 +98,7 @@ mod secret;
 mod store;
 mod store_error;
 mod subscriber;
+mod template;
 mod timestamp;
 mod topic;
 pub mod units;
@@ -157,6 +158,7 @@ pub use serde::Serialize as __Serialize;
 pub use store::{Change, Confirmed, Promotion, RetryState, Store, WriteBack, WriteBackStatus};
 pub use store_error::{StoreError, StoreErrorKind};
 pub use subscriber::{Decoding, Delivery, MAX_RECEIVE_BYTES, Origin, SubscribeError, Subscriber, Undecodable, Unpack};
+pub use template::MessageTemplate;
 pub use timestamp::{parse_rfc3339, rfc3339_micros};
 pub use topic::{TopicError, TopicSyntax, TopicTemplate};
 pub use wakeup::{Activity, WakeCause, Wakeup};

@@ -60,7 +60,7 @@ enum Part {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Field {
+pub(crate) enum Field {
     EventType,
     AggregateType,
     AggregateId,
@@ -171,12 +171,15 @@ impl TopicTemplate {
     /// # Errors
     /// See [`render`](Self::render).
     pub fn render_with(&self, event: &Envelope, escape: impl Fn(&mut String, &str)) -> Result<String, TopicError> {
+        let missing = |name: &str| TopicError::MissingHeader { name: name.to_owned() };
         let mut topic = String::with_capacity(self.text.len() + 32);
         for part in &self.parts {
             match part {
                 Part::Literal(text) => topic.push_str(text),
-                Part::Field { field, tokens: false } => escape(&mut topic, field.value(event)?),
-                Part::Field { field, tokens: true } => self.push_tokens(&mut topic, field.value(event)?, &escape),
+                Part::Field { field, tokens: false } => escape(&mut topic, field.value(event).map_err(missing)?),
+                Part::Field { field, tokens: true } => {
+                    self.push_tokens(&mut topic, field.value(event).map_err(missing)?, &escape)
+                }
             }
         }
         self.check_length(topic)
@@ -228,32 +231,33 @@ impl TopicTemplate {
 }
 
 impl Field {
-    fn value<'a>(&self, event: &'a Envelope) -> Result<&'a str, TopicError> {
+    /// Parses the text between a placeholder's braces. Also returns whether it has the suffix `:tokens`.
+    pub(crate) fn parse(name: &str) -> Option<(Self, bool)> {
+        // In `{header:tokens}`, `tokens` is the name of the header rather than the `:tokens` suffix.
+        let stripped = name.strip_suffix(":tokens").filter(|field| *field != "header");
+        let field = match stripped.unwrap_or(name) {
+            "event_type" => Self::EventType,
+            "aggregate_type" => Self::AggregateType,
+            "aggregate_id" => Self::AggregateId,
+            other => Self::Header(other.strip_prefix("header:").filter(|header| !header.is_empty())?.to_owned()),
+        };
+        Some((field, stripped.is_some()))
+    }
+
+    /// Fails with the name of a header that is missing or empty.
+    pub(crate) fn value<'a>(&self, event: &'a Envelope) -> Result<&'a str, &str> {
         match self {
             Self::EventType => Ok(&event.event_type),
             Self::AggregateType => Ok(&event.aggregate_type),
             Self::AggregateId => Ok(&event.aggregate_id),
-            Self::Header(name) => event
-                .header(name)
-                .filter(|value| !value.is_empty())
-                .ok_or_else(|| TopicError::MissingHeader { name: name.clone() }),
+            Self::Header(name) => event.header(name).filter(|value| !value.is_empty()).ok_or(name),
         }
     }
 }
 
 fn placeholder(name: &str) -> Result<Part, TopicError> {
-    // In `{header:tokens}`, `tokens` is the name of the header rather than the `:tokens` suffix.
-    let stripped = name.strip_suffix(":tokens").filter(|field| *field != "header");
-    let field = match stripped.unwrap_or(name) {
-        "event_type" => Field::EventType,
-        "aggregate_type" => Field::AggregateType,
-        "aggregate_id" => Field::AggregateId,
-        other => match other.strip_prefix("header:") {
-            Some(header) if !header.is_empty() => Field::Header(header.to_owned()),
-            _ => return Err(TopicError::UnknownPlaceholder { name: name.to_owned() }),
-        },
-    };
-    Ok(Part::Field { field, tokens: stripped.is_some() })
+    let (field, tokens) = Field::parse(name).ok_or_else(|| TopicError::UnknownPlaceholder { name: name.to_owned() })?;
+    Ok(Part::Field { field, tokens })
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@
 //! | Serve a schema or database per tenant | [`outboxes`] |
 //! | Choose the broker at run time | [`url`] |
 //! | Send every event to several brokers | [`FanOut`] |
-//! | Change payloads or headers before they are sent | [`Transform`] |
+//! | Change payloads or headers before they are sent | [`Transform`], [`MessageTemplate`] |
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
 //! | Mount the console and the API in your application | [`http::AdminRouter`] |
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`problems`], [`metrics`] |
@@ -111,7 +111,7 @@ pub mod http;
 pub use config::{OnDead, Ordering, RouteConfig};
 pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};
 pub use observer::{Became, Failure, Observed, Observer};
-pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
+pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, MessageTemplate, Pattern};
 #[cfg(feature = "postgres")]
 pub use pg_relay::{PgRelay, builder::PgRelayBuilder, destination::Destination, health::PgRelayHealth};
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};

@@ -1,10 +1,11 @@
 //! Fuzzes topic templates: a rendered topic respects the broker's limits, and event data cannot inject separators.
+//! As a string in a wrapper, the same template gives exactly one JSON string.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use outbox_core::wire::percent_decode;
-use outbox_core::{Envelope, EventId, Headers, NewEvent, Payload, TopicSyntax, TopicTemplate};
+use outbox_core::{Envelope, EventId, Headers, MessageTemplate, NewEvent, Payload, TopicSyntax, TopicTemplate};
 
 const SYNTAXES: [TopicSyntax; 3] = [
     TopicSyntax::new(255).with_separator('.').with_wildcards(&['*', '#']),
@@ -36,6 +37,12 @@ fuzz_target!(|text: &str| {
         NewEvent::new(line(), line(), line(), Payload::raw_json("{}")),
     )
     .with_headers(Headers::from([("tenant".to_owned(), line())]));
+    if let Ok(wrapper) = MessageTemplate::default().with_body(&vec![format!(" {template}")].into()) {
+        let mut sent = event.clone();
+        if wrapper.apply(&event, &mut sent.payload, &mut sent.headers).is_ok() {
+            sent.json::<[String; 1]>().unwrap();
+        }
+    }
     for syntax in SYNTAXES {
         if let Ok(alone) = TopicTemplate::parse("{aggregate_id}", syntax).and_then(|template| template.render(&event)) {
             assert_eq!(percent_decode(alone.as_bytes()), event.aggregate_id.as_bytes(), "escaping must be reversible");

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use outbox_core::{
-    BrokerObject, Capabilities, DestinationStats, Envelope, Headers, Outcome, Payload, Provision, ProvisionError,
-    PublishError, PublishReport, Publisher,
+    BrokerObject, Capabilities, DestinationStats, Envelope, Headers, IntoPublisher, MessageTemplate, Outcome, Payload,
+    Provision, ProvisionError, PublishError, PublishReport, Publisher,
 };
 
 use super::handler::{HandlerError, classify};
@@ -53,6 +53,16 @@ impl Transform {
         change: impl Fn(&Envelope, &mut Payload, &mut Headers) -> Result<(), HandlerError> + Send + Sync + 'static,
     ) -> Self {
         Self { inner, change: Box::new(change), shrinks: false }
+    }
+
+    /// Wraps a publisher, and gives each message the template's headers and body. An event that cannot be rendered fails
+    /// permanently.
+    pub fn from_template(inner: impl IntoPublisher, template: MessageTemplate) -> Self {
+        Self {
+            inner: inner.into_publisher(),
+            shrinks: !template.has_payload(),
+            change: Box::new(move |event, payload, headers| Ok(template.apply(event, payload, headers)?)),
+        }
     }
 
     /// Applies the size limit only to the result, for a function that compresses. The relay then reads events of any size

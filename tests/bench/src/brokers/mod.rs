@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use futures_util::stream::{self, StreamExt as _};
 use outbox_core::{Envelope, Publisher};
+use outbox_relay::{MessageTemplate, Transform};
 use outbox_services::process::Identity;
 
 use crate::Outcome;
@@ -49,6 +50,8 @@ pub(crate) trait Destination {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
     Relay,
+    /// The relay with a message template.
+    WrappingRelay,
     /// The client library alone, with this limit on messages in flight.
     Client(usize),
 }
@@ -58,6 +61,15 @@ pub(crate) async fn measure_run(destination: impl Destination, sender: Sender, d
     let events = drain.backlog.events;
     let figures = match sender {
         Sender::Relay => drain.run(destination.publisher()?, destination.broker()).await?,
+        Sender::WrappingRelay => {
+            let template = MessageTemplate::default()
+                .with_header("name", "{event_type}")?
+                .with_header("cap-msg-id", "{event_id}")?
+                .with_body(&serde_json::json!({ "pattern": "{event_type}", "data": "{payload}" }))?;
+            drain
+                .run(Arc::new(Transform::from_template(destination.publisher()?, template)), destination.broker())
+                .await?
+        }
         Sender::Client(outstanding) => bare_client(&destination, outstanding, drain.servers, &drain.backlog).await?,
     };
     destination.finish(events).await?;
@@ -97,7 +109,11 @@ async fn compare<D: Destination>(
         Backlog { events: settings.events(default_events), aggregates: 10_000, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
     let run_one = async |name: &'static str| {
-        let sender = if name.starts_with("relay") { Sender::Relay } else { Sender::Client(PIPELINED) };
+        let sender = match name {
+            "relay_wrapped" => Sender::WrappingRelay,
+            _ if name.starts_with("relay") => Sender::Relay,
+            _ => Sender::Client(PIPELINED),
+        };
         measure_run(create_destination(name).await?, sender, &drain).await
     };
     report.run_rounds(settings, contestants, run_one).await?;

@@ -28,6 +28,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     report.record_setting("NATS", servers.nats()?.version());
     let contestants = vec![
         Contestant::new("relay", "this relay").against(&["client"]),
+        Contestant::new("relay_wrapped", "this relay with two added headers and a JSON wrapper").against(&["relay"]),
         Contestant::new("client", "async-nats alone, one subscription for all acknowledgements"),
     ];
     let destination = async |_: &str| Stream::create(servers.nats()?).await;
