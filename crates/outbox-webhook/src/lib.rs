@@ -22,6 +22,7 @@ pub use config::{
     DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_IN_FLIGHT, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_REQUEST_TIMEOUT, PlainHttp,
     PrivateAddresses, Responses, Signing, WebhookConfig,
 };
+pub use encode::is_control;
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::{TURN_PATIENCE, WebhookPublisher};
 pub use receive::receive;

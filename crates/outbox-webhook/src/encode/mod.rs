@@ -62,7 +62,9 @@ const CONTROL: [&str; 20] = [
 const CONTROL_PREFIXES: [&str; 4] = ["webhook-", "proxy-", "sec-", "x-forwarded-"];
 
 /// Whether the header is reserved and cannot be set by an event. `name` must be lowercase.
-pub(crate) fn is_control(name: &str) -> bool {
+#[doc(hidden)]
+#[must_use]
+pub fn is_control(name: &str) -> bool {
     CONTROL.contains(&name) || CONTROL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 

@@ -26,7 +26,7 @@ use crate::admin::failure::CommandError;
 use crate::cli::settings::table::{Broker, State};
 use crate::cli::settings::{DestinationSettings, Outbox, RouteSettings};
 use crate::pg_relay::destination::{Combined, Target};
-use crate::{Destination, FanOut};
+use crate::{Destination, FanOut, Transform};
 
 /// Every broker, in the order of the reference page.
 pub(crate) const ALL: &[Broker] = &[
@@ -59,7 +59,10 @@ pub(crate) fn connect<'a>(
             State::Disabled => Err(CommandError::Failed(format!("{} is not compiled in", destination.broker.path()))),
         };
         match built {
-            Ok(publisher) => publishers.push(publisher),
+            Ok(publisher) => publishers.push(match &destination.template {
+                Some(template) => Arc::new(Transform::from_template(publisher, template.clone())),
+                None => publisher,
+            }),
             Err(CommandError::Config(own)) => problems.extend(own),
             Err(other) => return Err(other),
         }

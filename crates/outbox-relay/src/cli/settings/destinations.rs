@@ -12,7 +12,7 @@ use super::lookup::Lookup;
 use super::path::{Path, QUEUE_KEY, Scope};
 use super::resolve::Values;
 use super::table::{State, Table};
-use super::{DestinationSettings, RouteSettings};
+use super::{DestinationSettings, RouteSettings, template};
 use crate::admin::failure::CommandError;
 use crate::admin::failure::problem::{InvalidInput, Origin, joined, list};
 use crate::pg_relay::destination::queue_of;
@@ -23,7 +23,7 @@ use crate::{FanOut, RouteConfig};
 /// existing consumers subscribe.
 pub(super) fn choose_topics(values: &mut Values, layers: &Layers) {
     for (scope, name) in layers.brokers.keys() {
-        let format = values.get(&inherited(layers, *scope, "format"));
+        let format = values.get(&layers.inherited(*scope, "format"));
         let is_debezium = matches!(format, Some((Value::Text(text), _)) if text == Format::Debezium.as_str());
         if is_debezium
             && layers.registry.broker(name).is_some_and(|broker| broker.keys.iter().any(|key| key.name == "topic"))
@@ -62,8 +62,19 @@ pub(super) fn read(
         uses_source |= matches!(format, Format::CloudEvents(_));
         let Some(broker) = broker(lookup, scope, problems) else { continue };
         let is_queued = name.is_some() && lookup.value(&scope.path(QUEUE_KEY)) == Some(Value::Switch(true));
-        let destination =
-            DestinationSettings { name, consumer: consumer.clone(), route: route.clone(), format, broker, is_queued };
+        let template = template::read(lookup, scope, &format, &broker).unwrap_or_else(|problem| {
+            report_once(problems, problem);
+            None
+        });
+        let destination = DestinationSettings {
+            name,
+            consumer: consumer.clone(),
+            route: route.clone(),
+            format,
+            template,
+            broker,
+            is_queued,
+        };
         validate(lookup, scope, &destination, problems);
         destinations.push(destination);
     }
@@ -153,14 +164,8 @@ fn name(lookup: &Lookup<'_>, scope: Scope, earlier: &[String], problems: &mut Ve
     name.clone()
 }
 
-/// The path of a key in the destination if it is set there, or else in the route.
-fn inherited(layers: &Layers, scope: Scope, name: &str) -> Path {
-    let own = scope.path(name);
-    if layers.values.contains_key(&own) { own } else { scope.whole_route().path(name) }
-}
-
 fn format(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<InvalidInput>) -> Format {
-    let path = |name: &str| inherited(lookup.layers, scope, name);
+    let path = |name: &str| lookup.layers.inherited(scope, name);
     // An unknown format has already been reported.
     let format: Format = lookup.text(&path("format")).and_then(|text| text.parse().ok()).unwrap_or_default();
     if !matches!(format, Format::CloudEvents(_)) {
@@ -168,13 +173,16 @@ fn format(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<InvalidInput>) -
     }
     let source = lookup.text(&path("cloudevents_source")).unwrap_or_default();
     format.clone().with_source(&source).unwrap_or_else(|error| {
-        let problem = lookup.problem(&path("cloudevents_source"), error.to_string());
-        // Report a problem of the route once, not per destination.
-        if !problems.contains(&problem) {
-            problems.push(problem);
-        }
+        report_once(problems, lookup.problem(&path("cloudevents_source"), error.to_string()));
         format
     })
+}
+
+/// Reports a problem of the route once, not per destination.
+fn report_once(problems: &mut Vec<InvalidInput>, problem: InvalidInput) {
+    if !problems.contains(&problem) {
+        problems.push(problem);
+    }
 }
 
 /// The problem to report if `cloudevents_source` is set where no CloudEvents format uses it.

@@ -459,6 +459,27 @@ pub(crate) const KEYS: &[Key] = &[
     ),
     key(
         ROUTE,
+        "headers",
+        Kind::Any,
+        Default::Absent("none"),
+        "[Headers](../concepts/routing.md#headers-and-wrappers) to add, such as `{ name = \"{event_type}\" }`. As a variable or flag: a JSON object.",
+    ),
+    key(
+        ROUTE,
+        "body",
+        Kind::Any,
+        Default::Absent("the payload"),
+        "A table or array that becomes the [JSON body](../concepts/routing.md#headers-and-wrappers), such as `{ data = \"{payload}\" }`. As a variable or flag: JSON.",
+    ),
+    key(
+        ROUTE,
+        "content_type",
+        Kind::Text,
+        Default::Absent("`application/json` with `body`, otherwise the event's"),
+        "Content type of every message.",
+    ),
+    key(
+        ROUTE,
         "queue",
         Kind::Switch,
         Default::Absent("false"),

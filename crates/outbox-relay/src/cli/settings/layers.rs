@@ -92,6 +92,12 @@ impl Layers {
         own.map(|((_, name), origin)| (name.as_str(), origin))
     }
 
+    /// The path of a key in the destination if it is set there, or else in the route.
+    pub(super) fn inherited(&self, scope: Scope, name: &str) -> Path {
+        let own = scope.path(name);
+        if self.values.contains_key(&own) { own } else { scope.whole_route().path(name) }
+    }
+
     /// The settings of a route before any key is applied. They depend on its brokers.
     ///
     /// All destinations and their queues share these settings, so Kafka's apply only if there is no other broker.
@@ -268,7 +274,10 @@ impl Layers {
     /// each other across sources, but setting both in one source is an error.
     fn add_layer(&mut self, layer: Vec<(Path, Found)>) {
         let paths: Vec<Path> = layer.iter().map(|(path, _)| path.clone()).collect();
-        for (path, found) in layer {
+        for (path, mut found) in layer {
+            if found.raw == Raw::Table && path.key == "route.headers" && self.registry.find(&path.key).is_some() {
+                found.raw = Raw::Bare("{}".to_owned());
+            }
             self.mention(path.consumer.map(|_| Path::within(path.consumer, "consumer")), &found.origin);
             self.mention(path.source.map(|_| path.sibling("source")), &found.origin);
             self.mention(path.scope().map(|scope| scope.whole_route().table()), &found.origin);

@@ -24,6 +24,7 @@ mod secret;
 mod secret_file;
 mod show;
 pub(crate) mod table;
+mod template;
 pub(crate) mod text_file;
 pub(crate) mod traces;
 pub(crate) mod warnings;
@@ -33,9 +34,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outbox_core::SecretSource;
 pub(crate) use outbox_core::units::{format_duration, parse_duration};
 use outbox_core::wire::Format;
+use outbox_core::{MessageTemplate, SecretSource};
 use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
@@ -209,6 +210,8 @@ pub(crate) struct DestinationSettings {
     pub(crate) route: RouteConfig,
     /// The message format.
     pub(crate) format: Format,
+    /// `None` if events are sent as they are.
+    pub(crate) template: Option<MessageTemplate>,
     pub(crate) broker: Table,
     pub(crate) is_queued: bool,
 }
@@ -224,7 +227,7 @@ impl DestinationSettings {
 
 /// Whether `[route.<name>]` would collide with a route's own keys.
 pub(crate) fn is_route_key(name: &str) -> bool {
-    layers::is_route_key(&Registry::new(&[], &[]), name)
+    layers::is_route_key(&Registry::new(&[], &[]), name) && !path::REPLACEABLE_KEYS.contains(&name)
 }
 
 /// Loads and validates the configuration against the given publisher registry.

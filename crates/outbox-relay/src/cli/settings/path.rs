@@ -3,7 +3,11 @@
 use std::fmt;
 
 /// The keys of a `[[route.destination]]`, besides a broker table.
-pub(crate) const DESTINATION_KEYS: [&str; 4] = ["name", "format", "cloudevents_source", QUEUE_KEY];
+pub(crate) const DESTINATION_KEYS: [&str; 9] =
+    ["name", "url", "url_file", "format", "cloudevents_source", "headers", "body", "content_type", QUEUE_KEY];
+
+/// Keys of a route that a custom publisher may have as its name, because they are newer than custom publishers.
+pub(crate) const REPLACEABLE_KEYS: [&str; 5] = ["url", "url_file", "headers", "body", "content_type"];
 
 /// The keys of `[source]` that a `[[consumer]]` has for all its sources.
 pub(crate) const CONSUMER_KEYS: [&str; 3] = ["name", "max_backlog", "inbox_retention"];

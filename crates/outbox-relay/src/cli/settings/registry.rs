@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::key_table::KEYS;
 use super::keys::Key;
-use super::path::Path;
+use super::path::{Path, REPLACEABLE_KEYS};
 use super::table::{Broker, State};
 use crate::admin::failure::problem::{InvalidInput, list, nearest};
 
@@ -38,6 +38,12 @@ impl Registry {
 
     /// The key at a path, and whether the path is its `_file` form.
     pub(super) fn find(&self, path: &str) -> Option<(&'static Key, bool)> {
+        if path
+            .strip_prefix("route.")
+            .is_some_and(|name| REPLACEABLE_KEYS.contains(&name) && self.broker(name).is_some())
+        {
+            return None;
+        }
         let secret = || self.by_path.get(path.strip_suffix("_file")?).filter(|key| key.is_secret());
         self.by_path.get(path).map(|key| (*key, false)).or_else(|| Some((*secret()?, true)))
     }
