@@ -35,10 +35,10 @@ pub(crate) mod aws;
 mod memory;
 pub(crate) mod options;
 #[allow(dead_code, reason = "which parts are used depends on the enabled brokers")]
-mod parse;
-mod publisher;
+pub(crate) mod parse;
+pub(crate) mod publisher;
 #[cfg(feature = "subscriber")]
-mod subscriber;
+pub(crate) mod subscriber;
 
 pub use self::publisher::publisher;
 #[cfg(feature = "subscriber")]

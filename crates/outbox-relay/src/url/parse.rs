@@ -31,7 +31,7 @@ const SCHEMES: [(&str, &str, &str, bool); 15] = [
 
 const MALFORMED: &str = "options must be distinct `name=value` pairs, joined by `&`; percent-encode `?`, `#`, `&`, `@` and `%` in passwords and values";
 
-pub(super) type Result<T> = std::result::Result<T, Errors<ConfigError>>;
+pub(crate) type Result<T> = std::result::Result<T, Errors<ConfigError>>;
 
 pub(super) fn invalid(field: &'static str, problem: impl Into<String>) -> Errors<ConfigError> {
     vec![ConfigError::new(field, problem)].into()
@@ -39,7 +39,10 @@ pub(super) fn invalid(field: &'static str, problem: impl Into<String>) -> Errors
 
 /// Parses a URL and passes it to `build`, whose errors are redacted.
 pub(super) fn with_url<T>(text: &str, build: fn(Url) -> Result<T>) -> Result<T> {
-    let url = Url::parse(text.trim())?;
+    redacting(Url::parse(text)?, build)
+}
+
+pub(super) fn redacting<T>(url: Url, build: fn(Url) -> Result<T>) -> Result<T> {
     let mut redactor = Redactor::default();
     for (name, value) in &url.options {
         if options::looks_secret(name) {
@@ -52,15 +55,22 @@ pub(super) fn with_url<T>(text: &str, build: fn(Url) -> Result<T>) -> Result<T> 
     build(url).map_err(|errors| errors.into_iter().map(redact).collect::<Vec<_>>().into())
 }
 
-pub(super) struct Url {
-    pub(super) broker: &'static str,
-    pub(super) options: BTreeMap<String, String>,
+/// A broker and its options, from a URL or a table of the configuration.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Url {
+    pub(crate) broker: &'static str,
+    pub(crate) options: BTreeMap<String, String>,
     /// The options that were asked for by name.
     known: Vec<&'static str>,
 }
 
 impl Url {
-    fn parse(text: &str) -> Result<Self> {
+    pub(crate) const fn new(broker: &'static str, options: BTreeMap<String, String>) -> Self {
+        Self { broker, options, known: Vec::new() }
+    }
+
+    pub(crate) fn parse(text: &str) -> Result<Self> {
+        let text = text.trim();
         if text.len() > MAX_BYTES {
             return Err(invalid("url", format!("exceeds {MAX_BYTES} bytes")));
         }
@@ -95,7 +105,7 @@ impl Url {
             let value = String::from_utf8(percent_decode(value.as_bytes())).map_err(|_| invalid("url", MALFORMED))?;
             options.insert(name.to_owned(), value);
         }
-        Ok(Self { broker, options, known: Vec::new() })
+        Ok(Self::new(broker, options))
     }
 
     /// Removes and parses an option.
@@ -121,7 +131,7 @@ impl Url {
     }
 
     /// Parses the remaining options.
-    pub(super) fn config<T: DeserializeOwned>(self) -> Result<T> {
+    pub(crate) fn config<T: DeserializeOwned>(self) -> Result<T> {
         let options = self.options.iter().map(|(name, text)| (name.as_str(), text.as_str()));
         options::parse(options, &self.known).map_err(|error| vec![error].into())
     }

@@ -13,11 +13,13 @@ use crate::StdoutPublisher;
 /// # Errors
 /// Names each invalid option, or the missing Cargo feature. No error contains a secret.
 pub fn publisher(url: &str) -> Result<Arc<dyn Publisher>, Errors<ConfigError>> {
-    with_url(url, build)
+    with_url(url, |mut url| {
+        let format = url.format()?;
+        build(url, format)
+    })
 }
 
-fn build(mut url: Url) -> parse::Result<Arc<dyn Publisher>> {
-    let format = url.format()?;
+pub(crate) fn build(mut url: Url, format: Format) -> parse::Result<Arc<dyn Publisher>> {
     if format == Format::Debezium && ["kafka", "nats", "rabbitmq"].contains(&url.broker) {
         url.options.entry("topic".to_owned()).or_insert_with(|| DEBEZIUM_TOPIC.to_owned());
     }

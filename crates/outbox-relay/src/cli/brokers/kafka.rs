@@ -27,8 +27,11 @@ topic = "events"
 "#;
 
 #[cfg(feature = "kafka")]
-const STATE: State =
-    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+const STATE: State = State::Enabled {
+    check: publisher::check,
+    connect: crate::cli::settings::Table::connect,
+    examine: Some(publisher::examine),
+};
 #[cfg(not(feature = "kafka"))]
 const STATE: State = State::Disabled;
 
@@ -246,14 +249,11 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "kafka")]
 mod publisher {
-    use std::sync::Arc;
-
     use outbox_core::Publisher;
-    use outbox_kafka::{ConfigError, KafkaConfig, KafkaPublisher};
+    use outbox_kafka::{KafkaConfig, KafkaPublisher};
 
-    use crate::admin::failure::CommandError;
     use crate::cli::settings::table::Diagnostics;
-    use crate::cli::settings::{DestinationSettings, InvalidInput, Table, format_duration};
+    use crate::cli::settings::{DestinationSettings, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
@@ -270,30 +270,17 @@ mod publisher {
         )]
     }
 
-    pub(super) fn connect(
-        table: &Table,
-        destination: &DestinationSettings,
-    ) -> Result<Arc<dyn Publisher>, CommandError> {
-        Ok(Arc::new(build_publisher(table, destination)?))
-    }
-
     pub(super) fn examine(table: &Table, destination: &DestinationSettings) -> Diagnostics {
-        let built = build_publisher(table, destination);
+        let built = table.url().config().and_then(|mut config: KafkaConfig| {
+            config.format = destination.format.clone();
+            let credentials = crate::url::aws::msk(&config);
+            KafkaPublisher::connect_with(config, credentials)
+        });
         Box::pin(async move {
             let Ok(publisher) = built else { return Ok(Vec::new()) }; // configuration loading reports this error
             let warnings = publisher.unbatched_topics().await;
             publisher.close().await;
             warnings
         })
-    }
-
-    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<KafkaPublisher, CommandError> {
-        let mut config: KafkaConfig = table.config()?;
-        config.format = destination.format.clone();
-        let problem =
-            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let credentials = crate::url::aws::msk(&config);
-        let publisher = KafkaPublisher::connect_with(config, credentials);
-        publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))
     }
 }

@@ -30,8 +30,11 @@ max_bytes = "1GiB"
 "#;
 
 #[cfg(feature = "nats")]
-const STATE: State =
-    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+const STATE: State = State::Enabled {
+    check: publisher::check,
+    connect: crate::cli::settings::Table::connect,
+    examine: Some(publisher::examine),
+};
 #[cfg(not(feature = "nats"))]
 const STATE: State = State::Disabled;
 
@@ -193,14 +196,10 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "nats")]
 mod publisher {
-    use std::sync::Arc;
+    use outbox_nats::{NatsPublisher, QUESTION_TIMEOUT};
 
-    use outbox_core::Publisher;
-    use outbox_nats::{ConfigError, NatsConfig, NatsPublisher, QUESTION_TIMEOUT};
-
-    use crate::admin::failure::CommandError;
     use crate::cli::settings::table::Diagnostics;
-    use crate::cli::settings::{DestinationSettings, InvalidInput, Table, format_duration};
+    use crate::cli::settings::{DestinationSettings, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
@@ -220,7 +219,7 @@ mod publisher {
     }
 
     pub(super) fn examine(table: &Table, _: &DestinationSettings) -> Diagnostics {
-        let publisher = table.config().ok().and_then(|config| NatsPublisher::connect(config).ok());
+        let publisher = table.url().config().ok().and_then(|config| NatsPublisher::connect(config).ok());
         Box::pin(async move {
             let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
             let mut warnings = Vec::from_iter(publisher.missing_stream().await?);
@@ -233,18 +232,5 @@ mod publisher {
             }));
             Ok(warnings)
         })
-    }
-
-    pub(super) fn connect(
-        table: &Table,
-        destination: &DestinationSettings,
-    ) -> Result<Arc<dyn Publisher>, CommandError> {
-        let mut config: NatsConfig = table.config()?;
-        config.format = destination.format.clone();
-        let problem =
-            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let publisher = NatsPublisher::connect(config);
-        let publisher = publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))?;
-        Ok(Arc::new(publisher))
     }
 }

@@ -32,7 +32,8 @@ on_unroutable = "pause"
 "#;
 
 #[cfg(feature = "rabbitmq")]
-const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State =
+    State::Enabled { check: publisher::check, connect: crate::cli::settings::Table::connect, examine: None };
 #[cfg(not(feature = "rabbitmq"))]
 const STATE: State = State::Disabled;
 
@@ -146,13 +147,8 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "rabbitmq")]
 mod publisher {
-    use std::sync::Arc;
 
-    use outbox_core::Publisher;
-    use outbox_rabbitmq::{ConfigError, RabbitMqConfig, RabbitMqPublisher};
-
-    use crate::admin::failure::CommandError;
-    use crate::cli::settings::{DestinationSettings, InvalidInput, Table, format_duration};
+    use crate::cli::settings::{DestinationSettings, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
@@ -167,18 +163,5 @@ mod publisher {
             "confirm_timeout",
             format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
         )]
-    }
-
-    pub(super) fn connect(
-        table: &Table,
-        destination: &DestinationSettings,
-    ) -> Result<Arc<dyn Publisher>, CommandError> {
-        let mut config: RabbitMqConfig = table.config()?;
-        config.format = destination.format.clone();
-        let problem =
-            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let publisher = RabbitMqPublisher::connect(config);
-        let publisher = publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))?;
-        Ok(Arc::new(publisher))
     }
 }

@@ -29,8 +29,11 @@ stream = "events:{aggregate_type}"
 "#;
 
 #[cfg(feature = "redis")]
-const STATE: State =
-    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+const STATE: State = State::Enabled {
+    check: publisher::check,
+    connect: crate::cli::settings::Table::connect,
+    examine: Some(publisher::examine),
+};
 #[cfg(not(feature = "redis"))]
 const STATE: State = State::Disabled;
 
@@ -123,14 +126,10 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "redis")]
 mod publisher {
-    use std::sync::Arc;
+    use outbox_redis::RedisPublisher;
 
-    use outbox_core::Publisher;
-    use outbox_redis::{ConfigError, RedisConfig, RedisPublisher};
-
-    use crate::admin::failure::CommandError;
     use crate::cli::settings::table::Diagnostics;
-    use crate::cli::settings::{DestinationSettings, InvalidInput, Table, format_duration};
+    use crate::cli::settings::{DestinationSettings, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
@@ -147,23 +146,10 @@ mod publisher {
     }
 
     pub(super) fn examine(table: &Table, _: &DestinationSettings) -> Diagnostics {
-        let publisher = table.config().ok().and_then(|config| RedisPublisher::connect(config).ok());
+        let publisher = table.url().config().ok().and_then(|config| RedisPublisher::connect(config).ok());
         Box::pin(async move {
             let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
             publisher.warnings().await
         })
-    }
-
-    pub(super) fn connect(
-        table: &Table,
-        destination: &DestinationSettings,
-    ) -> Result<Arc<dyn Publisher>, CommandError> {
-        let mut config: RedisConfig = table.config()?;
-        config.format = destination.format.clone();
-        let problem =
-            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let publisher = RedisPublisher::connect(config);
-        let publisher = publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))?;
-        Ok(Arc::new(publisher))
     }
 }

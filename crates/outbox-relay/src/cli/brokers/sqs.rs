@@ -26,7 +26,7 @@ queue_url = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"
 "#;
 
 #[cfg(feature = "sqs")]
-const STATE: State = State::Enabled { check: aws::check, connect: publisher::connect, examine: None };
+const STATE: State = State::Enabled { check: aws::check, connect: crate::cli::settings::Table::connect, examine: None };
 #[cfg(not(feature = "sqs"))]
 const STATE: State = State::Disabled;
 
@@ -87,27 +87,3 @@ const KEYS: &[Key] = &[
         "Name of the header whose value is sent as `MessageGroupId`, which enables fair queuing between tenants. Standard queues only.",
     ),
 ];
-
-#[cfg(feature = "sqs")]
-mod publisher {
-    use std::sync::Arc;
-
-    use outbox_core::Publisher;
-    use outbox_sqs::{ConfigError, SqsConfig};
-
-    use crate::admin::failure::CommandError;
-    use crate::cli::settings::{DestinationSettings, InvalidInput, Table};
-
-    pub(super) fn connect(
-        table: &Table,
-        destination: &DestinationSettings,
-    ) -> Result<Arc<dyn Publisher>, CommandError> {
-        let mut config: SqsConfig = table.config()?;
-        config.format = destination.format.clone();
-        let problem =
-            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let publisher = crate::url::aws::sqs_publisher(config);
-        let publisher = publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))?;
-        Ok(Arc::new(publisher))
-    }
-}

@@ -36,8 +36,11 @@ fn signing_secret() -> String {
 }
 
 #[cfg(feature = "webhook")]
-const STATE: State =
-    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+const STATE: State = State::Enabled {
+    check: publisher::check,
+    connect: crate::cli::settings::Table::connect,
+    examine: Some(publisher::examine),
+};
 #[cfg(not(feature = "webhook"))]
 const STATE: State = State::Disabled;
 
@@ -186,14 +189,10 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "webhook")]
 mod publisher {
-    use std::sync::Arc;
+    use outbox_webhook::{TURN_PATIENCE, WebhookPublisher};
 
-    use outbox_core::Publisher;
-    use outbox_webhook::{ConfigError, TURN_PATIENCE, WebhookConfig, WebhookPublisher};
-
-    use crate::admin::failure::CommandError;
     use crate::cli::settings::table::Diagnostics;
-    use crate::cli::settings::{DestinationSettings, InvalidInput, Table, format_duration};
+    use crate::cli::settings::{DestinationSettings, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
     /// learning which events were acknowledged.
@@ -212,29 +211,13 @@ mod publisher {
         )]
     }
 
-    pub(super) fn connect(
-        table: &Table,
-        destination: &DestinationSettings,
-    ) -> Result<Arc<dyn Publisher>, CommandError> {
-        Ok(Arc::new(build_publisher(table, destination)?))
-    }
-
-    pub(super) fn examine(table: &Table, destination: &DestinationSettings) -> Diagnostics {
-        let built = build_publisher(table, destination);
+    pub(super) fn examine(table: &Table, _: &DestinationSettings) -> Diagnostics {
+        let built = table.url().config().and_then(WebhookPublisher::connect);
         Box::pin(async move {
             match built {
                 Ok(publisher) => publisher.examine().await.map(|()| Vec::new()),
                 Err(_) => Ok(Vec::new()), // configuration loading reports this error
             }
         })
-    }
-
-    fn build_publisher(table: &Table, destination: &DestinationSettings) -> Result<WebhookPublisher, CommandError> {
-        let mut config: WebhookConfig = table.config()?;
-        config.format = destination.format.clone();
-        let problem =
-            |error: ConfigError| InvalidInput::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let publisher = WebhookPublisher::connect(config);
-        publisher.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))
     }
 }

@@ -124,6 +124,22 @@ pub(crate) enum Value {
     List(Vec<String>),
 }
 
+impl Value {
+    /// Returns the current value as a URL's option. Brokers have no keys of the other kinds.
+    pub(super) fn to_option(&self) -> Option<String> {
+        Some(match self {
+            Self::Text(text) => text.clone(),
+            Self::SecretFile(source) => source.current(),
+            Self::List(items) => serde_json::Value::from(items.clone()).to_string(),
+            Self::Number(number) => number.to_string(),
+            Self::Switch(switch) => switch.to_string(),
+            Self::Duration(duration) => format_duration(*duration),
+            Self::Size(bytes) => format_size(*bytes),
+            Self::Address(_) | Self::OptionalDuration(_) | Self::Patterns(_) => return None,
+        })
+    }
+}
+
 impl Key {
     /// The key's allowed paths, canonical path first.
     pub(crate) fn paths(&self) -> Vec<String> {

@@ -7,14 +7,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::units::{format_duration, format_size};
-use outbox_core::{PublishError, Publisher, Redactor};
-use serde::de::DeserializeOwned;
+use outbox_core::{ConfigError, PublishError, Publisher, Redactor};
 
-use super::keys::{Key, Kind, parse_table};
+use super::keys::{Key, Kind};
 use super::path::Path;
 use super::{DestinationSettings, InvalidInput, Value, secret_file};
-use crate::admin::failure::{CommandError, with_causes};
+use crate::admin::failure::CommandError;
+use crate::url::{self, parse::Url};
 
 /// The name of the table that drops a route's events. It is no broker, so lists of brokers leave it out.
 pub(crate) const DISCARD: &str = "discard";
@@ -192,24 +191,18 @@ impl Table {
         redactor
     }
 
-    /// The publisher's config, whose fields have the names of the keys.
-    ///
-    /// # Errors
-    /// Fails only if the broker's key list does not match its config type.
+    /// The table as a URL with the same options.
+    pub(crate) fn url(&self) -> Url {
+        let options = self.values.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.to_option()?)));
+        Url::new(self.name(), options.collect())
+    }
+
+    /// Builds the publisher of a built-in broker.
     #[allow(dead_code, reason = "unused if only stdout is compiled in")]
-    pub(crate) fn config<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
-        let present = self.broker.keys.iter().filter_map(|key| Some((key, self.values.get(key.name)?)));
-        let written = present.map(|(key, value)| match (key.kind, written(value)?) {
-            (Kind::SecretTable, serde_json::Value::String(json)) => {
-                Ok((key.name.to_owned(), parse_table(&json)?.into_iter().collect()))
-            }
-            (_, value) => Ok((key.name.to_owned(), value)),
-        });
-        let map = written.collect::<Result<serde_json::Map<_, _>, &str>>();
-        let config = map.map_err(str::to_owned).and_then(|map| {
-            serde_json::from_value(serde_json::Value::Object(map)).map_err(|error| with_causes(&error))
-        });
-        config.map_err(|problem| CommandError::Config(vec![InvalidInput::new(self.path(), problem)]))
+    pub(crate) fn connect(&self, destination: &DestinationSettings) -> BuildResult {
+        let problem = |error: ConfigError| InvalidInput::new(self.path.child(&error.field).to_string(), error.problem);
+        let built = url::publisher::build(self.url(), destination.format.clone());
+        built.map_err(|errors| CommandError::Config(errors.into_iter().map(problem).collect()))
     }
 
     /// The value of a duration key, or zero if it is unset.
@@ -226,22 +219,6 @@ impl Table {
 /// Whether the path is a regular file. Reading a pipe here would block, or consume data meant for the publisher.
 fn is_file(path: &str) -> bool {
     std::path::Path::new(path).is_file()
-}
-
-/// Converts a value to the JSON form that the publisher's config deserializes.
-fn written(value: &Value) -> Result<serde_json::Value, &'static str> {
-    Ok(match value {
-        Value::Text(text) => text.as_str().into(),
-        Value::SecretFile(source) => source.current().into(),
-        Value::List(items) => items.clone().into(),
-        Value::Number(number) => (*number).into(),
-        Value::Switch(switch) => (*switch).into(),
-        Value::Duration(duration) => format_duration(*duration).into(),
-        Value::Size(bytes) => format_size(*bytes).into(),
-        Value::Address(_) | Value::OptionalDuration(_) | Value::Patterns(_) => {
-            return Err("has a key of a kind that no broker knows");
-        }
-    })
 }
 
 /// Omits the values, which may contain secrets.
