@@ -23,6 +23,18 @@ pub(crate) enum Origin {
     Flag,
 }
 
+impl Origin {
+    /// A value with a higher number overrides one with a lower.
+    pub(crate) const fn precedence(&self) -> u8 {
+        match self {
+            Self::Default => 0,
+            Self::File(..) => 1,
+            Self::Env(_) => 2,
+            Self::Flag => 3,
+        }
+    }
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -430,6 +430,13 @@ pub(crate) const KEYS: &[Key] = &[
         "Unique route name, 1 to 63 bytes without control characters. It identifies the route in leases, logs and metrics.",
     ),
     key(
+        ROUTE,
+        "url",
+        Kind::Secret,
+        Default::Absent("a broker table"),
+        "[Publisher URL](broker-urls.md), such as `nats://localhost?topic=events.{event_type:tokens}`.",
+    ),
+    key(
         MATCH,
         "aggregate_type",
         Kind::Patterns,

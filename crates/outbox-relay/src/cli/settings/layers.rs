@@ -58,7 +58,7 @@ pub(crate) struct Layers {
     pub(crate) brokers: BTreeMap<(Scope, String), Origin>,
     /// Where each consumer, source, route and destination was first mentioned.
     pub(crate) items: BTreeMap<Path, Origin>,
-    /// The file could not be parsed, so missing keys are not reported.
+    /// The file or a URL could not be parsed, so missing keys are not reported.
     pub(crate) is_unreadable: bool,
     pub(crate) problems: Vec<InvalidInput>,
 }
@@ -96,6 +96,19 @@ impl Layers {
     pub(super) fn inherited(&self, scope: Scope, name: &str) -> Path {
         let own = scope.path(name);
         if self.values.contains_key(&own) { own } else { scope.whole_route().path(name) }
+    }
+
+    /// Gives a route or destination this broker, in place of any other that was named with a lower precedence.
+    pub(super) fn choose_broker(&mut self, scope: Scope, broker: &str, origin: &Origin) {
+        self.brokers.retain(|(owner, other), at| {
+            let is_replaced = *owner == scope && other != broker && at.precedence() < origin.precedence();
+            if is_replaced {
+                let table = format!("route.{other}.");
+                self.values.retain(|path, _| path.scope() != Some(scope) || !path.key.starts_with(&table));
+            }
+            !is_replaced
+        });
+        self.brokers.insert((scope, broker.to_owned()), origin.clone());
     }
 
     /// The settings of a route before any key is applied. They depend on its brokers.
@@ -272,7 +285,7 @@ impl Layers {
 
     /// Merges the values of one source: the file, the environment or `--set`. A secret and its `_file` form override
     /// each other across sources, but setting both in one source is an error.
-    fn add_layer(&mut self, layer: Vec<(Path, Found)>) {
+    pub(super) fn add_layer(&mut self, layer: Vec<(Path, Found)>) {
         let paths: Vec<Path> = layer.iter().map(|(path, _)| path.clone()).collect();
         for (path, mut found) in layer {
             if found.raw == Raw::Table && path.key == "route.headers" && self.registry.find(&path.key).is_some() {

@@ -20,6 +20,7 @@ mod path;
 mod reference;
 mod registry;
 mod resolve;
+mod route_urls;
 mod secret;
 mod secret_file;
 mod show;
@@ -270,7 +271,9 @@ fn complete(mut layers: Layers, has_file: bool, inputs: &Inputs, needs: Needs) -
     layers.add_env(inputs.env.iter().cloned());
     layers.add_flags(&inputs.flags);
     layers.check_indexes();
+    let credentials = route_urls::expand(&mut layers);
     let (mut values, problems) = resolve(&layers);
+    values.extend(credentials);
     destinations::choose_topics(&mut values, &layers);
     consumer::choose_responses(&mut values, &layers);
     #[cfg(feature = "traces")]

@@ -17,11 +17,11 @@ const TABLES: &[(&str, &str)] = &[
     ),
     (
         "consumer",
-        "Receives events from brokers and delivers them to [HTTP handlers](../guides/http-handlers.md) or another broker. A file has up to 256 consumers.\n\n- Each has 1 to 16 `[[consumer.source]]` tables, with the keys `url` and `mapping` of [`[source]`](#source).\n- Its `[[consumer.route]]` tables have every key and table of [`[[route]]`](#route).",
+        "Receives events from brokers and delivers them to [HTTP handlers](../guides/http-handlers.md) or another broker. A file has up to 256 consumers.\n\n- Each has 1 to 16 `[[consumer.source]]` tables, with the `url`, broker table and `mapping` of [`[source]`](#source).\n- Its `[[consumer.route]]` tables have every key and table of [`[[route]]`](#route).",
     ),
     (
         "source",
-        "Makes the whole file one consumer with one source, whose routes are those of `[[route]]`. `database.schema` must start with `consumer_`.",
+        "Makes the whole file one consumer with one source, whose routes are those of `[[route]]`. `database.schema` must start with `consumer_`. A [broker table](broker-urls.md#tables) can take the place of `url`.",
     ),
     ("source.mapping", include_str!("reference_source_mapping.md").trim_ascii_end()),
     ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
@@ -41,7 +41,7 @@ const TABLES: &[(&str, &str)] = &[
     ),
     (
         "route",
-        "Define 1 to 32 routes, each with exactly one of the broker tables below, or with `[[route.destination]]` tables. An event is published only to the first route that matches it.",
+        "Define 1 to 32 routes, each with a `url`, one of the broker tables below, or `[[route.destination]]` tables. An event is published only to the first route that matches it.",
     ),
     (
         "route.match",
@@ -49,7 +49,7 @@ const TABLES: &[(&str, &str)] = &[
     ),
     (
         "route.destination",
-        "[Fan-out](../concepts/routing.md#fan-out): 1 to 16 destinations that each receive all of the route's events. They replace the route's own broker table. Each has a `name` (required, unique in the route, 1 to 63 bytes without control characters) and exactly one of the broker tables below, written as `[route.destination.kafka]`. It may override the route's `format` and `cloudevents_source`, and set `queue`.",
+        "[Fan-out](../concepts/routing.md#fan-out): 1 to 16 destinations that each receive all of the route's events. They replace the route's own broker table. Each has a `name` (required, unique in the route, 1 to 63 bytes without control characters) and a `url` or one of the broker tables below, written as `[route.destination.kafka]`. It may override the route's `format`, `cloudevents_source`, `headers`, `body` and `content_type`, and set `queue`.",
     ),
 ];
 

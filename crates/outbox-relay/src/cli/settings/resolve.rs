@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::keys::{Key, Kind, Place, Value, reserved_key};
-use super::layers::{Layers, Raw, known_keys, unknown_variable};
+use super::layers::{Found, Layers, Raw, known_keys, unknown_variable};
 use super::path::{CONSUMER_KEYS, DESTINATION_KEYS, Path, QUEUE_KEY, Scope};
 use super::registry::Registry;
 use super::secret_file;
@@ -39,46 +39,40 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<InvalidInput>) {
             problems.push(InvalidInput::new(path.to_string(), why).at(&found.origin));
             continue;
         }
-        let Some((key, is_file)) = registry.find(&path.key) else {
-            problems.push(unknown(registry, path, &found.origin));
-            continue;
-        };
-        let text = text(key, is_file, &found.raw);
-        let file = text.clone().ok().filter(|_| is_file);
-        let read = |path: &str| secret_file::read(path).map_err(|problem| (format!("{} {problem}", shown(path)), None));
-        let text = file.as_deref().map_or(text, read);
-        let text = text.and_then(|text| match key.kind {
-            Kind::Path => check_readable(&text).map(|()| text),
-            _ => Ok(text),
-        });
-        let value = text.and_then(|text| {
-            key.parse(&text).map_err(|problem| {
-                let near = match key.kind {
-                    Kind::Choice(words) => nearest(&text, words.iter().copied()),
-                    _ => None,
-                };
-                (problem, near.map(|near| format!("did you mean `{near}`?")))
-            })
-        });
-        match value {
-            Ok(value) => {
-                let value = match (value, file) {
-                    (Value::Text(initial), Some(file)) => Value::SecretFile(secret_file::source(file, initial)),
-                    (value, _) => value,
-                };
-                let own = path.key.strip_suffix("_file").filter(|_| is_file).unwrap_or(&path.key);
-                values.insert(path.sibling(own), (value, found.origin.clone()));
-            }
-            Err((problem, remedy)) => {
-                let problem = InvalidInput::new(path.to_string(), problem).at(&found.origin);
-                problems.push(match remedy {
-                    Some(remedy) => problem.remedy(remedy),
-                    None => problem,
-                });
-            }
+        match value(registry, path, found) {
+            Ok((path, value)) => drop(values.insert(path, (value, found.origin.clone()))),
+            Err(problem) => problems.push(problem),
         }
     }
     (values, problems)
+}
+
+/// Parses one value. The path of a secret is returned without `_file`.
+pub(super) fn value(registry: &Registry, path: &Path, found: &Found) -> Result<(Path, Value), InvalidInput> {
+    let (key, is_file) = registry.find(&path.key).ok_or_else(|| unknown(registry, path, &found.origin))?;
+    let text = text(key, is_file, &found.raw);
+    let file = text.clone().ok().filter(|_| is_file);
+    let read = |path: &str| secret_file::read(path).map_err(|problem| (format!("{} {problem}", shown(path)), None));
+    let text = file.as_deref().map_or(text, read);
+    let text = text.and_then(|text| match key.kind {
+        Kind::Path => check_readable(&text).map(|()| text),
+        _ => Ok(text),
+    });
+    let value = text.and_then(|text| {
+        key.parse(&text).map_err(|problem| {
+            let near = match key.kind {
+                Kind::Choice(words) => nearest(&text, words.iter().copied()),
+                _ => None,
+            };
+            (problem, near.map(|near| format!("did you mean `{near}`?")))
+        })
+    });
+    let invalid = |(problem, remedy)| InvalidInput { remedy, ..InvalidInput::new(path.to_string(), problem) };
+    let value = match (value.map_err(|error| invalid(error).at(&found.origin))?, file) {
+        (Value::Text(initial), Some(file)) => Value::SecretFile(secret_file::source(file, initial)),
+        (value, _) => value,
+    };
+    Ok((path.sibling(path.key.strip_suffix("_file").filter(|_| is_file).unwrap_or(&path.key)), value))
 }
 
 type ValueError = (String, Option<String>);
@@ -153,8 +147,8 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> InvalidInput {
         return unknown_variable(registry, name);
     }
     let problem = problem("unknown key");
-    // Outside a destination, `queue` was probably meant for the broker.
-    let is_misleading = name == QUEUE_KEY && path.destination.is_none();
+    // Outside a destination, `queue` was probably meant for the broker, and so was `url` in its table.
+    let is_misleading = (name == QUEUE_KEY && path.destination.is_none()) || (name == "url" && path.route.is_some());
     if let (Some(scope), Some(broker)) = (path.scope(), table.strip_prefix("route.").filter(|below| *below != "match"))
     {
         let owner = if DESTINATION_KEYS.contains(&name) { scope } else { scope.whole_route() };
