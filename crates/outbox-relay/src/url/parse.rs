@@ -37,11 +37,7 @@ pub(super) fn invalid(field: &'static str, problem: impl Into<String>) -> Errors
     vec![ConfigError::new(field, problem)].into()
 }
 
-/// Parses a URL and passes it to `build`, whose errors are redacted.
-pub(super) fn with_url<T>(text: &str, build: fn(Url) -> Result<T>) -> Result<T> {
-    redacting(Url::parse(text)?, build)
-}
-
+/// Passes a URL to `build`, whose errors are redacted.
 pub(super) fn redacting<T>(url: Url, build: fn(Url) -> Result<T>) -> Result<T> {
     let mut redactor = Redactor::default();
     for (name, value) in &url.options {
@@ -117,7 +113,7 @@ impl Url {
     }
 
     pub(super) fn require(&mut self, name: &'static str) -> Result<String> {
-        self.take(name)?.ok_or_else(|| invalid(name, format!("is missing; add the option `{name}=…` to the URL")))
+        self.take(name)?.ok_or_else(|| invalid(name, format!("is missing; add the option `{name}=…`")))
     }
 
     pub(super) fn format(&mut self) -> Result<Format> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
 use outbox_core::{ConfigError, Errors, Publisher};
 
-use super::parse::{self, Url, invalid, with_url};
+use super::parse::{self, Url, invalid, redacting};
 use crate::StdoutPublisher;
 
 /// Creates the publisher that a [URL](super) describes, without connecting.
@@ -13,7 +13,7 @@ use crate::StdoutPublisher;
 /// # Errors
 /// Names each invalid option, or the missing Cargo feature. No error contains a secret.
 pub fn publisher(url: &str) -> Result<Arc<dyn Publisher>, Errors<ConfigError>> {
-    with_url(url, |mut url| {
+    redacting(Url::parse(url)?, |mut url| {
         let format = url.format()?;
         build(url, format)
     })

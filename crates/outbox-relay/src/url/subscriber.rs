@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_core::{ConfigError, Errors, Subscriber, units};
 
-use super::parse::{self, Url, invalid, with_url};
+use super::parse::{self, Url, invalid, redacting};
 
 /// The options that only a publisher uses: the broker, their names, and the subscriber's option that may be meant.
 const PUBLISHER_OPTIONS: [(&str, &[&str], Option<&str>); 7] = [
@@ -38,7 +38,11 @@ fn ignored_options(url: &Url) -> Vec<String> {
 /// # Errors
 /// Names the invalid option, or the missing Cargo feature. No error contains a secret.
 pub fn subscriber(url: &str) -> Result<Box<dyn Subscriber>, Errors<ConfigError>> {
-    with_url(url, build)
+    from_options(Url::parse(url)?)
+}
+
+pub(crate) fn from_options(url: Url) -> parse::Result<Box<dyn Subscriber>> {
+    redacting(url, build)
 }
 
 #[allow(unused, reason = "which parts are used depends on the enabled brokers")]
@@ -112,7 +116,7 @@ mod tests {
 
     #[test]
     fn option_of_a_publisher_is_reported_with_the_one_that_selects_messages() {
-        let warnings = |url| with_url(url, |url| Ok(ignored_options(&url))).unwrap();
+        let warnings = |url| ignored_options(&Url::parse(url).unwrap());
         assert_eq!(
             warnings("nats://localhost?stream=EVENTS&consumer=billing&topic=orders.placed"),
             ["the subscriber ignores the publisher's option `topic`; messages are selected by `filter_subject`"]

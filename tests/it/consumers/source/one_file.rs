@@ -15,8 +15,8 @@ use crate::fixtures::commands::has_phrase;
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::destination::{Destination as _, Restartable as _, WebhookEndpoint};
-use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
+use crate::fixtures::{load, pages};
 
 const LIMIT: Duration = seconds(90);
 
@@ -76,6 +76,52 @@ async fn file_from_init_takes_an_insert_to_a_handler_through_empty_nats() {
         assert!(text.contains("note: this list leaves out consumer `"), "{list}: {text}");
     }
     assert_eq!(relay.stop().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_variables_move_a_file_between_rabbitmq_nats_and_sqs() {
+    let page = pages::page("reference/broker-urls.md");
+    let (_, text) = pages::blocks(&page).next().unwrap();
+    let mut handler = endpoint().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, text.replace("http://localhost:8080/events", &handler.url())).unwrap();
+    let db = Database::unmigrated("one_file_urls");
+    for (earlier, broker) in ["rabbitmq", "nats", "sqs"].into_iter().enumerate() {
+        let login = if broker == "sqs" { "&access_key_id=demo&secret_access_key=demo" } else { "" };
+        let [route, source] = Subscription::provision(broker).await.urls().map(|url| url + login);
+        let config = RelayConfig::new(&db.url()).with_config_file(file.path());
+        let config = config.with("route.0.url", &route).with("consumer.0.source.0.url", &source);
+        call(&config, &["migrate", "up"], 0);
+        let relay = config.start_with(&[]).await;
+        db.psql(INSERT);
+        receives(&mut handler, earlier + 1).await;
+        assert_eq!(relay.stop().await, Some(0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_destination_wraps_once_and_a_binary_payload_is_a_dead_letter() {
+    let db = Database::shared("one_file_wrapper").await;
+    let mut queued = endpoint().await;
+    let mut plain = endpoint().await;
+    let config = RelayConfig::new(&db.url())
+        .with("route.0.body", r#"["{event_type}", "{payload}"]"#)
+        .with("route.0.destination.0.name", "wrapped")
+        .with("route.0.destination.0.queue", "true")
+        .with("route.0.destination.0.url", &format!("{}#signing=none", queued.url()))
+        .with("route.0.destination.1.name", "plain")
+        .with("route.0.destination.1.body", "{payload}");
+    let config = with_webhook(config, "route.0.destination.1", &plain);
+    call(&config, &["migrate", "up"], 0);
+    let _relay = config.start_with(&[]).await;
+    db.psql(&INSERT.replace("payload", "payload_bytes"));
+    db.psql(INSERT);
+    receives(&mut plain, 2).await;
+    receives(&mut queued, 1).await;
+    assert_eq!(plain.received()[1].body, "4711");
+    assert_eq!(queued.received()[0].body, r#"["order.placed",4711]"#);
+    let dead = call(&config, &["dead-letters", "list", "--outbox", "wrapped", "--output", "json"], 0);
+    assert!(dead.contains("`body.1` needs a JSON payload"), "{dead}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

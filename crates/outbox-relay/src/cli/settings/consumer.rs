@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use outbox_core::Routes;
 use outbox_core::mapping::MessageMapping;
-use outbox_core::{ConfigError, Routes, SecretSource};
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::DEFAULT_RETENTION;
 
@@ -15,6 +15,7 @@ use super::lookup::Lookup;
 use super::mapping::parse_mapping;
 use super::path::{Path, Scope};
 use super::resolve::Values;
+use super::source_address::SourceAddress;
 use super::table::DISCARD;
 use crate::admin::failure::problem::{InvalidInput, Origin};
 use crate::{source, url};
@@ -25,8 +26,6 @@ pub(super) const MAX_CONSUMERS: usize = 256;
 /// In a service's outbox, two relays would take each other's events. No relay can tell whether a service writes to a
 /// schema, so the name keeps them apart.
 pub(super) const SCHEMA_PREFIX: &str = "consumer_";
-
-const EXAMPLE_URL: &str = "nats://localhost?stream=EVENTS&consumer=billing";
 
 #[derive(Debug, Clone)]
 pub(crate) struct Consumer {
@@ -43,16 +42,11 @@ pub(crate) struct Source {
     pub(super) table: Path,
     /// Describes the subscription, without credentials.
     pub(crate) subscription: String,
-    pub(crate) url: SecretSource,
+    pub(crate) address: SourceAddress,
     pub(crate) mapping: Option<Box<MessageMapping>>,
 }
 
 impl Source {
-    /// The table's path for messages, such as `consumer[0].source[1]`.
-    pub(crate) fn path(&self) -> String {
-        self.table.to_string()
-    }
-
     /// Names the source of `consumer` in a report.
     pub(crate) fn label(&self, consumer: &Consumer) -> String {
         match self.table.source {
@@ -198,26 +192,18 @@ fn source(lookup: &Lookup<'_>, table: &Path, problems: &mut Vec<InvalidInput>) -
             None
         }
     };
-    let path = table.child("url");
-    let url = required(lookup, &path, EXAMPLE_URL, problems)?;
-    let subscription = match subscription(&url) {
-        Ok(subscription) => subscription,
-        Err(errors) => {
-            problems.extend(errors.into_iter().map(|problem| lookup.problem(&path, problem)));
-            return None;
+    let address = SourceAddress::read(lookup, table).unwrap_or_else(|problem| {
+        problems.push(problem);
+        None
+    })?;
+    match address.current().and_then(url::subscriber::from_options) {
+        Ok(subscriber) => {
+            let subscription = subscriber.subscription().unwrap_or_default();
+            Some(Source { table: table.clone(), subscription, address, mapping })
         }
-    };
-    let url = lookup.source(&path).unwrap_or_else(|| SecretSource::new(move || url.clone()));
-    Some(Source { table: table.clone(), subscription, url, mapping })
-}
-
-fn subscription(url: &str) -> Result<String, Vec<String>> {
-    if url.trim().starts_with("memory:") {
-        return Err(vec!["`memory:` works only within a Rust program; use a broker".to_owned()]);
-    }
-    let describe = |error: ConfigError| if error.field == "url" { error.problem } else { format!("option {error}") };
-    match url::subscriber(url) {
-        Ok(subscriber) => Ok(subscriber.subscription().unwrap_or_default()),
-        Err(errors) => Err(errors.into_iter().map(describe).collect()),
+        Err(errors) => {
+            problems.extend(errors.into_iter().map(|error| lookup.with_origin(address.problem(error))));
+            None
+        }
     }
 }

@@ -12,7 +12,7 @@ use super::aliases::Aliases;
 use super::keys::{Key, Kind, Place, reserved_key};
 use super::path::{CONSUMER_KEYS, DESTINATION_KEYS, Path, QUEUE_KEY, Scope};
 use super::registry::Registry;
-use super::secret_file;
+use super::{secret_file, source_keys};
 use crate::RouteConfig;
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin};
 
@@ -350,6 +350,7 @@ impl Layers {
                 }
                 DeValue::Table(below)
                     if (path.key == "route.match" && path.destination.is_none())
+                        || source_keys::is_table(&path.key)
                         || broker_of(&self.registry, &path.key, &Raw::Table).is_some() =>
                 {
                     self.add_table(&path, below, origin);
@@ -538,7 +539,7 @@ pub(crate) fn known_keys(registry: &Registry) -> Vec<String> {
         let files = paths.iter().filter(|_| key.is_secret()).map(|path| format!("{path}_file")).collect::<Vec<_>>();
         paths.into_iter().chain(files).collect::<Vec<_>>()
     };
-    registry.keys().flat_map(with_file).collect()
+    registry.keys().flat_map(with_file).chain(registry.source_paths().map(|(path, _)| path.clone())).collect()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::key_table::KEYS;
 use super::keys::Key;
 use super::path::{Path, REPLACEABLE_KEYS};
+use super::source_keys;
 use super::table::{Broker, State};
 use crate::admin::failure::problem::{InvalidInput, list, nearest};
 
@@ -28,12 +29,25 @@ pub(super) fn keys(brokers: &'static [Broker]) -> impl Iterator<Item = &'static 
 
 impl Registry {
     pub(super) fn new(brokers: &'static [Broker], compiled_in: &[&'static str]) -> Self {
-        let by_path = keys(brokers).flat_map(|key| key.paths().into_iter().map(move |path| (path, key))).collect();
+        let mut by_path: BTreeMap<_, _> =
+            keys(brokers).flat_map(|key| key.paths().into_iter().map(move |path| (path, key))).collect();
+        for (name, own) in source_keys::BY_BROKER {
+            let of_route = brokers.iter().filter(|broker| broker.name == name).flat_map(|broker| broker.keys);
+            for key in of_route.chain(own).chain(source_keys::SHARED) {
+                by_path.insert(format!("source.{name}.{}", key.name), key);
+            }
+        }
         Self { brokers, compiled_in: compiled_in.to_vec(), by_path }
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &'static Key> + use<> {
         keys(self.brokers)
+    }
+
+    /// The full path of every key of sources' broker tables.
+    pub(super) fn source_paths(&self) -> impl Iterator<Item = (&String, &'static Key)> {
+        let is_in_table = |path: &str| path.rsplit_once('.').is_some_and(|(table, _)| source_keys::is_table(table));
+        self.by_path.iter().filter(move |(path, _)| is_in_table(path)).map(|(path, key)| (path, *key))
     }
 
     /// The key at a path, and whether the path is its `_file` form.

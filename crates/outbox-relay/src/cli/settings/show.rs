@@ -29,6 +29,7 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
         shown.extend(line(key, Path::new(None, key.paths().swap_remove(0)), values, true));
     }
     raise_shutdown_grace(&mut shown, layers);
+    shown.extend(source_lines(&Path::new(None, "source"), values, layers));
     shown.extend(route_lines(None, values, layers));
     let keys_of = |table| KEYS.iter().filter(move |key| key.place == Place::Table(table));
     for consumer in layers.consumers() {
@@ -36,6 +37,7 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
         shown.extend(keys_of("consumer").filter_map(|key| line(key, table.child(key.name), values, true)));
         for source in layers.sources_of(consumer) {
             shown.extend(keys_of("source").filter_map(|key| line(key, source.child(key.name), values, false)));
+            shown.extend(source_lines(source, values, layers));
         }
         shown.extend(route_lines(Some(consumer), values, layers));
     }
@@ -50,6 +52,10 @@ fn raise_shutdown_grace(shown: &mut [Shown], layers: &Layers) {
     if let Some((line, longest)) = unset.zip(longest) {
         line.value = format_duration(longest);
     }
+}
+
+fn source_lines(source: &Path, values: &Values, layers: &Layers) -> Vec<Shown> {
+    layers.registry.source_paths().filter_map(|(path, key)| line(key, source.sibling(path), values, false)).collect()
 }
 
 fn of_routes(key: &Key) -> bool {

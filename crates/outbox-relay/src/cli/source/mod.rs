@@ -9,17 +9,12 @@ use outbox_pg::{PgConfig, SchemaName};
 use self::reloading::Reloading;
 use crate::admin::check::Finding;
 use crate::admin::failure::{CommandError, with_causes};
-use crate::cli::settings::{self, InvalidInput, Outbox, RouteSettings, Settings};
+use crate::cli::settings::{self, Outbox, RouteSettings, Settings};
 use crate::source::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE, Source, SourceConfig, derived_id};
 
 fn subscriber(settings: &settings::Source) -> Result<Reloading, CommandError> {
-    Reloading::new(settings.url.clone()).map_err(|errors| {
-        CommandError::Config(
-            errors
-                .into_iter()
-                .map(|error| InvalidInput::new(format!("{}.url", settings.path()), error.to_string()))
-                .collect(),
-        )
+    Reloading::new(settings.address.clone()).map_err(|errors| {
+        CommandError::Config(errors.into_iter().map(|error| settings.address.problem(error)).collect())
     })
 }
 

@@ -1,22 +1,24 @@
-//! A subscriber that takes new credentials from `source.url_file`.
+//! A subscriber that takes new credentials from its source's secret files.
 
 use std::fmt;
 
 use async_trait::async_trait;
 use outbox_core::{
     BrokerObject, ConfigError, Coverage, Decoding, Delivery, Errors, KnownUse, Position, Progress, Provision,
-    ProvisionError, SecretSource, Start, SubscribeError, Subscriber,
+    ProvisionError, Start, SubscribeError, Subscriber,
 };
 
-use crate::url;
+use crate::cli::settings::SourceAddress;
+use crate::url::parse::Url;
+use crate::url::subscriber::from_options;
 
 /// Keeps its subscriber while that works, so a password may be written before the broker accepts it. After a failure, it
-/// switches to the file's current URL. That is safe at any time, because subscribers that share a subscription leave no
+/// switches to the files' current content. That is safe at any time, because subscribers that share a subscription leave no
 /// gaps.
 pub(super) struct Reloading {
-    source: SecretSource,
-    /// The URL that was last loaded or refused.
-    url: String,
+    source: SourceAddress,
+    /// The URL that was last loaded or refused. `None` if it could not be parsed.
+    url: Option<Url>,
     inner: Box<dyn Subscriber>,
     has_failed: bool,
     keeps_originals: bool,
@@ -24,12 +26,12 @@ pub(super) struct Reloading {
 }
 
 impl Reloading {
-    pub(super) fn new(source: SecretSource) -> Result<Self, Errors<ConfigError>> {
-        let url = source.current();
+    pub(super) fn new(source: SourceAddress) -> Result<Self, Errors<ConfigError>> {
+        let url = source.current()?;
         Ok(Self {
-            inner: url::subscriber(&url)?,
+            inner: from_options(url.clone())?,
             source,
-            url,
+            url: Some(url),
             has_failed: false,
             keeps_originals: false,
             start: Start::default(),
@@ -38,25 +40,27 @@ impl Reloading {
 
     async fn reload(&mut self) {
         let url = self.source.current();
-        if url == self.url {
+        if url.as_ref().ok() == self.url.as_ref() {
             return;
         }
-        self.url = url;
+        self.url = url.as_ref().ok().cloned();
         let format = |subscriber: &dyn Subscriber| subscriber.decoding().map(|decoding| decoding.format);
-        match url::subscriber(&self.url) {
+        match url.and_then(from_options) {
             Ok(mut new) if new.subscription() == self.inner.subscription() && format(&new) == format(&self.inner) => {
                 if self.keeps_originals {
                     new.keep_originals();
                 }
                 new.set_start(self.start.clone());
                 std::mem::replace(&mut self.inner, new).close().await;
-                tracing::info!("loaded the changed source.url_file");
+                tracing::info!("loaded the source's changed secret files");
             }
             Ok(_) => {
                 tracing::error!("source.url_file names another subscription or format; restart the relay to use it")
             }
             Err(_) => {
-                tracing::error!("the changed source.url_file is invalid and was not loaded; run `outbox-relay check`")
+                tracing::error!(
+                    "the source's changed secret files are invalid and were not loaded; run `outbox-relay check`"
+                )
             }
         }
     }

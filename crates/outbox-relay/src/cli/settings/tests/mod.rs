@@ -180,6 +180,8 @@ fn conflicting_keys_are_reported() {
 mod consumers;
 mod destinations;
 mod routes;
+#[cfg(all(feature = "kafka", feature = "rabbitmq", feature = "webhook"))]
+mod urls;
 
 #[test]
 fn disabled_broker_error_names_its_feature() {
@@ -390,7 +392,7 @@ macro_rules! defaults_match_the_publisher {
             let text = VALID.replace("[route.stdout]", concat!("[route.", $feature, "]\n", $table));
             let settings = load_text_for(&text, &[], &[], &[$feature]).unwrap();
             let mut config = $own;
-            config = settings.served[0].routes[0].destinations[0].broker.config().map_err(|_| config).expect("the table deserializes");
+            config = settings.served[0].routes[0].destinations[0].broker.url().config().map_err(|_| config).expect("the table deserializes");
             assert!(config == $own, "{config:?} differs from {:?}", $own);
         }
     )*};

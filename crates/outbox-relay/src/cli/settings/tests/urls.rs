@@ -1,0 +1,83 @@
+//! Tests of routes with a URL or a message template, and of sources with a table.
+
+use super::*;
+
+const DATABASE: &str = "[database]\nurl = 'postgres://localhost/app'\n";
+
+fn load(text: &str, env: &[(&str, &str)]) -> Result<Settings, Vec<String>> {
+    load_text_for(&format!("{DATABASE}{text}"), env, &[], &["stdout", "kafka", "rabbitmq", "webhook"])
+}
+
+fn table(settings: &Settings) -> &Table {
+    &settings.destinations().next().unwrap().broker
+}
+
+#[tokio::test]
+async fn url_gives_the_settings_of_its_table_and_replaces_that_of_another_broker() {
+    let shown = |text: &str, env: &[(&str, &str)]| -> Vec<_> {
+        load(text, env).unwrap().shown.into_iter().map(|line| (line.key, line.value)).collect()
+    };
+    let url = "kafka://localhost:1?format=debezium&tls=true";
+    let expected = shown("[[route]]\nformat = 'debezium'\nkafka = { brokers = 'localhost:1', tls = true }", &[]);
+    assert_eq!(shown(&format!("[[route]]\nurl = '{url}'"), &[]), expected);
+    for file in ["rabbitmq = { url = 'amqp://localhost', exchange = 'a' }", "kafka.tls = false", "url = 'stdout:'"] {
+        assert_eq!(shown(&format!("[[route]]\n{file}"), &[("OUTBOX__ROUTE__0__URL", url)]), expected);
+    }
+    let file = format!("[[route]]\nurl = '{}'", url.replace("true", "false"));
+    assert_eq!(shown(&file, &[("OUTBOX__ROUTE__0__KAFKA__TLS", "true")]), expected);
+}
+
+#[tokio::test]
+async fn mistake_is_reported_once_with_its_key() {
+    for (keys, expected) in [
+        ("url = 'kafka://localhost:1?topc=a'", "no option `topc`; did you mean `topic`?"),
+        ("url = 'amqp://u:geheim?@localhost'", "route[0].url (outbox.toml:4): options must be"),
+        ("url = 'amqp://localhost'", "route[0].rabbitmq.exchange: is missing"),
+        ("url = 'memory:'", "only within a Rust program"),
+        ("url = 'kafka://localhost:1?topic=a'\nkafka.topic = 'b'", "contradicts `route[0].kafka.topic`"),
+        ("url = 'stdout:'\nkafka.topic = 'b'", "names several brokers"),
+        ("url = 'stdout:'\nbody.a = '{id}'", "route[0].body.a (outbox.toml:5): unknown placeholder `{id}`"),
+        ("url = 'stdout:'\nheaders.Event-ID = 'a'", "the format `plain` sets this header"),
+        ("url = 'http://localhost#signing=none'\nheaders.authorization = 'geheim'", "controls the request"),
+    ] {
+        let found = load(&format!("[[route]]\n{keys}"), &[]).unwrap_err();
+        assert!(found.len() == 1 && found[0].contains(expected) && !found[0].contains("geheim"), "{keys}: {found:?}");
+    }
+}
+
+#[tokio::test]
+async fn url_file_reloads_only_credentials() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let write =
+        |options: &str| std::fs::write(&file, format!("kafka://localhost:1?tls=true&sasl=plain&{options}")).unwrap();
+    write("username=a&password=first");
+    let settings = load(&format!("[[route]]\nurl_file = '{}'", file.path().display()), &[]).unwrap();
+    for options in ["username=b&password=second", "username=c&password=third&topic=other", "@"] {
+        write(options);
+        assert_eq!(["username", "password"].map(|key| table(&settings).text(key).unwrap()), ["b", "second"]);
+    }
+}
+
+#[tokio::test]
+async fn route_and_source_share_a_password_file_as_urls_or_tables() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().display();
+    let as_url = |own: &str| {
+        format!("url = 'kafka://localhost:1?topic=a&tls=true&sasl=plain&username=u&password_file={path}{own}'")
+    };
+    let as_table = |own: &str| {
+        let login = format!("tls = true, sasl = 'plain', username = 'u', password_file = '{path}'");
+        format!("kafka = {{ brokers = 'localhost:1', topic = 'a', {login}{own} }}")
+    };
+    for (route, source) in [(as_url(""), as_table(", group = 'g'")), (as_table(""), as_url("&group=g"))] {
+        std::fs::write(&file, "geheim").unwrap();
+        let consumer = format!("[[consumer]]\nname = 'a'\nsource = [{{ {source} }}]\nroute = [{{ url = 'stdout:' }}]");
+        let settings = load(&format!("[[route]]\n{route}\n{consumer}"), &[]).unwrap();
+        assert!(!format!("{settings:?}").contains("geheim"));
+        std::fs::write(&file, "rotated").unwrap();
+        let source = &settings.served[1].consumer().unwrap().sources[0];
+        assert_eq!(source.subscription, "Kafka group `g` of topic `a` at localhost:1");
+        assert_eq!(source.address.current().unwrap().options["password"], "rotated");
+        assert_eq!(table(&settings).text("password").unwrap(), "rotated");
+    }
+}
