@@ -28,9 +28,12 @@ pub(crate) struct SqlArgs {
     /// Omit the doorbell, the trigger that notifies idle relays
     #[arg(long)]
     no_doorbell: bool,
-    /// Omit BEGIN and COMMIT, for a tool that manages the transaction, such as Alembic or Liquibase
+    /// Omit BEGIN and COMMIT, for a tool that manages the transaction, such as Liquibase
     #[arg(long)]
     no_transaction: bool,
+    /// Print one DO block, for a driver that runs only one statement at a time, such as asyncpg; implies --no-transaction
+    #[arg(long)]
+    single_statement: bool,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -171,7 +174,7 @@ pub(super) fn roles(selection: &Selection<'_>, output: Output) -> Result<(), Com
         }
         _ => Ok(roles_sql(outbox)),
     };
-    print_scripts(selection, script, output)
+    print_sql(&scripts(selection, script)?, output)
 }
 
 pub(super) fn roles_sql(outbox: &Outbox) -> String {
@@ -195,26 +198,39 @@ pub(super) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> 
             _ => sql,
         })
     };
-    print_scripts(selection, of_outbox, output)
+    let sql = scripts(selection, of_outbox)?;
+    print_sql(&if args.single_statement { single_statement(&sql) } else { sql }, output)
 }
 
-/// Prints one script for the outboxes of one database. Tenants can be in several.
-fn print_scripts(
+fn single_statement(script: &str) -> String {
+    // A schema's name could contain any fixed tag.
+    let mut tag = "$outbox".to_owned();
+    while script.contains(&tag) {
+        tag.push('_');
+    }
+    // tidy: this text is printed, not executed
+    format!("DO {tag}$ BEGIN EXECUTE {tag}_script$\n{script}\n{tag}_script$; END {tag}$;\n")
+}
+
+fn print_sql(sql: &str, output: Output) -> Result<(), CommandError> {
+    print(output, sql, &json!({ "sql": sql }))
+}
+
+/// Returns one script for the outboxes of one database. Tenants can be in several.
+fn scripts(
     selection: &Selection<'_>,
     script: impl Fn(&Outbox) -> Result<String, CommandError>,
-    output: Output,
-) -> Result<(), CommandError> {
+) -> Result<String, CommandError> {
     if selection.has_tenants() {
         selection.one()?;
     }
-    let sql = selection.configured().iter().map(script).collect::<Result<Vec<_>, _>>()?.join("\n");
-    print(output, &sql, &json!({ "sql": sql }))
+    Ok(selection.configured().iter().map(script).collect::<Result<Vec<_>, _>>()?.join("\n"))
 }
 
 fn script(schema: &SchemaName, args: &SqlArgs) -> Result<String, CommandError> {
     let unknown =
         |version: i64| CommandError::Usage(format!("--from: unknown migration {version}; see `migrate status`"));
-    let mut sql = match (args.from, args.no_transaction) {
+    let mut sql = match (args.from, args.no_transaction || args.single_statement) {
         (None, false) => migrate::sql(schema),
         (None, true) => migrate::sql_no_transaction(schema),
         (Some(version), false) => migrate::sql_from(schema, version).ok_or_else(|| unknown(version))?,

@@ -28,3 +28,15 @@ fn script_from_no_transaction_flag_installs_into_the_configured_schema() {
     let status = relay(directory.path(), &["migrate", "status"], &env, "");
     assert_eq!(status.code, Some(0), "{status:?}");
 }
+
+#[tokio::test]
+async fn single_statement_installs_through_the_extended_protocol() {
+    let db = require_database("cli_single_statement");
+    let directory = tempfile::tempdir().unwrap();
+    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__DATABASE__SCHEMA", "a$outbox$")];
+    let script = relay(directory.path(), &["migrate", "sql", "--single-statement"], &env, "");
+    let mut connection = outbox_pg::PgConfig::new(&db.url).connect().await.unwrap();
+    sqlx::query(sqlx::AssertSqlSafe(script.stdout)).execute(&mut connection).await.unwrap();
+    let status = relay(directory.path(), &["migrate", "status"], &env, "");
+    assert_eq!(status.code, Some(0), "{status:?}");
+}
