@@ -100,7 +100,7 @@ async fn missing_sample(destination: &DestinationSettings, publisher: &dyn Publi
     Some(format!("the sample topic cannot be used: {}", error.report()))
 }
 
-/// Warns about missing objects and unsafe settings. A failed lookup gives no warning, because a relay's login need not
+/// Warns about missing objects and unsafe or different settings. A failed lookup gives no warning, because a relay's login need not
 /// be allowed one.
 fn object_warnings(inspected: Result<Vec<BrokerObject>, ProvisionError>) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -109,6 +109,7 @@ fn object_warnings(inspected: Result<Vec<BrokerObject>, ProvisionError>) -> Vec<
             warnings.push(format!("{object} is missing; run `outbox-relay provision --apply`"));
         }
         warnings.extend(object.risks.iter().map(|risk| format!("{object}: {risk}")));
+        warnings.extend(object.differences.iter().map(|difference| format!("{object} differs: {difference}")));
     }
     warnings
 }
