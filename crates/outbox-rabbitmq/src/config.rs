@@ -11,6 +11,7 @@ use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
 
 use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES, MAX_SHORT_STRING_BYTES};
+use crate::exchange_type::ExchangeType;
 use crate::provision::split_binding;
 use crate::unroutable::OnUnroutable;
 
@@ -54,6 +55,8 @@ pub struct RabbitMqConfig {
     /// The queues that `provision` creates and binds to the exchange, each as `QUEUE=KEY`, such as `billing=order.*`. A
     /// queue without a key receives every event. Default none.
     pub bindings: Vec<String>,
+    /// The type with which `provision` creates the exchange. Default [`ExchangeType::Topic`].
+    pub exchange_type: ExchangeType,
     /// Template of the routing key, at most 255 bytes when rendered. Default [`DEFAULT_TOPIC`].
     pub topic: String,
     /// How to handle an event that matches no queue. Default [`OnUnroutable::Pause`].
@@ -101,6 +104,7 @@ impl Default for RabbitMqConfig {
             url: DEFAULT_URL.to_owned(),
             exchange: String::new(),
             bindings: Vec::new(),
+            exchange_type: ExchangeType::default(),
             topic: DEFAULT_TOPIC.to_owned(),
             on_unroutable: OnUnroutable::default(),
             channels: DEFAULT_CHANNELS,
@@ -152,6 +156,13 @@ impl RabbitMqConfig {
     #[must_use]
     pub fn with_binding(mut self, queue: &str, key: &str) -> Self {
         self.bindings.push(format!("{queue}={key}"));
+        self
+    }
+
+    /// Sets [`exchange_type`](Self::exchange_type).
+    #[must_use]
+    pub const fn with_exchange_type(mut self, exchange_type: ExchangeType) -> Self {
+        self.exchange_type = exchange_type;
         self
     }
 

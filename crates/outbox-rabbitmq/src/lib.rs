@@ -4,6 +4,7 @@ mod config;
 mod connection;
 mod encode;
 mod error;
+mod exchange_type;
 mod job_queue;
 mod provision;
 mod publisher;
@@ -20,6 +21,7 @@ pub use config::{
     DEFAULT_CHANNELS, DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_HEARTBEAT, DEFAULT_MAX_MESSAGE_BYTES,
     DEFAULT_TOPIC, DEFAULT_URL, RabbitMqConfig,
 };
+pub use exchange_type::ExchangeType;
 pub use lapin;
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::RabbitMqPublisher;

@@ -12,6 +12,7 @@ use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError};
 use tokio::time::timeout;
 
 use crate::error::{ACCESS_REFUSED, Fault, NOT_FOUND, PRECONDITION_FAILED};
+use crate::exchange_type::ExchangeType;
 
 /// The binding key that matches every routing key.
 pub(crate) const ALL_KEYS: &str = "#";
@@ -44,13 +45,23 @@ enum Answer {
 }
 
 pub(crate) struct Provisioner<'a> {
-    pub(crate) connection: &'a Connection,
-    pub(crate) mode: Provision,
+    connection: &'a Connection,
+    mode: Provision,
     /// The limit on each request.
-    pub(crate) limit: Duration,
+    limit: Duration,
+    exchange_type: ExchangeType,
 }
 
-impl Provisioner<'_> {
+impl<'a> Provisioner<'a> {
+    pub(crate) const fn new(
+        connection: &'a Connection,
+        mode: Provision,
+        limit: Duration,
+        exchange_type: ExchangeType,
+    ) -> Self {
+        Self { connection, mode, limit, exchange_type }
+    }
+
     /// Provisions exchanges, and binds to each the queues that `bindings` pairs with their binding keys.
     ///
     /// An existing queue is not bound to an existing exchange for which `sign_of_binding` returns a reason.
@@ -61,6 +72,9 @@ impl Provisioner<'_> {
         sign_of_binding: &(dyn Fn(&str) -> Option<&'static str> + Sync),
     ) -> Result<Vec<BrokerObject>, ProvisionError> {
         let needs_wildcards = bindings.iter().any(|(_, key)| key.contains(['*', '#']));
+        if needs_wildcards && self.exchange_type == ExchangeType::Direct {
+            return Err(ProvisionError::new("a direct exchange needs exact keys in `bindings` or `binding_keys`"));
+        }
         let mut exchanges = Vec::new();
         for name in names {
             exchanges.push(self.exchange(name, needs_wildcards).await?);
@@ -138,7 +152,7 @@ impl Provisioner<'_> {
                 return Ok(object);
             }
         }
-        Ok(object.with_detail("topic, durable"))
+        Ok(object.with_detail(format!("{}, durable", self.exchange_type.as_str())))
     }
 
     pub(crate) async fn queue(&self, name: &str) -> Result<BrokerObject, ProvisionError> {
@@ -231,7 +245,14 @@ impl Provisioner<'_> {
         let name = short(&object.name)?;
         let options = ExchangeDeclareOptions { passive, durable: true, ..ExchangeDeclareOptions::default() };
         let declare = |channel: Channel| async move {
-            channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default()).await
+            channel
+                .exchange_declare(
+                    name,
+                    ExchangeKind::Custom(self.exchange_type.as_str().to_owned()),
+                    options,
+                    FieldTable::default(),
+                )
+                .await
         };
         self.ask(object, declare).await
     }

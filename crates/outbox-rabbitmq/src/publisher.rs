@@ -207,7 +207,7 @@ impl Publisher for RabbitMqPublisher {
         }
         let config = &self.shared.config;
         let session = self.shared.connections.session(config).await?;
-        let provisioner = Provisioner { connection: session.connection(), mode, limit: config.connect_timeout };
+        let provisioner = Provisioner::new(session.connection(), mode, config.connect_timeout, config.exchange_type);
         let by_hand =
             |name: &str, advice: &str| BrokerObject::new("queue", name, ObjectState::Manual).with_detail(advice);
         if config.exchange.is_empty() {
@@ -220,7 +220,10 @@ impl Publisher for RabbitMqPublisher {
         let mut objects =
             provisioner.exchanges_and_queues(std::slice::from_ref(&config.exchange), &bindings, &|_| None).await?;
         if bindings.is_empty() {
-            objects.push(by_hand("*", "list the consumers' queues in `bindings`, or provision each from its consumer"));
+            objects.push(by_hand(
+                "*",
+                "list the consumers' queues in `bindings`, unless they declare or provision their own",
+            ));
         }
         Ok(objects)
     }

@@ -54,6 +54,13 @@ const KEYS: &[Key] = &[
     ),
     key(
         RABBITMQ,
+        "exchange_type",
+        Kind::Choice(&["topic", "fanout", "direct"]),
+        Default::Is("topic"),
+        "Type of the exchange that `provision` creates.",
+    ),
+    key(
+        RABBITMQ,
         "topic",
         Kind::Text,
         Default::Is("{aggregate_type}.{event_type}"),
