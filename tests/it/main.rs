@@ -16,6 +16,7 @@ mod database;
 mod debezium;
 mod delivery;
 mod failures;
+mod frameworks;
 mod manual;
 mod operations;
 mod outboxes;

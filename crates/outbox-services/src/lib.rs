@@ -15,6 +15,7 @@ pub mod browser;
 mod cache;
 pub mod debezium;
 pub mod drivers;
+pub mod frameworks;
 pub mod install;
 mod java;
 pub mod kafka;

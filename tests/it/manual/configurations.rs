@@ -7,7 +7,7 @@ use outbox_testkit::certificates::Authority;
 use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::relay::binary;
 
-const PAGES: [&str; 14] = [
+const PAGES: [&str; 15] = [
     "brokers/kafka.md",
     "brokers/moving.md",
     "brokers/nats.md",
@@ -19,6 +19,7 @@ const PAGES: [&str; 14] = [
     "concepts/routing.md",
     "guides/capture.md",
     "guides/http-handlers.md",
+    "guides/other-producers.md",
     "guides/outboxes.md",
     "guides/queued-destinations.md",
     "operations/tuning.md",
@@ -43,7 +44,12 @@ fn routes_in_the_manual_are_valid() {
     std::fs::write(directory.path().join("secret"), SECRET).unwrap();
     for name in PAGES {
         let page = page(name);
-        let routes: Vec<_> = blocks(&page).filter(|(kind, text)| *kind == "toml" && text.contains("[route.")).collect();
+        let routes: Vec<_> = blocks(&page)
+            .filter(|(kind, text)| {
+                *kind == "toml"
+                    && (text.contains("[route.") || text.starts_with("[[route]]\n") && text.contains("\nurl"))
+            })
+            .collect();
         assert!(!routes.is_empty(), "{name}");
         for (_, text) in routes {
             let text: String = text.lines().map(with_own_file).collect();

@@ -1,6 +1,6 @@
 //! Which tests need which servers and tools. A run fails if a test uses one that is not declared here.
 
-use outbox_services::{Result, browser, drivers, install, nats, orms, postgres};
+use outbox_services::{Result, browser, drivers, frameworks, install, nats, orms, postgres};
 
 use super::scope::Scope;
 use crate::progress;
@@ -273,6 +273,42 @@ pub(super) static NEEDS: &[Need] = &[
         source: Source::Tool(&["python3"], || orms::django(&progress).map(drop)),
         prerequisite: PYTHON,
         tests: Scope(&[(END_TO_END, "adopt::live::orms::*django*")]),
+    },
+    Need {
+        key: "nestjs",
+        source: Source::Tool(&["node"], || frameworks::nestjs(&progress).map(drop)),
+        prerequisite: NODE,
+        tests: Scope(&[(END_TO_END, "frameworks::nestjs_*")]),
+    },
+    Need {
+        key: "celery",
+        source: Source::Tool(&["python3"], || frameworks::celery(&progress).map(drop)),
+        prerequisite: PYTHON,
+        tests: Scope(&[(END_TO_END, "frameworks::celery_*")]),
+    },
+    Need {
+        key: "faststream",
+        source: Source::Tool(&["python3"], || frameworks::faststream(&progress).map(drop)),
+        prerequisite: PYTHON,
+        tests: Scope(&[(END_TO_END, "frameworks::faststream_*")]),
+    },
+    Need {
+        key: "spring",
+        source: Source::Tool(&["javac"], || frameworks::spring(&progress).map(drop)),
+        prerequisite: "JDK 17 or later and Maven",
+        tests: Scope(&[(END_TO_END, "frameworks::spring_*")]),
+    },
+    Need {
+        key: "watermill",
+        source: Source::Tool(&[], || frameworks::watermill(&progress).map(drop)),
+        prerequisite: "micromamba, or Go 1.25 or later",
+        tests: Scope(&[(END_TO_END, "frameworks::watermill_*")]),
+    },
+    Need {
+        key: "node-orms",
+        source: Source::Tool(&["node"], || frameworks::node_orms(&progress).map(drop)),
+        prerequisite: NODE,
+        tests: Scope(&[(END_TO_END, "frameworks::orms::*")]),
     },
     Need {
         key: "browser",

@@ -1,0 +1,117 @@
+//! Messaging frameworks and Node.js ORMs, for the tests of the manual's recipes.
+//!
+//! The language runtimes must already be installed. Each function downloads its packages unless they are cached.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::cache::{lock, make_base_dir};
+use crate::packages::{npm, python};
+use crate::process::run;
+use crate::{Result, ServiceError, drivers, java};
+
+const CELERY: &str = "celery==5.7.0";
+const FASTSTREAM: &str = "faststream[nats]==0.7.8";
+const SPRING_BOOT: &str = "3.5.6";
+
+const NESTJS: [&str; 5] = [
+    "@nestjs/common@11.2.12",
+    "@nestjs/core@11.2.12",
+    "@nestjs/microservices@11.2.12",
+    "amqp-connection-manager@4.1.15",
+    "amqplib@0.10.9",
+];
+
+const NODE_ORMS: [&str; 6] = [
+    "prisma@7.10.1",
+    "@prisma/client@7.10.1",
+    "@prisma/adapter-pg@7.10.1",
+    "drizzle-orm@0.45.4",
+    "sequelize@6.37.8",
+    "pg@8.23.1",
+];
+
+/// The Go module of the Watermill consumer. Its `go.mod` pins the versions.
+const WATERMILL_MODULE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it/frameworks/consumers/watermill");
+
+/// Returns a `node` command that can load NestJS and its RabbitMQ transport.
+///
+/// # Errors
+/// Fails if Node.js or npm is not installed, or the download fails.
+pub fn nestjs(progress: &dyn Fn(&str)) -> Result<Command> {
+    let mut command = Command::new("node");
+    command.env("NODE_PATH", npm("nestjs-server", &NESTJS, progress)?);
+    Ok(command)
+}
+
+/// Returns a `node_modules` directory with Prisma, Drizzle and Sequelize.
+///
+/// # Errors
+/// See [`nestjs`].
+pub fn node_orms(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    npm("node-orms", &NODE_ORMS, progress)
+}
+
+/// Returns a `python3` command that can import Celery.
+///
+/// # Errors
+/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
+pub fn celery(progress: &dyn Fn(&str)) -> Result<Command> {
+    drivers::python_with(&[python(CELERY, "about 11 MB", progress)?])
+}
+
+/// Returns a `python3` command that can import FastStream and its NATS client.
+///
+/// # Errors
+/// See [`celery`].
+pub fn faststream(progress: &dyn Fn(&str)) -> Result<Command> {
+    drivers::python_with(&[python(FASTSTREAM, "about 14 MB", progress)?])
+}
+
+/// Returns the directory of the JAR files of Spring Boot, Spring Kafka and Spring Cloud AWS.
+///
+/// # Errors
+/// Fails if Maven is not installed or the download fails.
+pub fn spring(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    let home = make_base_dir()?.join(format!("spring-boot-{SPRING_BOOT}"));
+    if !home.is_dir() {
+        progress("Spring: downloading with Maven (about 45 MB)");
+        let version = format!("boot.version={SPRING_BOOT}");
+        java::download(&home, include_str!("frameworks/pom.xml"), &version).map_err(|error| {
+            ServiceError::with_context("can't download Spring (install Maven and JDK 17 or newer)", error)
+        })?;
+    }
+    Ok(home.join("libs"))
+}
+
+/// Compiles a Spring program into `classes`, and returns a `java` command that lacks only the main class and its
+/// arguments.
+///
+/// # Errors
+/// Fails if Spring cannot be downloaded, no JDK is installed, or the program does not compile.
+pub fn compile_with_spring(source: &Path, classes: &Path, progress: &dyn Fn(&str)) -> Result<Command> {
+    let jars = format!("{}/*", spring(progress)?.display());
+    run(java::tool("javac").args(["-proc:none", "-cp", &jars, "-d"]).arg(classes).arg(source))?;
+    let class_path = format!("{jars}:{}", classes.display());
+    let mut command = java::tool("java");
+    command.args(["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", &class_path]);
+    Ok(command)
+}
+
+/// Builds the tests' Watermill consumer unless it is up to date, and returns a command that runs it.
+///
+/// # Errors
+/// Fails if Go 1.25 or newer is not installed, or the download or the build fails.
+pub fn watermill(progress: &dyn Fn(&str)) -> Result<Command> {
+    let _lock = lock("watermill")?;
+    let program = make_base_dir()?.join("watermill");
+    if !program.is_file() {
+        progress("Watermill: downloading and building with Go");
+    }
+    run(Command::new(crate::install::go(progress)?)
+        .args(["build", "-buildvcs=false", "-o"])
+        .arg(&program)
+        .current_dir(WATERMILL_MODULE))
+    .map_err(|error| ServiceError::with_context("can't build Watermill (install Go 1.25 or newer)", error))?;
+    Ok(Command::new(program))
+}
