@@ -20,6 +20,8 @@
 //! ```
 
 mod access;
+#[doc(hidden)]
+pub mod directory;
 mod gap;
 mod handled;
 mod lock_monitor;

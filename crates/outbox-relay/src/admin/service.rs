@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::{Receipt, Search};
+use outbox_pg::inbox::directory;
 use outbox_pg::layout::{self, Layout};
 use outbox_pg::migrate::{self, MigrationStatus};
 use outbox_pg::operator::{self, Operator, Selector};
@@ -12,7 +13,7 @@ use outbox_pg::queues::{self, Contents, Queue, RecordedQueue};
 use outbox_pg::routes::Routing;
 use outbox_pg::wal::{self, CaptureState, CaptureStatus};
 use outbox_pg::{
-    EnqueueError, Outbox, PgConfig, audit, blocked, check, dead_letters, retries, routes, scheduled, status,
+    EnqueueError, Outbox, PgConfig, SchemaName, audit, blocked, check, dead_letters, retries, routes, scheduled, status,
 };
 use sqlx::Connection as _;
 use tokio::time::{Instant, sleep};
@@ -371,6 +372,12 @@ impl AdminService {
     /// Lists the queues that this outbox's relays have used.
     pub(crate) async fn queues(&mut self) -> Result<Vec<RecordedQueue>> {
         Ok(read!(self.database, queues::recorded))
+    }
+
+    /// Lists the consumers in this outbox's database.
+    pub(crate) async fn local_queues(&mut self) -> Result<Vec<SchemaName>> {
+        let (conn, schema) = self.database.open().await?;
+        query(schema, directory::local_queues(conn)).await
     }
 
     pub(crate) async fn backfill_end(&mut self, lease: Duration) -> Result<SystemTime> {

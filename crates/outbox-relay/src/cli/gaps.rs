@@ -18,7 +18,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   outbox-relay gaps list
   outbox-relay gaps acknowledge --outbox billing --reason 'replayed by the shop'
-  outbox-relay --set database.schema=consumer_billing gaps list";
+  outbox-relay --outbox billing gaps list";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GapsCommand {
@@ -82,7 +82,7 @@ fn failed(consumer: &Outbox, error: &StoreError) -> CommandError {
         return CommandError::failed(error);
     }
     CommandError::Failed(format!(
-        "cannot use the table positions of schema {}; for a Rust consumer, set database.schema to consumer_NAME; \
+        "cannot use the table positions of schema {}; for a Rust consumer, add --outbox NAME; \
          otherwise run `outbox-relay migrate up`, and apply the SQL from `outbox-relay migrate roles`",
         consumer.schema().quoted()
     ))

@@ -17,8 +17,8 @@ const RUNNING_WITHIN: Duration = Duration::from_secs(60);
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  outbox-relay --set database.schema=consumer_billing handlers list
-  outbox-relay --set database.schema=consumer_billing handlers expire order order.paid";
+  outbox-relay --outbox billing handlers list
+  outbox-relay --outbox billing handlers expire order order.paid";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HandlersCommand {
@@ -43,7 +43,7 @@ pub(super) async fn run(outbox: &Outbox, command: HandlersCommand, output: Outpu
     let table = HandledTypes::new(database.schema.clone(), RUNNING_WITHIN);
     let failed = |error: StoreError| match error.kind() {
         StoreErrorKind::Unprepared => CommandError::Failed(format!(
-            "cannot use the table handled_types of schema {}; set database.schema to consumer_NAME, and log in as the \
+            "cannot use the table handled_types of schema {}; add --outbox NAME, and log in as the \
              consumer's role",
             database.schema.quoted()
         )),

@@ -80,7 +80,7 @@ async fn apply(outbox: &Outbox, doorbell: Option<bool>) -> Result<Migrated, Comm
     }
     match &outbox.kind {
         OutboxKind::Queue(queue) => admin.set_up_queue(queue).await?,
-        OutboxKind::Consumer(_) => {
+        OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
             source::migrate(outbox.pg()?).await.map_err(|error| error.context(&summary))?;
             summary += &match source::pending(outbox.pg()?).await? {
                 Some(pending) => format!("; {pending}: run this as their owner, or apply the SQL from `migrate roles`"),
@@ -181,7 +181,7 @@ pub(super) fn roles_sql(outbox: &Outbox) -> String {
     let schema = outbox.schema();
     match &outbox.kind {
         OutboxKind::Queue(queue) => queue.roles_sql(),
-        OutboxKind::Consumer(_) => {
+        OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
             let tables = source::migrations(schema);
             format!("{}\n{}{}", migrate::roles_sql(schema), tables.sql(), tables.grants_sql())
         }
@@ -194,7 +194,9 @@ pub(super) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> 
         let sql = script(outbox.schema(), args)?;
         Ok(match &outbox.kind {
             OutboxKind::Queue(queue) => format!("{sql}\n{}", queue.setup_sql()),
-            OutboxKind::Consumer(_) => format!("{sql}\n{}", source::migrations(outbox.schema()).sql()),
+            OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
+                format!("{sql}\n{}", source::migrations(outbox.schema()).sql())
+            }
             _ => sql,
         })
     };

@@ -52,13 +52,22 @@ impl<'a> Selection<'a> {
         if let Some((_, problem)) = invalid.iter().find(|(tenant, _)| tenant == name) {
             return Err(CommandError::Failed(format!("outbox `{}`: {problem}", excerpt(name))));
         }
-        let names: Vec<&str> = outboxes.iter().map(|outbox| outbox.name.as_str()).collect();
+        let recorded = all.recorded_consumers().await.unwrap_or_else(|error| {
+            tracing::warn!("cannot look for a Rust consumer: {error}");
+            Vec::new()
+        });
+        let schema = format!("consumer_{name}");
+        if let Some(outbox) = configured().chain(&recorded).find(|outbox| outbox.name == name || outbox.name == schema)
+        {
+            return select(outbox);
+        }
+        let names: Vec<&str> = outboxes.iter().chain(&recorded).map(|outbox| outbox.name.as_str()).collect();
         let hint = match (all.has_tenants(), errors.first()) {
             (true, Some(error)) => return Err(CommandError::Failed(format!("discovery failed: {error}"))),
             (true, None) => nearest(name, names)
                 .map_or_else(|| "`status` lists them".to_owned(), |near| format!("did you mean `{}`?", one_line(near))),
             (false, _) if names.len() == 1 => {
-                return Err(CommandError::Usage(format!("--outbox: {NO_OTHER_OUTBOXES}")));
+                return Err(CommandError::Usage(format!("--outbox: {NO_OTHER_OUTBOXES}, and no consumer was found")));
             }
             (false, _) => format!("the outboxes are {}", names.join(", ")),
         };
@@ -120,6 +129,18 @@ impl<'a> Selection<'a> {
             return Ok(first);
         };
         Err(CommandError::Usage(format!("--outbox NAME is required with {reason}; `status` lists the names")))
+    }
+
+    /// Returns the database's consumers that the configuration lacks. They may be another service's, so a command acts on
+    /// one only by its name.
+    pub(super) async fn recorded_consumers(&self) -> Result<Vec<Outbox>, AdminError> {
+        let Settings { database, served, .. } = self.settings;
+        if database.pg.is_none() {
+            return Ok(Vec::new());
+        }
+        let mut schemas = Box::pin(for_admin::service(&served[0]).local_queues()).await?;
+        schemas.retain(|schema| served.iter().all(|outbox| outbox.schema() != schema));
+        Ok(schemas.iter().map(|schema| Outbox::recorded_consumer(database, schema)).collect())
     }
 
     /// Returns the tenants, or else the configured outboxes followed by any other queues that relays have used.

@@ -3,6 +3,7 @@
 use outbox_pg::queues::Queue;
 use outbox_pg::{PgConfig, SchemaName};
 
+use super::consumer::SCHEMA_PREFIX;
 use super::{Consumer, Database, DestinationSettings, History, RouteSettings};
 use crate::admin::failure::CommandError;
 use crate::pg_relay::destination::queue_route;
@@ -13,6 +14,8 @@ pub(crate) enum OutboxKind {
     Main,
     /// The local queue of a consumer.
     Consumer(Consumer),
+    /// The local queue of a consumer that only the database knows of, such as a Rust consumer.
+    RecordedConsumer,
     /// The queue of a destination with `queue = true`.
     Queue(Queue),
     /// A queue that only the database knows of. It is active while other relays fill it.
@@ -36,6 +39,17 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
+    pub(crate) fn recorded_consumer(database: &Database, schema: &SchemaName) -> Self {
+        Self {
+            name: schema.as_str().to_owned(),
+            kind: OutboxKind::RecordedConsumer,
+            database: database.with_schema(schema),
+            routes: Vec::new(),
+            queues: Vec::new(),
+            history: None,
+        }
+    }
+
     /// The destinations of all routes, in configuration order.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &DestinationSettings> {
         self.routes.iter().flat_map(|route| &route.destinations)
@@ -61,6 +75,11 @@ impl Outbox {
         if let OutboxKind::Consumer(consumer) = &self.kind { Some(consumer) } else { None }
     }
 
+    /// Whether it is a consumer's local queue, even if `database.schema` has selected it.
+    pub(crate) fn is_local_queue(&self) -> bool {
+        !self.is_queue() && !self.is_tenant() && self.name.starts_with(SCHEMA_PREFIX)
+    }
+
     pub(crate) const fn is_queue(&self) -> bool {
         matches!(self.kind, OutboxKind::Queue(_) | OutboxKind::RecordedQueue { .. })
     }
@@ -73,7 +92,7 @@ impl Outbox {
     pub(crate) const fn noun(&self) -> &'static str {
         match self.kind {
             OutboxKind::Main | OutboxKind::Tenant => "outbox",
-            OutboxKind::Consumer(_) => "consumer",
+            OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => "consumer",
             OutboxKind::Queue(_) | OutboxKind::RecordedQueue { .. } => "queue",
         }
     }

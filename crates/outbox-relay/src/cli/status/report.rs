@@ -44,7 +44,7 @@ pub(super) async fn read(
         status.problems.insert(0, Problem::new(Code::IntakeFailing, refusal));
     }
     let has = |code| status.problems.iter().any(|problem| problem.code == code);
-    if has(Code::NoRelay) && !has(Code::MessagesLost) && !has(Code::PossibleGap) && outbox.consumer().is_some() {
+    if has(Code::NoRelay) && !has(Code::MessagesLost) && !has(Code::PossibleGap) && outbox.is_local_queue() {
         status.problems.extend(Box::pin(gap(outbox)).await);
     }
     let mut fan_outs = Vec::new();
