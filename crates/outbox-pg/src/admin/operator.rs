@@ -145,6 +145,15 @@ pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, sqlx::Error> {
     Ok(SystemTime::UNIX_EPOCH + Duration::from_micros(u64::try_from(micros).unwrap_or(0)))
 }
 
+/// Returns a text that identifies the database, and whether the login has an operator's privileges.
+///
+/// # Errors
+/// Returns the database error.
+#[doc(hidden)]
+pub async fn login(conn: &mut PgConnection, schema: &SchemaName) -> Result<(String, bool), sqlx::Error> {
+    session::fetch_one(conn, sqlx::query(include_str!("sql/operator_login.sql")).bind(schema.as_str())).await
+}
+
 /// Begins a read-only transaction with `limit` as its statement timeout.
 ///
 /// # Errors

@@ -1,9 +1,10 @@
 //! The admin connection and its timeouts.
 
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_pg::{PgConfig, SchemaName};
+use outbox_pg::{PgConfig, SchemaName, operator};
 use sqlx::PgConnection;
 
 use super::error::{AdminError, ErrorCode, Result};
@@ -54,13 +55,15 @@ impl Limits {
 #[derive(Debug)]
 pub(super) struct Database {
     pub(super) config: Option<PgConfig>,
+    /// Takes the place of a login that is no operator.
+    pub(super) operator_login: Option<Arc<PgConfig>>,
     connection: Option<PgConnection>,
     pub(super) limits: Limits,
 }
 
 impl Database {
     pub(super) const fn new(config: Option<PgConfig>, limits: Limits) -> Self {
-        Self { config, connection: None, limits }
+        Self { config, operator_login: None, connection: None, limits }
     }
 
     /// Takes over the connection of `other` if it has the same database and login. Queries name their schema.
@@ -75,9 +78,30 @@ impl Database {
         let config = self.config.as_ref().ok_or_else(|| unavailable("database.url: is missing".to_owned()))?;
         let connection = match self.connection.take() {
             Some(connection) => connection,
-            None => Box::pin(connect(config)).await?,
+            None => Box::pin(connect_as_operator(config, self.operator_login.as_deref())).await?,
         };
         Ok((self.connection.insert(connection), &config.schema))
+    }
+}
+
+/// Uses `other` only if it is needed and leads to the same database, because an override of the first URL may not.
+async fn connect_as_operator(config: &PgConfig, other: Option<&PgConfig>) -> Result<PgConnection> {
+    let schema = &config.schema;
+    let mut own = connect(config).await?;
+    let Some(other) = other else { return Ok(own) };
+    let (database, is_operator) = query(schema, operator::login(&mut own, schema)).await?;
+    if is_operator {
+        return Ok(own);
+    }
+    match connect(other).await {
+        Ok(mut other) => {
+            let login = query(schema, operator::login(&mut other, schema)).await?;
+            Ok(if login == (database, true) { other } else { own })
+        }
+        Err(error) => {
+            tracing::warn!("admin.database_url: {error}");
+            Ok(own)
+        }
     }
 }
 

@@ -56,6 +56,11 @@ impl AdminService {
         Self { database: Database::new(config, limits), local, relay: Local::default() }
     }
 
+    pub(crate) fn with_operator_login(mut self, login: Option<Arc<PgConfig>>) -> Self {
+        self.database.operator_login = login;
+        self
+    }
+
     pub(crate) fn with_relay(self, relay: Local) -> Self {
         Self { relay, ..self }
     }

@@ -90,7 +90,7 @@ async fn change_route(
     let change = RouteChange { route, paused, reason, actor: os_user() };
     change.validate()?;
     let store = async |outbox: &Outbox| {
-        let result = for_admin::service(outbox).store_route_change(change.clone()).await?;
+        let result = for_admin::operator(outbox).store_route_change(change.clone()).await?;
         Ok(Printed { text: routes::summary(paused, result.changed).to_owned(), json: json!(result) })
     };
     let mut results = for_all(&discover(selection).await?, store, |_| Ok(())).await?;
@@ -98,7 +98,7 @@ async fn change_route(
         return Ok(results);
     }
     // Wait only once every pause is stored, so that all relays notice theirs during the same renewal interval.
-    let wait = async |outbox: &Outbox| Ok(for_admin::service(outbox).await_pause(&change.route).await?);
+    let wait = async |outbox: &Outbox| Ok(for_admin::operator(outbox).await_pause(&change.route).await?);
     for Item { outbox, result, error } in for_all(&discover(selection).await?, wait, |_| Ok(())).await?.items {
         let item = results.items.iter_mut().find(|item| item.outbox == outbox);
         let Some(Printed { text, json }) = item.and_then(|item| item.result.as_mut()) else { continue };
@@ -116,7 +116,7 @@ async fn apply(selection: &Selection<'_>, action: Action, change: Change) -> Res
     let turn = tokio::sync::Mutex::new(());
     let call = async |outbox: &Outbox| {
         let _turn = if change.batch_size.is_some() { Some(turn.lock().await) } else { None };
-        let (text, affected) = Box::pin(execute(for_admin::service(outbox), action, change.clone(), false)).await?;
+        let (text, affected) = Box::pin(execute(for_admin::operator(outbox), action, change.clone(), false)).await?;
         Ok(Printed { text, json: json!({ "affected": affected }) })
     };
     for_all(&discover(selection).await?, call, |_| Ok(())).await
@@ -127,7 +127,7 @@ async fn search(selection: &Selection<'_>, query: EventQuery) -> Result<Results<
         return Err(CommandError::Usage("--cursor belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
     let call = async |outbox: &Outbox| {
-        let found = for_admin::service(outbox).events(query.clone()).await?;
+        let found = for_admin::operator(outbox).events(query.clone()).await?;
         Ok(Printed { text: events::page(&found), json: json!(found) })
     };
     for_all(&discover(selection).await?, call, |_| Ok(())).await
@@ -143,7 +143,7 @@ async fn list<T: Serialize>(
         return Err(CommandError::Usage("--after belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
     let call = async |outbox: &Outbox| {
-        let found = read(&mut for_admin::service(outbox), filter.clone(), page).await?;
+        let found = read(&mut for_admin::operator(outbox), filter.clone(), page).await?;
         Ok(Printed { text: columns(page, &found, describe).plain(), json: json!(found) })
     };
     for_all(&discover(selection).await?, call, |_| Ok(())).await

@@ -43,7 +43,7 @@ pub(super) async fn run(
         return report(output, &format!("{affected} would be sent to {name}"), affected);
     }
 
-    let mut backfill = Backfill { admin: for_admin::service(&settings.queue(queue)), queue, is_late };
+    let mut backfill = Backfill { admin: for_admin::operator(&settings.queue(queue)), queue, is_late };
     if !backfill.admin.is_queue_set_up(queue).await? {
         return Err(CommandError::Failed(format!(
             "the queue of `{name}` is not set up; run `outbox-relay migrate up`"

@@ -96,6 +96,10 @@ pub(super) async fn run(
         }
         DeadLettersCommand::Show { event_id } => {
             let found = admin.dead_letter(EventId::from_uuid(event_id)).await?;
+            let name = &selection.one()?.name;
+            if output == Output::Text && *name != selection.settings.served[0].name {
+                eprintln!("note: to change this dead letter, add --outbox {}", one_line(name));
+            }
             print(output, &found.items.iter().map(details).collect::<Vec<_>>().join("\n"), &found)
         }
         DeadLettersCommand::Redrive(args) => {

@@ -3,6 +3,7 @@
 use std::num::NonZeroUsize;
 
 use super::args::{Args, Command, Invocation, Migrate};
+use super::dead_letters::DeadLettersCommand;
 use super::inbox::InboxCommand;
 use super::output::Output;
 use super::routes::RoutesCommand;
@@ -92,6 +93,9 @@ async fn select<'a>(
         (Some(name), _) => Selection::named(settings, name).await,
         (None, Command::Routes(RoutesCommand::Pause { name, .. })) => Selection::of_route(settings, name, false).await,
         (None, Command::Routes(RoutesCommand::Resume { name, .. })) => Selection::of_route(settings, name, true).await,
+        (None, Command::DeadLetters(DeadLettersCommand::Show { event_id })) => {
+            Ok(Box::pin(Selection::of_dead_letter(settings, (*event_id).into())).await)
+        }
         (None, _) => Ok(Selection::all(settings)),
     }
 }
@@ -103,7 +107,7 @@ async fn run(
     output: Output,
 ) -> Result<(), CommandError> {
     let settings = selection.settings;
-    let admin = || selection.one().map(for_admin::service);
+    let admin = || selection.one().map(for_admin::operator);
     match command {
         Command::Run { until_idle: true, timeout } => {
             Box::pin(daemon::until_idle::run(settings, transforms, timeout)).await

@@ -29,7 +29,7 @@ pub(super) async fn mention_copies(selection: &Selection<'_>, output: Output) {
 /// After a redrive, says where other dead letters are.
 pub(super) async fn mention_dead_letters(selection: &Selection<'_>, output: Output) {
     for outbox in others(selection, output).await {
-        let Ok(counts) = Box::pin(for_admin::service(&outbox).counts()).await else { continue };
+        let Ok(counts) = Box::pin(for_admin::operator(&outbox).counts()).await else { continue };
         if counts.dead_letters.rows > 0 {
             eprintln!(
                 "note: {} has dead letters ({}); add --outbox {} or --all-outboxes",
@@ -56,7 +56,7 @@ pub(super) fn mention_namesakes(selection: &Selection<'_>, route: &str, output: 
 /// Says where else an event is.
 pub(super) async fn mention_event(selection: &Selection<'_>, id: EventId, output: Output) {
     for outbox in others(selection, output).await {
-        let Ok(found) = Box::pin(for_admin::service(&outbox).event(id, None)).await else { continue };
+        let Ok(found) = Box::pin(for_admin::operator(&outbox).event(id, None)).await else { continue };
         let state = found.event.state.as_str();
         eprintln!("note: the event is {state} in {}; add --outbox {}", describe(&outbox), outbox.name);
     }
@@ -65,7 +65,7 @@ pub(super) async fn mention_event(selection: &Selection<'_>, id: EventId, output
 /// After a list of routes, names the problems of the other outboxes' routes.
 pub(super) async fn mention_route_problems(selection: &Selection<'_>, output: Output) {
     for outbox in selection.configured().iter().skip(1).filter(|_| output == Output::Text) {
-        let Ok(routes) = Box::pin(for_admin::service(outbox).routes()).await else { continue };
+        let Ok(routes) = Box::pin(for_admin::operator(outbox).routes()).await else { continue };
         for route in routes.items {
             let Some(problem) = route.problem else { continue };
             let detail = one_line(problem.detail.as_deref().unwrap_or(problem.remedy));

@@ -1,5 +1,6 @@
 //! The outboxes on which a command acts.
 
+use outbox_core::EventId;
 use outbox_pg::queues::RecordedQueue;
 
 use crate::admin::AdminError;
@@ -101,6 +102,22 @@ impl<'a> Selection<'a> {
             }
         };
         Ok(Self { settings, named })
+    }
+
+    /// Selects the first outbox that has this dead letter.
+    pub(super) async fn of_dead_letter(settings: &'a Settings, id: EventId) -> Self {
+        let all = Self::all(settings);
+        if all.has_tenants() {
+            return all;
+        }
+        for outbox in
+            all.discover().await.outboxes.into_iter().chain(all.recorded_consumers().await.unwrap_or_default())
+        {
+            if Box::pin(for_admin::operator(&outbox).dead_letter(id)).await.is_ok() {
+                return Self { settings, named: Some(outbox) };
+            }
+        }
+        all
     }
 
     /// Returns the selected outboxes that are known without connecting. Never empty.

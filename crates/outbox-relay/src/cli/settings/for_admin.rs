@@ -24,6 +24,11 @@ pub(crate) fn service(outbox: &Outbox) -> AdminService {
     AdminService::new(outbox.database.pg.clone(), Limits::CLI, Arc::new(local_config(outbox)))
 }
 
+/// Like [`service`], but with `admin.database_url` if only that login is an operator.
+pub(crate) fn operator(outbox: &Outbox) -> AdminService {
+    service(outbox).with_operator_login(outbox.database.admin.clone())
+}
+
 pub(crate) fn requirements<'a>(settings: &'a Settings, outbox: &Outbox) -> Requirements<'a> {
     Requirements {
         keeps_history: outbox.history.is_some(),

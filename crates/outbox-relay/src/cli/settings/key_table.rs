@@ -398,7 +398,7 @@ pub(crate) const KEYS: &[Key] = &[
         "database_url",
         Kind::SecretUrl,
         Default::Absent("`database.url`"),
-        "Separate connection string to the same database for the API, so that only this login needs the `outbox_operator` role.",
+        "Separate connection string to the same database for the API and operators' commands, so that only this login needs the `outbox_operator` role.",
     ),
     key(Place::Table("log"), "format", Kind::Choice(&["text", "json"]), Default::Is("text"), "Log format."),
     key(

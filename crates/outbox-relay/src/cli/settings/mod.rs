@@ -35,6 +35,7 @@ pub(crate) mod warnings;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use outbox_core::units::{format_duration, parse_duration};
@@ -130,11 +131,17 @@ pub(crate) struct Database {
     pub(crate) schema: SchemaName,
     /// Connection settings; `None` if no URL is set and the command requires none.
     pub(crate) pg: Option<PgConfig>,
+    /// Those of `admin.database_url`, if it is set.
+    pub(crate) admin: Option<Arc<PgConfig>>,
 }
 
 impl Database {
     fn with_schema(&self, schema: &SchemaName) -> Self {
-        Self { schema: schema.clone(), pg: self.pg.clone().map(|pg| pg.with_schema(schema.clone())) }
+        Self {
+            schema: schema.clone(),
+            pg: self.pg.clone().map(|pg| pg.with_schema(schema.clone())),
+            admin: self.admin.clone(),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Builds the typed settings and validates across keys.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Filter, InvalidRoutes, Pattern, Routes, SecretSource};
@@ -44,12 +45,15 @@ impl Reader<'_> {
             pg.as_ref().map(|pg| destinations::queues(self, &routes, &pg.schema, outboxes.is_some(), problems));
         let source = consumer::read_source(self, &routes, all.as_ref(), problems);
         let has_url = self.text(&Path::new(None, "database.url")).is_some();
-        let database = pg.map(|pg| Database { schema: pg.schema.clone(), pg: has_url.then_some(pg) });
+        let database = pg.map(|pg| Database { schema: pg.schema.clone(), pg: has_url.then_some(pg), admin: None });
         let admin = self.admin(database.as_ref(), problems);
         let traces = self.traces(problems);
         let wal_url = self.wal_url(problems);
         let capture = self.capture(wal_url.clone(), problems);
-        let database = database?;
+        let mut database = database?;
+        if self.is_set(&Path::new(None, "admin.database_url")) {
+            database.admin = admin.as_ref().and_then(|admin| admin.pg.clone()).map(Arc::new);
+        }
         let kind = if outboxes.is_some() { OutboxKind::Tenant } else { OutboxKind::Main };
         let main = Outbox {
             name: database.schema.as_str().to_owned(),

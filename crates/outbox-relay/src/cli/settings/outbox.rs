@@ -116,7 +116,11 @@ impl Outbox {
 
     /// Returns a discovered outbox with these settings.
     pub(crate) fn tenant(&self, name: String, pg: PgConfig) -> Self {
-        Self { name, database: Database { schema: pg.schema.clone(), pg: Some(pg) }, ..self.clone() }
+        Self {
+            name,
+            database: Database { schema: pg.schema.clone(), pg: Some(pg), admin: self.database.admin.clone() },
+            ..self.clone()
+        }
     }
 
     pub(super) fn followed_by_queues(self) -> Vec<Self> {
