@@ -118,6 +118,11 @@ pub(super) async fn query<T, E: Error + 'static>(
     within(TIMEOUT, query).await?.map_err(|error| AdminError::database(&error, schema))
 }
 
+/// Like [`query`], for a command that scans a whole table.
+pub(super) async fn scan<T>(schema: &SchemaName, query: impl Future<Output = sqlx::Result<T>>) -> Result<T> {
+    within(Limits::CLI.scan_timeout, query).await?.map_err(|error| AdminError::database(&error, schema))
+}
+
 pub(super) async fn within<T>(limit: Duration, query: impl Future<Output = T>) -> Result<T> {
     let result = tokio::time::timeout(limit, Box::pin(query)).await;
     result.map_err(|_| unavailable(format!("the database did not respond within {limit:?}")))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{EventId, NewEvent, Routes};
-use outbox_pg::events::{Receipt, Search};
+use outbox_pg::events::{Copies, Receipt, Search, count_copies, erase};
 use outbox_pg::inbox::directory;
 use outbox_pg::layout::{self, Layout};
 use outbox_pg::migrate::{self, MigrationStatus};
@@ -18,7 +18,7 @@ use outbox_pg::{
 use sqlx::Connection as _;
 use tokio::time::{Instant, sleep};
 
-use super::database::{Database, Limits, query, read};
+use super::database::{Database, Limits, query, read, scan};
 use super::error::{AdminError, ErrorCode, Result};
 use super::events::{self, Event, EventDetail, EventList};
 use super::job::Job;
@@ -319,6 +319,22 @@ impl AdminService {
         change.validate(action)?;
         let (now, routes) = (self.now().await?, self.routes_for(&change.filter).await?);
         Job::new(self.database, action, change, now, routes)
+    }
+
+    /// Deletes events in every state and adds them to `erased`, or only counts them.
+    pub(crate) async fn erase(&mut self, change: Change, erased: &mut Copies) -> Result<()> {
+        change.validate(Action::DiscardEvents)?;
+        let selector = self.selector(change.filter).await?;
+        let limit = self.database.limits.scan_timeout;
+        let (conn, schema) = self.database.open().await?;
+        if change.dry_run {
+            *erased = scan(schema, count_copies(conn, schema, &selector, limit)).await?;
+            return Ok(());
+        }
+        let mut operator = Operator::default();
+        operator.os_user = change.actor;
+        operator.reason = change.reason;
+        scan(schema, erase(conn, schema, &selector, &operator, limit, erased)).await
     }
 
     /// Writes all events in one transaction.

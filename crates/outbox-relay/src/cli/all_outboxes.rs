@@ -22,7 +22,7 @@ use crate::admin::{Action, AdminError, AdminService, Change, EventQuery, Filter,
 use crate::cli::settings::{Outbox, for_admin};
 
 const SUPPORTED: &str = "--all-outboxes applies to the `list` of events, dead-letters, blocked, retries and scheduled, to \
-                         `events discard`, `dead-letters redrive` and `dead-letters discard`, and with `[outboxes]` to \
+                         `events discard` and `erase`, `dead-letters redrive` and `dead-letters discard`, and with `[outboxes]` to \
                          `routes pause`, `routes resume` and `migrate roles`";
 
 /// One outbox's result.
@@ -45,6 +45,9 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
         Command::DeadLetters(DeadLettersCommand::Redrive(args)) => apply(selection, Action::Redrive, args.into()).await,
         Command::DeadLetters(DeadLettersCommand::Discard(args)) => apply(selection, Action::Discard, args.into()).await,
         Command::Events(EventsCommand::Discard(args)) => apply(selection, Action::DiscardEvents, (*args).into()).await,
+        Command::Events(EventsCommand::Erase(args)) => {
+            return Box::pin(super::erase::run(selection, args, output)).await;
+        }
         Command::Events(EventsCommand::List(args)) => search(selection, (*args).into()).await,
         Command::DeadLetters(DeadLettersCommand::List(args)) => {
             list(selection, args.split(), AdminService::dead_letters, dead_letters::describe).await

@@ -62,8 +62,8 @@ pub(crate) struct Args {
     pub(crate) outbox: Option<String>,
 
     /// Act on every outbox, queue and consumer: for the lists of events, dead-letters, blocked, retries and scheduled,
-    /// events discard, dead-letters redrive and discard, and with `[outboxes]` also routes pause and resume and migrate
-    /// roles
+    /// events discard and erase, dead-letters redrive and discard, and with `[outboxes]` also routes pause and resume
+    /// and migrate roles
     #[arg(long, global = true, conflicts_with = "outbox")]
     pub(crate) all_outboxes: bool,
 
@@ -154,7 +154,7 @@ pub(crate) enum Command {
         exit_code: bool,
     },
 
-    /// Find events in any state, show why they are waiting, or discard undelivered ones
+    /// Find events in any state, show why they are waiting, or delete them
     #[command(subcommand, after_help = super::events::EXAMPLES)]
     Events(EventsCommand),
 

@@ -124,7 +124,7 @@ async fn run(
         Command::Provision { apply } => provision::run(selection, apply, output).await,
         Command::Status { exit_code } => status::run(selection, exit_code, output).await,
         Command::Inbox(command) => inbox::run(&selection.configured()[0], command, output).await,
-        Command::Events(command) => events::run(admin()?, selection, command, output).await,
+        Command::Events(command) => events::run(selection, command, output).await,
         Command::Handlers(command) => handlers::run(selection.one()?, command, output).await,
         Command::Gaps(command) => gaps::run(selection, command, output).await,
         Command::Routes(command) => routes::run(admin()?, selection, command, output).await,

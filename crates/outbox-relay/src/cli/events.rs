@@ -1,4 +1,4 @@
-//! `events list|show|discard`.
+//! `events list|show|discard|erase`.
 
 use clap::{Args, Subcommand};
 use outbox_core::EventId;
@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use super::change::{ChangeArgs, apply};
 use super::columns::Columns;
+use super::erase::{self, EraseArgs};
 use super::filter::{FailedFilterArgs, FilterArgs};
 use super::notes::{mention_copies, mention_event};
 use super::output::{Output, print};
@@ -14,7 +15,8 @@ use crate::admin::escape::{multiline, one_line};
 use crate::admin::events::{EventDetail, EventList};
 use crate::admin::failure::CommandError;
 use crate::admin::response::EventSummary;
-use crate::admin::{Action, AdminService, EventQuery};
+use crate::admin::{Action, EventQuery};
+use crate::cli::settings::for_admin;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -25,7 +27,7 @@ Examples:
 const DISCARD_EXAMPLES: &str = "\
 Examples:
   outbox-relay events discard --unrouted --dry-run
-  outbox-relay events discard --aggregate-type customer --aggregate-id 17 --reason 'erasure request'";
+  outbox-relay events discard --aggregate-type test --reason 'test data'";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EventsCommand {
@@ -46,6 +48,12 @@ pub(crate) enum EventsCommand {
     /// Changes are recorded in the `audit` table. Requires the outbox_operator role.
     #[command(after_help = DISCARD_EXAMPLES)]
     Discard(Box<ChangeArgs<FilterArgs>>),
+    /// Permanently delete an aggregate's events in every state, from every outbox, queue and consumer of the file
+    ///
+    /// Safe beside running relays, and safe to repeat. Changes are recorded in the `audit` table. Requires the
+    /// outbox_operator role.
+    #[command(after_help = erase::EXAMPLE)]
+    Erase(EraseArgs),
 }
 
 #[derive(Debug, Args)]
@@ -69,27 +77,29 @@ impl From<SearchArgs> for EventQuery {
     }
 }
 
-pub(super) async fn run(
-    mut admin: AdminService,
-    selection: &Selection<'_>,
-    command: EventsCommand,
-    output: Output,
-) -> Result<(), CommandError> {
+pub(super) async fn run(selection: &Selection<'_>, command: EventsCommand, output: Output) -> Result<(), CommandError> {
+    let admin = || selection.one().map(for_admin::operator);
     match command {
+        // The same ID stands for different people in different tenants.
+        EventsCommand::Erase(_) if selection.has_tenants() => {
+            Err(CommandError::Usage("--outbox NAME or --all-outboxes is required with `[outboxes]`".to_owned()))
+        }
+        EventsCommand::Erase(args) => Box::pin(erase::run(selection, args, output)).await,
         EventsCommand::List(args) => {
-            let found = admin.events((*args).into()).await?;
+            let found = admin()?.events((*args).into()).await?;
             if !found.has_history {
                 eprintln!("history is off (history.keep), so an event that is not listed may have been delivered");
             }
             with_cursor(&found).print(output, &found)
         }
         EventsCommand::Show { event_id } => {
+            let mut admin = admin()?;
             mention_event(selection, EventId::from_uuid(event_id), output).await;
             let found = admin.event(EventId::from_uuid(event_id), None).await?;
             print(output, &details(&found), &found)
         }
         EventsCommand::Discard(args) => {
-            Box::pin(apply(admin, Action::DiscardEvents, (*args).into(), output)).await?;
+            Box::pin(apply(admin()?, Action::DiscardEvents, (*args).into(), output)).await?;
             mention_copies(selection, output).await;
             Ok(())
         }

@@ -19,6 +19,7 @@ mod dead_letters;
 mod dispatch;
 mod each;
 mod enqueue;
+mod erase;
 mod events;
 mod filter;
 #[cfg(feature = "fuzzing")]

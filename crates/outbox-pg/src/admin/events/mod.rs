@@ -6,6 +6,7 @@
 
 mod chunk;
 mod cursor;
+mod erase;
 mod receipt;
 mod record;
 mod undelivered;
@@ -18,6 +19,8 @@ use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Postgres, Tran
 use self::chunk::Chunk;
 use self::cursor::Table;
 pub use self::cursor::{Cursor, InvalidCursor};
+#[doc(hidden)]
+pub use self::erase::{Copies, count_copies, erase};
 #[doc(hidden)]
 pub use self::receipt::{Receipt, receipt};
 pub use self::record::{Content, Record, State};
