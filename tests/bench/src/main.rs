@@ -39,6 +39,7 @@ mod settings;
 mod start;
 mod store;
 mod takeover;
+mod verify;
 
 use std::error::Error;
 
@@ -110,6 +111,11 @@ const SCENARIOS: &[Scenario] = &[
         name: "maintenance-rabbitmq",
         about: "longest wait while a RabbitMQ cluster is disrupted, against lapin",
         run: |settings, servers| Box::pin(maintenance::rabbitmq::run(settings, servers)),
+    },
+    Scenario {
+        name: "verify",
+        about: "time and memory of `inbox verify` at one and ten times the history",
+        run: |settings, servers| Box::pin(verify::run(settings, servers)),
     },
     Scenario {
         name: "webhook",

@@ -142,7 +142,7 @@ pub(crate) fn call(database: &str, config: &str, arguments: &[&str]) -> Outcome<
     Ok(String::from_utf8(run(command(dir.path(), database, config)?.args(arguments))?.stdout)?)
 }
 
-fn command(dir: &Path, database: &str, config: &str) -> Outcome<Command> {
+pub(crate) fn command(dir: &Path, database: &str, config: &str) -> Outcome<Command> {
     fs::write(dir.join("outbox.toml"), config)?;
     let mut command = Command::new(std::env::current_exe()?.with_file_name("outbox-relay"));
     command.current_dir(dir).env_clear().stdin(Stdio::null());

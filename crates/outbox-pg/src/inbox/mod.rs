@@ -32,6 +32,8 @@ mod positions;
 mod queue;
 mod replicas;
 mod undecodable;
+#[doc(hidden)]
+pub mod verify;
 
 use std::sync::Arc;
 use std::time::Duration;

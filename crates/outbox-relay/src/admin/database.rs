@@ -18,7 +18,7 @@ pub(crate) struct Limits {
     /// Server-side timeout of a read.
     pub(super) read_timeout: Duration,
     /// Timeout of one scan of the history, which has no index.
-    pub(super) scan_timeout: Duration,
+    pub(crate) scan_timeout: Duration,
     /// The maximum number of rows that one scan of the history returns.
     pub(super) scan_rows: u32,
     /// The size limit for the dead letters that one request returns with their payloads.
@@ -119,7 +119,7 @@ pub(super) async fn query<T, E: Error + 'static>(
 }
 
 /// Like [`query`], for a command that scans a whole table.
-pub(super) async fn scan<T>(schema: &SchemaName, query: impl Future<Output = sqlx::Result<T>>) -> Result<T> {
+pub(crate) async fn scan<T>(schema: &SchemaName, query: impl Future<Output = sqlx::Result<T>>) -> Result<T> {
     within(Limits::CLI.scan_timeout, query).await?.map_err(|error| AdminError::database(&error, schema))
 }
 

@@ -22,6 +22,8 @@ pub(crate) mod token;
 #[cfg(feature = "cli")]
 pub(crate) use self::capture::CaptureService;
 pub(crate) use self::database::Limits;
+#[cfg(feature = "cli")]
+pub(crate) use self::database::scan;
 pub(crate) use self::diagnosis::Cause;
 pub(crate) use self::error::{AdminError, ErrorCode};
 #[cfg(feature = "cli")]

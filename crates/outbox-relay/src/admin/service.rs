@@ -15,7 +15,7 @@ use outbox_pg::wal::{self, CaptureState, CaptureStatus};
 use outbox_pg::{
     EnqueueError, Outbox, PgConfig, SchemaName, audit, blocked, check, dead_letters, retries, routes, scheduled, status,
 };
-use sqlx::Connection as _;
+use sqlx::{Connection as _, PgConnection};
 use tokio::time::{Instant, sleep};
 
 use super::database::{Database, Limits, query, read, scan};
@@ -127,8 +127,12 @@ impl AdminService {
         query(schema, layout::read(connection, schema)).await
     }
 
-    pub(crate) async fn connect(&mut self) -> Result<()> {
-        self.database.open().await.map(drop)
+    pub(crate) async fn routing(&mut self) -> Result<Routing> {
+        Ok(read!(self.database, routes::list))
+    }
+
+    pub(crate) async fn connect(&mut self) -> Result<&mut PgConnection> {
+        Ok(self.database.open().await?.0)
     }
 
     /// Checks that the outbox can be read.
@@ -431,7 +435,7 @@ impl AdminService {
         super::check::database(&mut self.database, needs, listens).await.unwrap_or_else(|error| vec![error.into()])
     }
 
-    async fn selector(&mut self, filter: Filter) -> Result<Selector> {
+    pub(crate) async fn selector(&mut self, filter: Filter) -> Result<Selector> {
         filter.validate()?;
         let routes = self.routes_for(&filter).await?;
         filter.resolve(self.now().await?, routes)
@@ -442,7 +446,7 @@ impl AdminService {
         Ok(if filter.needs_routes() { read!(self.database, routes::list).routes } else { None })
     }
 
-    async fn now(&mut self) -> Result<SystemTime> {
+    pub(crate) async fn now(&mut self) -> Result<SystemTime> {
         let (connection, schema) = self.database.open().await?;
         query(schema, operator::now(connection)).await
     }

@@ -216,7 +216,7 @@ pub(crate) enum Command {
     #[command(after_help = super::adopt::EXAMPLES)]
     Adopt(Box<AdoptArgs>),
 
-    /// Create or purge the inbox table with which a consumer skips duplicates
+    /// Find the events that a consumer has missed, or create or purge its inbox table
     #[command(subcommand, after_help = super::inbox::EXAMPLES)]
     Inbox(InboxCommand),
 

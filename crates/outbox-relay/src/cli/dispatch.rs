@@ -123,7 +123,7 @@ async fn run(
         Command::Check { connect, show } => check::run(selection, connect, show, output).await,
         Command::Provision { apply } => provision::run(selection, apply, output).await,
         Command::Status { exit_code } => status::run(selection, exit_code, output).await,
-        Command::Inbox(command) => inbox::run(&selection.configured()[0], command, output).await,
+        Command::Inbox(command) => inbox::run(selection, command, output).await,
         Command::Events(command) => events::run(selection, command, output).await,
         Command::Handlers(command) => handlers::run(selection.one()?, command, output).await,
         Command::Gaps(command) => gaps::run(selection, command, output).await,

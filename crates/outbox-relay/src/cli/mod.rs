@@ -46,6 +46,7 @@ mod selection;
 mod settings;
 mod source;
 mod status;
+mod verify;
 mod wal;
 
 use std::process::ExitCode;

@@ -112,9 +112,17 @@ pub(crate) struct Settings {
     pub(crate) trace_warnings: Vec<String>,
     /// Every key with its effective value and origin. Secrets are redacted.
     pub(crate) shown: Vec<Shown>,
+    /// The flags that have selected the database, for a printed command.
+    pub(crate) flags: Vec<(&'static str, String)>,
+    brokers: &'static [Broker],
 }
 
 impl Settings {
+    /// Loads the file of another service, without this one's variables and flags.
+    pub(crate) fn load_other(&self, file: PathBuf) -> Result<Self, Vec<InvalidInput>> {
+        load(&Inputs { file: Some(file), ..Inputs::default() }, Needs { database: true, route: false }, self.brokers)
+    }
+
     /// The outboxes whose routes are written in the configuration, which excludes queues.
     pub(crate) fn with_routes(&self) -> impl Iterator<Item = &Outbox> {
         self.served.iter().filter(|outbox| !outbox.is_queue())
@@ -307,7 +315,13 @@ fn complete(mut layers: Layers, has_file: bool, inputs: &Inputs, needs: Needs) -
         settings
     });
     match settings {
-        Some(settings) if problems.is_empty() => Ok(settings),
+        Some(mut settings) if problems.is_empty() => {
+            settings.flags.extend(inputs.file.iter().map(|file| ("config", file.display().to_string())));
+            let selects =
+                |flag: &&String| flag.starts_with("database.schema=") || flag.starts_with("database.url_file=");
+            settings.flags.extend(inputs.flags.iter().filter(selects).map(|flag| ("set", flag.clone())));
+            Ok(settings)
+        }
         _ => Err(problems),
     }
 }

@@ -96,6 +96,8 @@ impl Reader<'_> {
                 level: self.text(&Path::new(None, "log.level"))?.parse().ok()?,
             },
             traces,
+            flags: Vec::new(),
+            brokers: self.layers.registry.brokers,
             trace_warnings: Vec::new(),
             shown: show::all(self.values, self.layers),
         })

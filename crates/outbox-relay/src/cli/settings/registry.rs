@@ -11,7 +11,7 @@ use crate::admin::failure::problem::{InvalidInput, list, nearest};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Registry {
-    brokers: &'static [Broker],
+    pub(super) brokers: &'static [Broker],
     pub(super) compiled_in: Vec<&'static str>,
     by_path: BTreeMap<String, &'static Key>,
 }

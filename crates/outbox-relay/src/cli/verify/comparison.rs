@@ -1,0 +1,152 @@
+//! Compares the history of one outbox with a consumer's inbox.
+
+use std::io::IsTerminal as _;
+use std::time::{Duration, Instant, SystemTime};
+
+use outbox_core::rfc3339_micros;
+use outbox_pg::inbox::verify::{Publications, history_start};
+use outbox_pg::operator::Selector;
+
+use super::consumer::Consumer;
+use super::report::{Event, Report};
+use super::resend;
+use super::tally::{Bounds, Tally};
+use crate::admin::failure::CommandError;
+use crate::admin::{AdminService, Filter, Limits, scan};
+use crate::cli::settings::{Outbox, for_admin};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The longest of the brokers' default deduplication windows.
+const DEDUPLICATION: Duration = Duration::from_mins(10);
+
+const DEDUPLICATED: &str = "some brokers drop an event that is sent again too soon: by default, Redis for 2 minutes, SQS \
+                            and SNS FIFO for 5, and NATS for 10";
+
+pub(super) struct Comparison<'a> {
+    pub(super) producer: &'a Outbox,
+    pub(super) consumer: &'a Outbox,
+    pub(super) filter: &'a Filter,
+    pub(super) grace: Duration,
+    pub(super) limit: usize,
+    /// The flags with which a command selects the producer.
+    pub(super) flags: Vec<(&'static str, String)>,
+}
+
+impl Comparison<'_> {
+    pub(super) async fn run(&self) -> Result<Report, CommandError> {
+        let mut admin = for_admin::operator(self.producer);
+        let selector = admin.selector(self.filter.clone()).await?;
+        let now = admin.now().await?;
+        let mut consumer = Consumer::read(self.consumer).await?;
+        let bounds = Bounds {
+            inbox_start: consumer.receipts.complete_from(now),
+            horizon: now.checked_sub(self.grace).unwrap_or(SystemTime::UNIX_EPOCH),
+            limit: self.limit,
+        };
+        let mut incomplete = Vec::from_iter(self.history_gap(&mut admin, &selector).await?);
+        let mut tally = self.count(&mut admin, &selector, &mut consumer, bounds).await?;
+        tally.listed.sort_by_key(|event| event.published_at);
+        let Tally { published, arrived, skipped, on_their_way, replaying, too_old, overdue, .. } = tally;
+        if too_old > 0 {
+            let start = rfc3339_micros(bounds.inbox_start);
+            incomplete.push(format!("the inbox may have forgotten {too_old} events from before {start}"));
+        }
+        if replaying > 0 {
+            incomplete.push(format!("{replaying} replayed events have not arrived yet; verify again later"));
+        }
+        let mut report =
+            Report { published, arrived, skipped, on_their_way, unknown: too_old, incomplete, ..Report::default() };
+        let Some((first, last)) = tally.period else { return Ok(report) };
+        if overdue > tally.listed.len() as u64 {
+            report.notes.push(format!("only {} are listed; raise --limit for more", tally.listed.len()));
+        }
+        if let Some(doubt) = self.doubt(&consumer, &tally).await? {
+            report.unknown += overdue;
+            report.incomplete.push(doubt);
+            report.events = tally.listed.into_iter().map(|event| Event::new("unknown", event)).collect();
+            return Ok(report);
+        }
+        if consumer.receipts.first_at.is_none_or(|at| first < at) {
+            report.notes.push("some were published before this consumer received its first event".to_owned());
+        }
+        if now < last + DEDUPLICATION {
+            report.notes.push(DEDUPLICATED.to_owned());
+        }
+        report.missing = overdue;
+        report.command = resend::command(&self.flags, self.filter, &tally, &self.consumer.name);
+        report.events = tally.listed.into_iter().map(|event| Event::new("missing", event)).collect();
+        Ok(report)
+    }
+
+    async fn count(
+        &self,
+        admin: &mut AdminService,
+        selector: &Selector,
+        consumer: &mut Consumer<'_>,
+        bounds: Bounds,
+    ) -> Result<Tally, CommandError> {
+        let schema = self.producer.schema();
+        let open = Publications::open(admin.connect().await?, schema, selector, Limits::CLI.scan_timeout);
+        let mut history = scan(schema, open).await?;
+        let mut tally = Tally::default();
+        let mut reported = Instant::now();
+        loop {
+            let page = scan(schema, history.next_page()).await?;
+            if page.is_empty() {
+                return Ok(tally);
+            }
+            let size = page.len();
+            tally.published += size as u64;
+            tally.recent += page.iter().filter(|event| event.published_at >= bounds.horizon).count() as u64;
+            let absent = consumer.absent(page).await?;
+            tally.arrived += (size - absent.len()) as u64;
+            for event in absent {
+                if consumer.skips(&event) {
+                    tally.skipped += 1;
+                } else {
+                    tally.add_absent(event, bounds);
+                }
+            }
+            if reported.elapsed() >= PROGRESS_INTERVAL && std::io::stderr().is_terminal() {
+                reported = Instant::now();
+                eprintln!("{} events compared so far", tally.published);
+            }
+        }
+    }
+
+    /// Returns why the history may lack events of the period.
+    async fn history_gap(&self, admin: &mut AdminService, selector: &Selector) -> Result<Option<String>, CommandError> {
+        let reports: Vec<_> = admin.routing().await?.members.into_iter().filter_map(|member| member.report).collect();
+        if reports.iter().any(|report| !report.keeps_history) || (reports.is_empty() && self.producer.history.is_none())
+        {
+            return Ok(Some("not every relay of the producer keeps a history; set `history.keep`".to_owned()));
+        }
+        let schema = self.producer.schema();
+        let start = scan(schema, history_start(admin.connect().await?, schema, Limits::CLI.scan_timeout)).await?;
+        Ok(match start {
+            None => Some("the history is empty".to_owned()),
+            Some(start) if selector.since.unwrap_or(SystemTime::UNIX_EPOCH) < start => {
+                Some(format!("the history is complete only from {}; use that as --since", rfc3339_micros(start)))
+            }
+            Some(_) => None,
+        })
+    }
+
+    /// Returns why the overdue events may not be lost.
+    async fn doubt(&self, consumer: &Consumer<'_>, tally: &Tally) -> Result<Option<String>, CommandError> {
+        let mut delay = consumer.delay(tally.recent);
+        for queue in self.producer.queues.iter().map(|queue| self.producer.queue(queue)) {
+            let feeds_broker = queue.destinations().any(|destination| destination.broker.name() != "webhook");
+            if feeds_broker && for_admin::operator(&queue).counts().await?.pending.oldest_age > Some(self.grace) {
+                delay = Some(format!("events wait in the queue of `{}`", queue.name));
+            }
+        }
+        Ok(match delay {
+            Some(delay) => Some(format!("{delay}, so these events may still arrive")),
+            None if !consumer.may_change_ids(tally.arrived > 0) => None,
+            None if tally.arrived > 0 => Some("a mapping with `always` may have changed these event IDs".to_owned()),
+            None => Some("the inbox has none of these IDs, so a mapping may change them; if not, include an event that has arrived".to_owned()),
+        })
+    }
+}

@@ -1,0 +1,87 @@
+//! The consumer's side of a comparison: which events it expects, which it has, and whether it has caught up.
+
+use std::time::Duration;
+
+use outbox_core::{SourceReport, StoreErrorKind};
+use outbox_pg::inbox::verify::{Publication, Receipts};
+use outbox_pg::inbox::{HandledType, HandledTypes};
+
+use crate::admin::failure::CommandError;
+use crate::admin::{AdminService, scan};
+use crate::cli::settings::{Outbox, for_admin};
+
+pub(super) struct Consumer<'a> {
+    outbox: &'a Outbox,
+    admin: AdminService,
+    pub(super) receipts: Receipts,
+    /// Empty unless it is a Rust consumer.
+    handled: Vec<HandledType>,
+    /// The state of each subscription in each running replica.
+    sources: Vec<SourceReport>,
+}
+
+impl<'a> Consumer<'a> {
+    pub(super) async fn read(outbox: &'a Outbox) -> Result<Self, CommandError> {
+        let schema = outbox.schema();
+        let mut admin = for_admin::operator(outbox);
+        let reports = admin.routing().await?.members.into_iter().filter_map(|member| member.report);
+        let sources = reports.flat_map(|report| report.all_sources()).collect();
+        let conn = admin.connect().await?;
+        let handled = match HandledTypes::new(schema.clone(), Duration::ZERO).list(conn).await {
+            _ if outbox.consumer().is_some() => Vec::new(),
+            Err(error) if error.kind() == StoreErrorKind::Unprepared => {
+                let remedy = "run `outbox-relay migrate up` and apply `migrate roles`, both with this --outbox";
+                return Err(CommandError::Failed(format!("cannot read which types the consumer handles; {remedy}")));
+            }
+            types => types.map_err(|error| CommandError::failed(&error))?,
+        };
+        // The binary records events under its schema, and a Rust consumer under its name.
+        let name = match schema.as_str().strip_prefix("consumer_") {
+            Some(name) if !handled.is_empty() => name.to_owned(),
+            _ => format!("source:{}", schema.as_str()),
+        };
+        let receipts = scan(schema, Receipts::find(conn, name)).await?;
+        Ok(Self { outbox, admin, receipts, handled, sources })
+    }
+
+    pub(super) fn skips(&self, Publication { aggregate_type, event_type, .. }: &Publication) -> bool {
+        let handles = |known: &HandledType| known.aggregate_type == *aggregate_type && known.event_type == *event_type;
+        match self.outbox.routes.iter().find(|route| route.config.filter.matches(aggregate_type, event_type)) {
+            Some(route) if self.handled.is_empty() => route.destinations.iter().all(|each| each.broker.discards()),
+            _ => !self.handled.is_empty() && !self.handled.iter().any(handles),
+        }
+    }
+
+    pub(super) async fn absent(&mut self, events: Vec<Publication>) -> Result<Vec<Publication>, CommandError> {
+        Ok(scan(self.outbox.schema(), self.receipts.absent(self.admin.connect().await?, events)).await?)
+    }
+
+    /// Whether the consumer may store events under other IDs. `shares_ids` is whether any published ID was found.
+    pub(super) fn may_change_ids(&self, shares_ids: bool) -> bool {
+        let has_only_others = !shares_ids && self.receipts.first_at.is_some();
+        let Some(consumer) = self.outbox.consumer() else { return has_only_others };
+        consumer
+            .sources
+            .iter()
+            .filter_map(|source| source.mapping.as_ref())
+            .any(|mapping| mapping.always || has_only_others)
+    }
+
+    /// Returns why older events may still be at the broker, where `recent` ones are expected.
+    pub(super) fn delay(&self, recent: u64) -> Option<String> {
+        if self.sources.is_empty() {
+            return Some("the consumer is not running".to_owned());
+        }
+        for SourceReport { description, problem, .. } in &self.sources {
+            let working = self.sources.iter().filter(|each| each.description == *description && each.problem.is_none());
+            match working.map(|each| each.lag.unwrap_or(0)).max() {
+                None => {
+                    return Some(format!("the consumer is not receiving: {}", problem.as_deref().unwrap_or_default()));
+                }
+                Some(lag) if lag > recent => return Some(format!("{lag} messages wait at the broker")),
+                Some(_) => {}
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,71 @@
+//! The result of comparing one outbox's history with the inbox.
+
+use outbox_core::{EventId, rfc3339_micros};
+use outbox_pg::inbox::verify::Publication;
+use serde::Serialize;
+
+use crate::admin::escape::one_line;
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Report {
+    pub(super) published: u64,
+    pub(super) arrived: u64,
+    pub(super) missing: u64,
+    pub(super) skipped: u64,
+    pub(super) on_their_way: u64,
+    /// Absent from the inbox, which proves nothing for a reason in `incomplete`.
+    pub(super) unknown: u64,
+    pub(super) events: Vec<Event>,
+    /// Why the comparison does not cover every event.
+    pub(super) incomplete: Vec<String>,
+    pub(super) command: Option<String>,
+    pub(super) notes: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Event {
+    /// `missing` or `unknown`.
+    state: &'static str,
+    #[serde(rename = "event_id")]
+    id: EventId,
+    aggregate_type: String,
+    aggregate_id: String,
+    #[serde(rename = "event_type")]
+    kind: String,
+    published_at: String,
+}
+
+impl Event {
+    pub(super) fn new(state: &'static str, event: Publication) -> Self {
+        let Publication { event_id, aggregate_type, aggregate_id, event_type, published_at, .. } = event;
+        Self {
+            state,
+            id: event_id,
+            aggregate_type,
+            aggregate_id,
+            kind: event_type,
+            published_at: rfc3339_micros(published_at),
+        }
+    }
+}
+
+impl Report {
+    pub(super) fn text(&self, outbox: &str) -> String {
+        let Self { published, arrived, missing, skipped, on_their_way, unknown, .. } = self;
+        let mut lines = Vec::new();
+        for Event { state, id, aggregate_type, aggregate_id, kind, published_at } in &self.events {
+            lines.push(format!("{state}  {id}  {published_at}  {aggregate_type} {aggregate_id}  {kind}"));
+        }
+        lines.push(format!(
+            "{outbox}: {published} published, {arrived} arrived, {missing} missing, {unknown} unknown, {skipped} \
+             skipped, {on_their_way} on their way"
+        ));
+        lines.extend(self.incomplete.iter().map(|reason| format!("incomplete: {reason}")));
+        lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
+        if let Some(command) = &self.command {
+            lines.push("to send the missing events again, run this in the producer's environment:".to_owned());
+            lines.push(format!("  {command}"));
+        }
+        lines.iter().map(|line| one_line(line) + "\n").collect()
+    }
+}

@@ -1,0 +1,50 @@
+//! Sorts the events that an inbox lacks by what can be said about them. Pure.
+
+use std::time::SystemTime;
+
+use outbox_pg::inbox::verify::Publication;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Bounds {
+    /// The inbox may have forgotten earlier events.
+    pub(super) inbox_start: SystemTime,
+    /// Later events may still be on their way.
+    pub(super) horizon: SystemTime,
+    /// How many overdue events are kept for the list.
+    pub(super) limit: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    pub(super) published: u64,
+    pub(super) skipped: u64,
+    pub(super) arrived: u64,
+    /// Published after the horizon, whether or not they have arrived.
+    pub(super) recent: u64,
+    pub(super) on_their_way: u64,
+    /// Those on their way that were sent again, perhaps because they were missing.
+    pub(super) replaying: u64,
+    pub(super) too_old: u64,
+    pub(super) overdue: u64,
+    pub(super) listed: Vec<Publication>,
+    /// The first and the last publication of an overdue event.
+    pub(super) period: Option<(SystemTime, SystemTime)>,
+}
+
+impl Tally {
+    pub(super) fn add_absent(&mut self, event: Publication, bounds: Bounds) {
+        let at = event.published_at;
+        if event.replayed_from.unwrap_or(at) < bounds.inbox_start {
+            self.too_old += 1;
+        } else if at >= bounds.horizon {
+            self.on_their_way += 1;
+            self.replaying += u64::from(event.replayed_from.is_some());
+        } else {
+            self.overdue += 1;
+            self.period = Some(self.period.map_or((at, at), |(first, last)| (first.min(at), last.max(at))));
+            if self.listed.len() < bounds.limit {
+                self.listed.push(event);
+            }
+        }
+    }
+}
