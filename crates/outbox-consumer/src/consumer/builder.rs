@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use outbox_core::{ConfigError, Decode, Envelope, Errors, Subscriber, TypeNames};
 use outbox_pg::inbox::{HandlerPool, Inbox, LocalQueue};
-use outbox_pg::{Outbox, PgConfig, SchemaName, ServerFence};
+use outbox_pg::{Outbox, Partition, PgConfig, SchemaName, ServerFence};
 use outbox_relay::source::{IntakeHealth, Source, SourceConfig};
 use outbox_relay::{HandlerError, PgRelay, PgRelayBuilder, RouteConfig};
 use sqlx::PgPool;
@@ -58,6 +58,7 @@ pub struct ConsumerBuilder<S = ()> {
     route: RouteConfig,
     pool: Option<PgPool>,
     replica_name: Option<String>,
+    history: Option<Duration>,
     concurrency: Option<u32>,
     group_size: Option<u32>,
     timeout: Duration,
@@ -86,6 +87,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             handler_wait: Duration::from_secs(300),
             pool: None,
             replica_name: None,
+            history: None,
             concurrency: None,
             group_size: None,
             timeout: DEFAULT_TIMEOUT,
@@ -348,6 +350,14 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
+    /// Keeps handled events for 1 hour to 36,500 days, so that `outbox-relay replay --outbox NAME` can have this consumer
+    /// alone handle them again. By default they are deleted. The handlers' role needs `INSERT` on the table `history`.
+    #[must_use]
+    pub const fn with_history(mut self, keep: Duration) -> Self {
+        self.history = Some(keep);
+        self
+    }
+
     /// Sets the inbox that records received event IDs. Default: the schema `inbox`.
     #[must_use]
     pub fn with_inbox(mut self, inbox: Inbox) -> Self {
@@ -394,6 +404,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let database = self.database.with_schema(schema.clone());
         let fence = ServerFence::default();
         let queue = LocalQueue::new(&self.source.inbox, &name, schema.clone()).with_server_fence(fence.clone());
+        let queue = if self.history.is_some() { queue.with_history() } else { queue };
         let types = Arc::new(TypeRecord::new(self.handlers.names(), self.retired, schema, self.handler_wait));
         let groups_all = self.group_size.is_some_and(|size| size > 1);
         let chains = self.handlers.into_chains(&name, self.timeout, self.handler_wait, groups_all);
@@ -421,10 +432,13 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self.source.admission = Some(Arc::<TypeRecord>::clone(&types));
         let source = Source::new(&database, self.source).map_err(|error| vec![error])?;
         let intake = source.health();
-        let relay = PgRelay::builder(database)
+        let mut relay = PgRelay::builder(database)
             .with_name(self.replica_name.unwrap_or(name))
             .with_source(source)
             .publish(route, Arc::new(dispatcher));
+        if let Some(keep) = self.history {
+            relay = relay.with_history(keep, Partition::Day);
+        }
         Ok(Parts { relay: relay.for_consumer(fence).with_component(metrics), intake, types })
     }
 

@@ -35,7 +35,8 @@ pub struct LocalQueue {
     store_and_advance: Arc<str>,
     pass: Arc<str>,
     count: Arc<str>,
-    complete: Arc<str>,
+    /// `None` if a single event needs `complete_all` too.
+    complete: Option<Arc<str>>,
     complete_all: Arc<str>,
     by_key: Arc<str>,
     known: Arc<str>,
@@ -83,7 +84,7 @@ impl LocalQueue {
             )
             .into(),
             count,
-            complete,
+            complete: Some(complete),
             complete_all: schema.sql(include_str!("sql/queue_complete_all.sql")),
             by_key: by_key.into(),
             known: filled(&schema.sql(include_str!("sql/queue_known.sql")), &parts).into(),
@@ -101,6 +102,15 @@ impl LocalQueue {
     #[must_use]
     pub const fn without_named_statements(mut self) -> Self {
         self.named = false;
+        self
+    }
+
+    /// Makes [`Self::complete`] move the event to the history.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_history(mut self) -> Self {
+        self.complete = None;
+        self.complete_all = self.schema.sql(include_str!("sql/queue_complete_history.sql"));
         self
     }
 
@@ -383,8 +393,8 @@ impl LocalQueue {
     /// # Errors
     /// Returns the database error, which is also the case if an earlier statement of the transaction failed.
     pub async fn complete(&self, tx: &mut PgConnection, event: &Envelope) -> Result<bool, sqlx::Error> {
-        let query =
-            sqlx::query(AssertSqlSafe(Arc::clone(&self.complete))).bind(event.id).bind(event.event_id.as_uuid());
+        let Some(complete) = &self.complete else { return Ok(self.complete_all(tx, &[event]).await? > 0) };
+        let query = sqlx::query(AssertSqlSafe(Arc::clone(complete))).bind(event.id).bind(event.event_id.as_uuid());
         Ok(self.removed(&tx.fetch_one(query.persistent(self.named)).await?)? > 0)
     }
 

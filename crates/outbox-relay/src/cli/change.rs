@@ -35,7 +35,7 @@ pub(crate) struct RepublishArgs {
     /// Maximum events per second
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     rate: Option<u32>,
-    /// Assign new event ids to bypass deduplication by NATS and Redis (2 minutes), SQS and SNS FIFO (5 minutes) and consumers
+    /// Assign new event ids to bypass deduplication by NATS and Redis (2 minutes), SQS and SNS FIFO (5 minutes) and every consumer
     #[arg(long)]
     new_id: bool,
 }
@@ -59,14 +59,13 @@ pub(super) async fn apply(
     change: Change,
     output: Output,
 ) -> Result<(), CommandError> {
-    let Change { dry_run, new_id, .. } = change;
+    let dry_run = change.dry_run;
     let (summary, affected) = execute(admin, action, change, true).await?;
-    if action == Action::Replay && affected > 0 && !new_id && output == Output::Text {
-        eprintln!(
-            "note: inboxes, and NATS, Redis or FIFO queues and topics within their deduplication window, drop a known event id; use --new-id to avoid that"
-        );
-    }
-    let printed = print(output, &summary, &serde_json::json!({ "affected": affected }));
+    print_result(output, &summary, affected, dry_run)
+}
+
+pub(super) fn print_result(output: Output, summary: &str, affected: u64, dry_run: bool) -> Result<(), CommandError> {
+    let printed = print(output, summary, &serde_json::json!({ "affected": affected }));
     let committed =
         |failure: CommandError| failure.context(&format!("the change is committed, do not repeat it: {summary}"));
     if dry_run { printed } else { printed.map_err(committed) }

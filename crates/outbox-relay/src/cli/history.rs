@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::backfill;
-use super::change::{RepublishArgs, apply};
+use super::change::{RepublishArgs, apply, execute, print_result};
 use super::output::Output;
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change, Filter};
@@ -13,7 +13,8 @@ pub(crate) const REPLAY_EXAMPLES: &str = "\
 Examples:
   outbox-relay replay --event-type order.placed --since 2h --dry-run
   outbox-relay replay --aggregate-type order --aggregate-id 17 --rate 50 --reason 'consumer lost its data'
-  outbox-relay replay --since 2026-12-24T18:00:00Z --before 2026-12-24T19:00:00Z --new-id
+  outbox-relay replay --since 2026-12-24T18:00:00Z --before 2026-12-24T19:00:00Z
+  outbox-relay replay --outbox billing --since 2h --new-id
   outbox-relay replay --into partner --since 7d";
 
 pub(crate) const PURGE_EXAMPLES: &str = "\
@@ -58,9 +59,31 @@ pub(super) async fn replay(
     output: Output,
 ) -> Result<(), CommandError> {
     let ReplayArgs { republish, into, late } = args;
-    match into {
-        Some(name) => Box::pin(backfill::run(admin, outbox, &name, republish.into(), late, output)).await,
-        None => apply(admin, Action::Replay, republish.into(), output).await,
+    let change = Change::from(republish);
+    if let Some(name) = into {
+        return Box::pin(backfill::run(admin, outbox, &name, change, late, output)).await;
+    }
+    let Change { dry_run, new_id, .. } = change;
+    let (summary, affected) = execute(admin, Action::Replay, change, true).await?;
+    if let Some(hint) = hint(outbox, affected, new_id).filter(|_| output == Output::Text) {
+        eprintln!("note: {hint}");
+    }
+    print_result(output, &summary, affected, dry_run)
+}
+
+fn hint(outbox: &Outbox, affected: u64, new_id: bool) -> Option<&'static str> {
+    if affected == 0 {
+        let no_history = "only events in the history can be replayed; it needs history.keep, or with_history in Rust";
+        return outbox.history.is_none().then_some(no_history);
+    }
+    match (outbox.is_local_queue(), new_id) {
+        (true, true) => None,
+        (true, false) => Some("a handler that records event ids ignores these; use --new-id to avoid that"),
+        (false, true) => Some("every consumer repeats its effects for a new id; --outbox CONSUMER replays to only one"),
+        (false, false) => Some(
+            "inboxes, and NATS, Redis or FIFO queues and topics within their deduplication window, drop a known event \
+             id; to have one consumer handle events again, use --outbox CONSUMER --new-id",
+        ),
     }
 }
 
