@@ -1,8 +1,8 @@
 //! The intake's part of the relay's readiness, problems and metrics.
 
 use std::fmt::Write as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::join_all;
 use outbox_core::SourceReport;
@@ -19,6 +19,8 @@ pub struct IntakeHealth {
     pub(super) name: String,
     /// At least one.
     pub(super) subscriptions: Vec<Arc<Subscription>>,
+    /// Another consumer's events that nothing handles.
+    pub(super) stranded: Arc<Mutex<Option<Problem>>>,
 }
 
 /// Returns the problem that names the first certain gap, or else the first possible one.
@@ -84,6 +86,7 @@ impl Component for IntakeHealth {
         }
         problems.extend(self.gap());
         problems.extend(self.untracked());
+        problems.extend(self.stranded.lock().unwrap_or_else(PoisonError::into_inner).clone());
         problems
     }
 

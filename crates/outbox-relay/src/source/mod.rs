@@ -17,6 +17,7 @@ mod redriven;
 #[cfg(test)]
 mod simulation;
 mod store;
+pub(crate) mod stranded;
 mod subscription;
 mod tables;
 mod tracker;
@@ -184,7 +185,9 @@ impl Source {
         let schema_claim = (!names.is_empty())
             .then(|| SchemaClaim::new(database.schema.clone(), &config.name, &names, config.handler.as_deref()));
         let tables = Tables { schema: database.schema.clone(), inbox: config.inbox.clone() };
+        let stranded = Arc::default();
         let upkeep = Upkeep {
+            stranded: Arc::clone(&stranded),
             name: config.inbox_name,
             pool: Arc::clone(&pool),
             schema: database.schema.clone(),
@@ -196,7 +199,7 @@ impl Source {
             tables: config.migrates.then_some(tables),
             retention: config.retention,
         };
-        let health = Arc::new(IntakeHealth { name: config.name, subscriptions });
+        let health = Arc::new(IntakeHealth { name: config.name, subscriptions, stranded });
         Ok(Self {
             intakes: Mutex::new(intakes),
             upkeep,

@@ -2,17 +2,19 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{HandlerPool, Inbox, Replicas, SchemaClaim};
+use outbox_pg::inbox::{HandlerPool, Inbox, Replicas, SchemaClaim, directory};
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
 
 use super::admission::Admission;
+use super::stranded::find_stranded;
 use super::subscription::Subscription;
 use super::tables::Tables;
+use crate::problems::Problem;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
@@ -42,6 +44,7 @@ pub(super) struct Upkeep {
     /// `None` if the user creates them.
     pub(super) tables: Option<Tables>,
     pub(super) retention: Option<Duration>,
+    pub(super) stranded: Arc<Mutex<Option<Problem>>>,
 }
 
 impl Upkeep {
@@ -80,7 +83,7 @@ impl Upkeep {
         }
     }
 
-    /// Tells the other replicas and consumers that this replica is still running.
+    /// Tells the other replicas and consumers that this replica is still running, and looks for one that is not.
     pub(super) async fn announce(&self) -> Infallible {
         let interval = self.admission.as_ref().map(|admission| admission.announce_interval());
         let interval = interval.unwrap_or(ANNOUNCE_INTERVAL).min(ANNOUNCE_INTERVAL);
@@ -93,6 +96,9 @@ impl Upkeep {
                     Some(_) => self.each().for_each(|each| each.set_conflict(refusal.clone())),
                     None => self.record(&mut connection).await?,
                 }
+                let unclaimed = directory::unclaimed(&mut connection, &self.inbox).await.unwrap_or_default();
+                let stranded = find_stranded(&mut connection, &unclaimed).await;
+                *self.stranded.lock().unwrap_or_else(PoisonError::into_inner) = stranded;
                 Ok(connection.close().await?)
             };
             if let Err(error) = attempt(announce).await {

@@ -16,6 +16,7 @@ use crate::admin::failure::CommandError;
 use crate::cli::settings::{Outbox, OutboxKind, for_admin};
 use crate::problems::groups::by_cause;
 use crate::problems::{Code, Problem, Severity, rules};
+use crate::source::stranded::find_stranded;
 
 /// The first outbox, with the problems of all, so that a monitor needs to read only one list.
 #[derive(Serialize)]
@@ -75,10 +76,31 @@ async fn print_service(selection: &Selection<'_>, output: Output) -> Result<Opti
         service.first.status.problems.extend(scoped_problems(&item));
         if outbox.is_queue() { &mut service.queues } else { &mut service.consumers }.push(item);
     }
+    if service.first.status.problems.iter().all(|problem| problem.code != Code::OutboxStranded)
+        && let Some(problem) = Box::pin(stranded(selection)).await
+    {
+        text += &format!(
+            "\n{:<16}{}\n{:<16}{}\n",
+            "warning",
+            one_line(&problem.to_string()),
+            "  remedy",
+            problem.code.remedy()
+        );
+        service.first.status.problems.push(problem);
+    }
     rules::sort(&mut service.first.status.problems);
     let problems = &service.first.status.problems;
     print_report(output, &(verdict(problems) + &text), &service)?;
     Ok(problems.first().map(|problem| problem.code))
+}
+
+/// Looks for a former consumer's events, which only another running consumer reports.
+async fn stranded(selection: &Selection<'_>) -> Option<Problem> {
+    let first = &selection.configured()[0];
+    let mut admin = for_admin::service(first);
+    let mut queues = admin.local_queues().await.ok()?;
+    queues.retain(|queue| selection.settings.served.iter().chain([first]).all(|outbox| outbox.schema() != queue));
+    find_stranded(admin.connect().await.ok()?, &queues).await
 }
 
 /// Prints a line per tenant, and returns the code of the most urgent problem.

@@ -1,0 +1,29 @@
+//! Reports the events that a renamed or removed consumer has left behind.
+
+use std::time::Duration;
+
+use outbox_pg::SchemaName;
+use outbox_pg::inbox::directory::stranded_events;
+use outbox_pg::operator::begin_looking;
+use sqlx::PgConnection;
+
+use crate::problems::rules::events;
+use crate::problems::{Code, Problem};
+
+/// A lock in another consumer's schema must not hold up the caller.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Describes the first of these consumers that has events and no relay. One that cannot be read is another service's.
+pub(crate) async fn find_stranded(conn: &mut PgConnection, queues: &[SchemaName]) -> Option<Problem> {
+    for queue in queues {
+        let mut tx = begin_looking(conn, TIMEOUT).await.ok()?;
+        if let Ok(count @ 1..) = stranded_events(&mut tx, queue).await {
+            let cause = format!(
+                "schema {queue} has {}, but no running consumer; a renamed consumer must keep its schema",
+                events(count)
+            );
+            return Some(Problem::new(Code::OutboxStranded, cause));
+        }
+    }
+    None
+}
