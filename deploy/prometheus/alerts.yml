@@ -173,6 +173,10 @@ groups:
       - alert: OutboxNotReceiving
         expr: |
           max by (job, outbox) (outbox_problems{code="intake_failing"}) > 0
+          unless on (job, outbox) (
+            outbox_problems{code="local_queue_full"} > 0
+            and on (job, outbox) ALERTS{alertname=~"Outbox(BreakerOpen|TopicsPaused|Stalled|Blocked)",alertstate="firing"}
+          )
           unless on (job, outbox) job_outbox:outbox_database_alerts:max{alertstate="firing"}
         for: 2m
         labels: { severity: critical }

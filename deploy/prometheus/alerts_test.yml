@@ -274,6 +274,21 @@ tests:
               summary: "Route orders: destination unavailable"
               description: "Events remain in the outbox without consuming attempts. See /readyz for the error. Outboxes affected: 30."
 
+  - name: a full local queue pages only if its handler has not
+    interval: 15s
+    input_series:
+      - { series: 'outbox_breaker_state{job="down",instance="a",route="default"}', values: '2x80' }
+      - { series: 'outbox_problems{job="down",instance="a",route="*",code="intake_failing",severity="error"}', values: '0x20 1x60' }
+      - { series: 'outbox_problems{job="down",instance="a",route="*",code="local_queue_full",severity="warning"}', values: '0x20 1x60' }
+      - { series: 'outbox_problems{job="retrying",instance="a",route="*",code="intake_failing",severity="error"}', values: '0x20 1x60' }
+      - { series: 'outbox_problems{job="retrying",instance="a",route="*",code="local_queue_full",severity="warning"}', values: '0x20 1x60' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (max_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="OutboxBreakerOpen",job="down"}', value: 1 }
+          - { labels: '{alertname="OutboxNotReceiving",job="retrying"}', value: 1 }
+
   - name: one part's page hides no other part's
     interval: 15s
     input_series:

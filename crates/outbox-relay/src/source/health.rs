@@ -84,6 +84,12 @@ impl Component for IntakeHealth {
                 }
             }
         }
+        if self.subscriptions.iter().any(|subscription| subscription.is_full.load(Relaxed)) {
+            problems.push(Problem::new(
+                Code::LocalQueueFull,
+                "events are not being handled, so new ones wait at the broker",
+            ));
+        }
         problems.extend(self.gap());
         problems.extend(self.untracked());
         problems.extend(self.stranded.lock().unwrap_or_else(PoisonError::into_inner).clone());

@@ -1,6 +1,7 @@
 //! Moves messages from the broker to the local queue: receive, store, acknowledge.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::{Backoff, Coverage, Delivery, Position, Start, Subscriber};
@@ -123,11 +124,13 @@ impl Intake {
                 sleep(FULL_INTERVAL).await;
             }
             if self.room == 0 && started.elapsed() > FULL_TOO_LONG {
+                self.health.is_full.store(true, Relaxed);
                 self.has_released |= self.subscriber.release().await;
                 return Err(format!("the local queue is full ({limit} events); look for blocked or failing events"));
             }
             self.survey().await?;
         }
+        self.health.is_full.store(false, Relaxed);
         // Each release counts against a queue's delivery limit, so those messages must not be held back again.
         if std::mem::take(&mut self.has_released) {
             self.room = self.room.max(BATCH);

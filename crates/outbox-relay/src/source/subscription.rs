@@ -1,6 +1,6 @@
 //! The state of receiving from one subscription.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use outbox_core::{Deletion, Position, Progress, SubscribeError};
@@ -60,6 +60,8 @@ pub(super) struct Subscription {
     pub(super) received: AtomicU64,
     pub(super) duplicates: AtomicU64,
     pub(super) skipped: AtomicU64,
+    /// The local queue has had no room for too long.
+    pub(super) is_full: AtomicBool,
     /// The number of times that the broker had no message.
     empty_batches: watch::Sender<u64>,
     state: Mutex<State>,
@@ -77,6 +79,7 @@ impl Subscription {
             received: AtomicU64::new(0),
             duplicates: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
+            is_full: AtomicBool::new(false),
             empty_batches: watch::Sender::default(),
             state: Mutex::new(State::Starting),
             standing: Mutex::default(),

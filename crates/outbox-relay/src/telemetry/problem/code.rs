@@ -75,7 +75,7 @@ codes! {
     NoRelay = "no_relay", Error, "No relay",
         "Start a relay with this route. If one is running, it takes over within one lease period.";
     BrokerUnavailable = "broker_unavailable", Error, "Destination unavailable",
-        "Restore the destination. If the cause names a missing exchange, queue or stream, `outbox-relay provision --apply` creates it. Delivery resumes automatically and uses no attempts.";
+        "Restore the handler, endpoint or broker. `outbox-relay provision --apply` creates what is missing at a broker. Delivery resumes automatically and uses no attempts.";
     DatabaseError = "database_error", Error, "Database error",
         "Run `outbox-relay check --connect` with the relay's configuration.";
     TopicPaused = "topic_paused", Error, "Some deliveries are paused",
@@ -114,6 +114,8 @@ codes! {
         "Finish the deploy. After a rollback, `outbox-relay handlers expire` turns them into dead letters to redrive later.";
     IdsShared(30) = "ids_shared", Warning, "Different events share an ID",
         "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or to the position. If the messages have copies of the relay's headers, also set `always = true` there.";
+    LocalQueueFull(37) = "local_queue_full", Warning, "A consumer's local queue is full",
+        "Fix the handler, or retry or skip the events that hold it up. Receiving then resumes automatically.";
     PossibleGap(36) = "possible_gap", Warning, "Received messages may have a gap",
         "If the range held unread messages, have the producer send them again. Then run `outbox-relay gaps acknowledge`.";
     PositionsUntracked(32) = "positions_untracked", Warning, "A source's position is not tracked",
