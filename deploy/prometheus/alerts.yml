@@ -224,6 +224,15 @@ groups:
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer may have missed messages"
           description: Receiving continues. `outbox-relay gaps list` gives the range, and `gaps acknowledge` ends the alert.
 
+      - alert: OutboxNearlyFull
+        expr: max by (job, outbox) (outbox_problems{code="nearly_full"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxNearlyFull.md
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A destination is nearly full"
+          description: Publishing stops when it is full. Raise `max_bytes`, and run `outbox-relay provision --grow`.
+
       - alert: OutboxPositionsUntracked
         expr: |
           max by (job, outbox) (outbox_problems{code="positions_untracked"}) > 0

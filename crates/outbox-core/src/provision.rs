@@ -6,7 +6,7 @@ use std::pin::Pin;
 use crate::PublishError;
 use crate::error::{MAX_ERROR_BYTES, sanitize};
 
-/// What a call of `provision` may do. Neither mode changes or deletes an existing object.
+/// What a call of `provision` may do. No mode deletes anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Provision {
@@ -14,6 +14,8 @@ pub enum Provision {
     Inspect,
     /// Also create what is missing.
     Create,
+    /// Raise the size limit of existing objects to the configured one, and create nothing. Only NATS supports this.
+    Grow,
 }
 
 /// Whether a [`BrokerObject`] exists.

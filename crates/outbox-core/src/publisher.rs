@@ -312,14 +312,21 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
 
     /// Lists what the destination needs at the broker, and with [`Provision::Create`] creates what is missing.
     ///
-    /// It never changes or deletes an object, and may be repeated or run in several processes at once. A relay does not
-    /// call it, because a recreated, empty queue would hide a loss. The default needs nothing.
+    /// It never deletes an object, and changes one only with [`Provision::Grow`]. It may be repeated or run in several
+    /// processes at once. A relay does not call it, because a recreated, empty queue would hide a loss. The default
+    /// needs nothing.
     ///
     /// # Errors
     /// Fails if the broker is unreachable or refuses. The error names a missing permission.
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         let _ = mode;
         Ok(Vec::new())
+    }
+
+    /// Describes a destination that will soon be too full to accept events.
+    #[doc(hidden)]
+    async fn shortage(&self) -> Option<String> {
+        None
     }
 
     /// Flushes and disconnects. Idempotent. Afterwards, `publish` returns `Unavailable` for every event.

@@ -16,6 +16,7 @@ const DUPLICATE_WINDOW: Duration = Duration::from_secs(600);
 /// An ordinary outage of a consumer can outlast a shorter retention.
 const SHORT_RETENTION: Duration = Duration::from_secs(86_400);
 const CLUSTER_REPLICAS: u8 = 3;
+const NEARLY_FULL_PERCENT: u64 = 80;
 
 /// JetStream error codes.
 const NAME_IN_USE: u64 = 10058;
@@ -48,7 +49,9 @@ impl Provisioner<'_> {
             // A filter that starts with a wildcard also finds other applications' streams.
             let own = &self.config.stream_subjects;
             streams.retain(|stream| own.is_empty() || own.iter().any(|subject| captures(stream, subject)));
-            objects.extend(streams.iter().map(|stream| self.describe(stream, ObjectState::Exists)));
+            for stream in &streams {
+                objects.push(self.existing(stream).await?);
+            }
         } else {
             captured = self.new_subjects(&filter)?;
             objects.push(self.own_stream(&filter, &captured).await?);
@@ -59,6 +62,39 @@ impl Provisioner<'_> {
             objects.push(BrokerObject::new("subject", filter, ObjectState::Manual).with_detail(advice));
         }
         Ok(objects)
+    }
+
+    /// Describes the first of the publisher's streams that is nearly full.
+    pub(crate) async fn shortage(&self) -> Result<Option<String>, ProvisionError> {
+        let streams = self.streams_capturing(&subject_filter(&self.config.topic)).await?;
+        let describe = |stream: &Value| Some(format!("NATS stream {} {}", stream["config"]["name"], fullness(stream)?));
+        Ok(streams.iter().filter(|stream| self.is_own(stream)).find_map(describe))
+    }
+
+    /// A filter that starts with a wildcard also finds other applications' streams.
+    fn is_own(&self, stream: &Value) -> bool {
+        let NatsConfig { expected_stream, stream_subjects, .. } = self.config;
+        expected_stream.as_deref().is_none_or(|name| stream["config"]["name"] == name)
+            && (stream_subjects.is_empty() || stream_subjects.iter().any(|subject| captures(stream, subject)))
+    }
+
+    /// Describes a stream, after raising its size limit if the mode asks for that.
+    async fn existing(&self, stream: &Value) -> Result<BrokerObject, ProvisionError> {
+        let mut settings = stream["config"].clone();
+        if self.mode != Provision::Grow || !self.can_grow(&settings) || !self.is_own(stream) {
+            return Ok(self.describe(stream, ObjectState::Exists));
+        }
+        settings["max_bytes"] = json!(self.config.max_bytes);
+        let name = settings["name"].as_str().unwrap_or_default();
+        let response = self.call(&format!("$JS.API.STREAM.UPDATE.{name}"), &settings).await?;
+        match error_code(&response) {
+            None => Ok(self.describe(&response, ObjectState::Exists)),
+            Some(_) => Err(refusal(&format!("raise max_bytes of stream `{name}`"), &response, "")),
+        }
+    }
+
+    fn can_grow(&self, settings: &Value) -> bool {
+        limits(settings).1.zip(self.config.max_bytes).is_some_and(|(size, wanted)| size < wanted)
     }
 
     /// Returns the subjects of a new stream for `filter`, or none if they cannot be derived.
@@ -109,7 +145,7 @@ impl Provisioner<'_> {
     /// Provisions the stream `name`. `subjects` is needed only if it is missing.
     pub(crate) async fn stream(&self, name: &str, subjects: &[String]) -> Result<BrokerObject, ProvisionError> {
         if let Some(stream) = self.find(name).await? {
-            return Ok(self.describe(&stream, ObjectState::Exists));
+            return self.existing(&stream).await;
         }
         if subjects.is_empty() {
             return Err(ProvisionError::new(format!(
@@ -198,6 +234,9 @@ impl Provisioner<'_> {
             object.add_risk("max_msgs_per_subject deletes unread events");
         }
         self.compare_limits(&mut object, found);
+        if let Some(fullness) = fullness(stream) {
+            object.add_difference(format!("it {fullness}"));
+        }
         if found["retention"] == "interest" && stream["state"]["consumer_count"] == 0 {
             object.add_risk("it has interest retention and no consumer, so it discards events; add a durable consumer");
         }
@@ -225,7 +264,8 @@ impl Provisioner<'_> {
             object.add_difference(format!("its max_age is not {}", units::format_duration(wanted)));
         }
         if let Some(wanted) = self.config.max_bytes.filter(|wanted| size != Some(*wanted)) {
-            object.add_difference(format!("its max_bytes is not {}", units::format_size(wanted)));
+            let remedy = if self.can_grow(found) { "; `outbox-relay provision --grow` raises it" } else { "" };
+            object.add_difference(format!("its max_bytes is not {}{remedy}", units::format_size(wanted)));
         }
         let has_count = found["max_msgs"].as_i64().is_some_and(|count| count > 0);
         if age.is_none() && size.is_none() && !has_count && found["retention"] == "limits" {
@@ -306,6 +346,16 @@ fn nanos(duration: Duration) -> u64 {
 fn limits(settings: &Value) -> (Option<Duration>, Option<usize>) {
     let limit = |key: &str| settings[key].as_u64().filter(|limit| *limit > 0);
     (limit("max_age").map(Duration::from_nanos), limit("max_bytes").and_then(|bytes| usize::try_from(bytes).ok()))
+}
+
+/// Says how full a stream is, if it is near a limit at which it refuses events.
+fn fullness(stream: &Value) -> Option<String> {
+    [("bytes", "max_bytes"), ("messages", "max_msgs")].into_iter().find_map(|(used, limit)| {
+        let percent =
+            stream["state"][used].as_u64()?.saturating_mul(100).checked_div(stream["config"][limit].as_u64()?)?;
+        let is_short = percent >= NEARLY_FULL_PERCENT && stream["config"]["discard"] == "new";
+        is_short.then(|| format!("is at {percent}% of {limit}, where publishing stops"))
+    })
 }
 
 fn window(settings: &Value) -> Duration {

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_nats::Client;
 use async_trait::async_trait;
@@ -28,7 +29,11 @@ pub struct NatsPublisher {
     connection: ConnectionManager,
     transmitter: Transmitter,
     batch_state: BatchState,
+    listing_failed_at: tokio::sync::Mutex<Option<Instant>>,
 }
+
+/// The server logs each request that it refuses.
+const LISTING_BACKOFF: Duration = Duration::from_secs(300);
 
 impl NatsPublisher {
     /// Validates the configuration without I/O. The first publish or check connects, so a relay can start while the
@@ -65,7 +70,14 @@ impl NatsPublisher {
     fn new(encoder: Encoder, config: NatsConfig, connection: ConnectionManager) -> Self {
         let config = Arc::new(config);
         let transmitter = Transmitter::new(Arc::clone(&config));
-        Self { config, encoder, connection, transmitter, batch_state: BatchState::default() }
+        Self {
+            config,
+            encoder,
+            connection,
+            transmitter,
+            batch_state: BatchState::default(),
+            listing_failed_at: None.into(),
+        }
     }
 
     /// Lists the streams that may receive this publisher's events and would acknowledge them without storing them,
@@ -180,6 +192,18 @@ impl Publisher for NatsPublisher {
         let topic = self.encoder.topic();
         let subject = topic.is_static().then(|| topic.as_str());
         probe::probe(&session, subject, &self.config).await
+    }
+
+    async fn shortage(&self) -> Option<String> {
+        let mut failed_at = self.listing_failed_at.lock().await;
+        if failed_at.is_some_and(|at| at.elapsed() < LISTING_BACKOFF) {
+            return None;
+        }
+        let session = self.session().await.ok()?;
+        let shortage =
+            Provisioner { session: &session, config: &self.config, mode: Provision::Inspect }.shortage().await;
+        *failed_at = shortage.is_err().then(Instant::now);
+        shortage.ok()?
     }
 
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {

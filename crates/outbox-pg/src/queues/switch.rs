@@ -89,6 +89,10 @@ impl Publisher for Switch {
         }
     }
 
+    async fn shortage(&self) -> Option<String> {
+        self.direct.shortage().await
+    }
+
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         self.direct.provision(mode).await
     }

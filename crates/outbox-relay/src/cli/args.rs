@@ -123,13 +123,16 @@ pub(crate) enum Command {
 
     /// Show or create the exchanges, queues, streams and topics that the configuration needs
     ///
-    /// Lists what exists, what is missing and what differs. It never changes or deletes anything, and can be repeated or
+    /// Lists what exists, what is missing and what differs. It never deletes anything, and can be repeated or
     /// run twice at once. Exits 1 if a broker is unreachable or refuses.
     #[command(after_help = super::provision::EXAMPLES)]
     Provision {
         /// Create what is missing
         #[arg(long)]
         apply: bool,
+        /// Raise the max_bytes of existing NATS streams to the configured value
+        #[arg(long, conflicts_with = "apply")]
+        grow: bool,
     },
 
     /// Validate the configuration and optionally test connections

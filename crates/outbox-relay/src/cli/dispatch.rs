@@ -2,6 +2,8 @@
 
 use std::num::NonZeroUsize;
 
+use outbox_core::Provision;
+
 use super::args::{Args, Command, Invocation, Migrate};
 use super::dead_letters::DeadLettersCommand;
 use super::inbox::InboxCommand;
@@ -121,7 +123,9 @@ async fn run(
         Command::Migrate(Migrate::Sql(script)) => migrate::sql(selection, &script, output),
         Command::Migrate(Migrate::Roles) => migrate::roles(selection, output),
         Command::Check { connect, show } => check::run(selection, connect, show, output).await,
-        Command::Provision { apply } => provision::run(selection, apply, output).await,
+        Command::Provision { apply: true, .. } => provision::run(selection, Provision::Create, output).await,
+        Command::Provision { grow: true, .. } => provision::run(selection, Provision::Grow, output).await,
+        Command::Provision { .. } => provision::run(selection, Provision::Inspect, output).await,
         Command::Status { exit_code } => status::run(selection, exit_code, output).await,
         Command::Inbox(command) => inbox::run(selection, command, output).await,
         Command::Events(command) => events::run(selection, command, output).await,

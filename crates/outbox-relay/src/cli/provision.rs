@@ -43,8 +43,7 @@ struct Object {
     risks: Vec<String>,
 }
 
-pub(super) async fn run(selection: &Selection<'_>, apply: bool, output: Output) -> Result<(), CommandError> {
-    let mode = if apply { Provision::Create } else { Provision::Inspect };
+pub(super) async fn run(selection: &Selection<'_>, mode: Provision, output: Output) -> Result<(), CommandError> {
     let mut report = Report::default();
     // The main outbox comes first, because its publishers know the subjects of a NATS stream that a consumer reads.
     for outbox in selection.with_routes() {

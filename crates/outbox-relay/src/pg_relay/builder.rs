@@ -19,6 +19,7 @@ use super::destination::{Destination, Target, queue_of, queue_route};
 use super::health::PgRelayHealth;
 use super::leftovers::{BuildRelay, Leftovers};
 use super::spans::with_spans;
+use crate::problems::room::Room;
 use crate::problems::{Component, Components};
 #[cfg(feature = "source")]
 use crate::source::Source;
@@ -318,6 +319,7 @@ impl PgRelayBuilder {
         {
             relay = relay.promoting_every(interval);
         }
+        let mut publishers = Vec::new();
         for (index, (config, target)) in self.routes.into_iter().enumerate() {
             let publisher = target.into_publisher(&config, Some(&queues));
             let publisher = publisher.map_err(|error| single(route_error(RouteError { route: Some(index), error })))?;
@@ -329,6 +331,7 @@ impl PgRelayBuilder {
             let config = RouteConfig { reads_after_failure: self.options.schema_claimed.is_some(), ..config };
             // A consumer has spans of its own.
             let publisher = if self.handlers_fence.is_some() { publisher } else { with_spans(publisher, &config.name) };
+            publishers.push(Arc::clone(&publisher));
             relay = match &doorbell {
                 Some(doorbell) => relay.route_with_wakeup(config, publisher, doorbell.wakeup()),
                 None => relay.publish(config, publisher),
@@ -339,6 +342,8 @@ impl PgRelayBuilder {
         if let Some(capture) = &capture {
             self.components.add(Arc::new(capture.health()));
         }
+        let room = Room::new(&publishers);
+        self.components.add(Arc::<Room>::clone(&room));
         let components = Arc::new(std::mem::take(&mut self.components));
         relay.report_problems(Arc::<Components>::clone(&components));
         let health = PgRelayHealth {
@@ -357,6 +362,7 @@ impl PgRelayBuilder {
             relay,
             store,
             leftovers,
+            room,
             schema_claimed: self.options.schema_claimed,
             doorbell,
             sampler: self.options.database_metrics.then_some(sampler),

@@ -20,6 +20,7 @@ use self::builder::PgRelayBuilder;
 use self::health::PgRelayHealth;
 use self::leftovers::Leftovers;
 use crate::observer::ObserverSender;
+use crate::problems::room::Room;
 use crate::{Observer, Relay, RunError};
 
 /// How long shutdown waits for idle database connections to close.
@@ -45,6 +46,7 @@ pub struct PgRelay {
     relay: Relay,
     store: Arc<PgStore>,
     leftovers: Arc<Leftovers>,
+    room: Arc<Room>,
     /// Set for a consumer and its queues.
     schema_claimed: Option<CancellationToken>,
     doorbell: Option<Doorbell>,
@@ -130,6 +132,7 @@ impl PgRelay {
 
     async fn deliver<T>(self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
         let mut jobs = JoinSet::new();
+        jobs.spawn(supervised(self.room.watch(), "a publisher panicked; a nearly full destination goes unreported"));
         if let Some(doorbell) = self.doorbell {
             jobs.spawn(supervised(doorbell.run(), "the doorbell panicked; idle routes poll until a restart"));
         }

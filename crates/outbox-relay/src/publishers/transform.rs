@@ -143,6 +143,10 @@ impl Publisher for Transform {
         self.inner.check().await
     }
 
+    async fn shortage(&self) -> Option<String> {
+        self.inner.shortage().await
+    }
+
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         self.inner.provision(mode).await
     }

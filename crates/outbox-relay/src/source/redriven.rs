@@ -169,6 +169,10 @@ impl Publisher for Redecoder {
         self.inner.check().await
     }
 
+    async fn shortage(&self) -> Option<String> {
+        self.inner.shortage().await
+    }
+
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         self.inner.provision(mode).await
     }

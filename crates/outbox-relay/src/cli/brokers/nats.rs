@@ -25,6 +25,7 @@ url = "nats://localhost:4222"
 # The subject, such as events.order.placed. `provision` creates the stream EVENTS for "events.>".
 topic = "events.{event_type:tokens}"
 # The stream deletes events at this age, even unread ones. While it is full, events wait in PostgreSQL.
+# It also keeps handled events, so these limits suit 1 event of 1 KB per second. Allow another 1GiB for each one more.
 max_age = "7d"
 max_bytes = "1GiB"
 "#;

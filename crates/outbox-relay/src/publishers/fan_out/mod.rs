@@ -230,6 +230,14 @@ impl Publisher for FanOut {
         combine::errors(results.into_iter().filter_map(Result::err).collect()).map_or(Ok(()), Err)
     }
 
+    async fn shortage(&self) -> Option<String> {
+        join_all(self.destinations.iter().map(|destination| destination.publisher.shortage()))
+            .await
+            .into_iter()
+            .flatten()
+            .next()
+    }
+
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         let mut objects = Vec::new();
         for destination in &self.destinations {

@@ -116,6 +116,8 @@ codes! {
         "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or to the position. If the messages have copies of the relay's headers, also set `always = true` there.";
     LocalQueueFull(37) = "local_queue_full", Warning, "A consumer's local queue is full",
         "Fix the handler, or retry or skip the events that hold it up. Receiving then resumes automatically.";
+    NearlyFull(38) = "nearly_full", Warning, "A destination is nearly full",
+        "Raise the route's `max_bytes`, and run `outbox-relay provision --grow`. While it is full, events wait in the outbox.";
     PossibleGap(36) = "possible_gap", Warning, "Received messages may have a gap",
         "If the range held unread messages, have the producer send them again. Then run `outbox-relay gaps acknowledge`.";
     PositionsUntracked(32) = "positions_untracked", Warning, "A source's position is not tracked",

@@ -81,6 +81,10 @@ impl Publisher for TracedPublisher {
         self.inner.check().await
     }
 
+    async fn shortage(&self) -> Option<String> {
+        self.inner.shortage().await
+    }
+
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         self.inner.provision(mode).await
     }

@@ -287,6 +287,10 @@ impl Publisher for Reloading {
         }
     }
 
+    async fn shortage(&self) -> Option<String> {
+        self.rotation.current().publisher.shortage().await
+    }
+
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         let client = self.rotation.current();
         let redact = |error: ProvisionError| ProvisionError::new(client.redactor.redact(&error.to_string()));

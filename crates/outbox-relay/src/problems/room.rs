@@ -1,0 +1,51 @@
+//! Warns before a destination is too full to accept events.
+
+use std::convert::Infallible;
+use std::panic::RefUnwindSafe;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use outbox_core::Publisher;
+
+use super::component::Component;
+use crate::telemetry::problem::{Code, Problem};
+
+const INTERVAL: Duration = Duration::from_secs(15);
+
+#[derive(Debug)]
+pub(crate) struct Room {
+    /// Weak, because a health handle must not keep a publisher open.
+    publishers: Vec<Weak<dyn Publisher>>,
+    shortage: Mutex<Option<String>>,
+}
+
+// The publishers are only called, and a panic leaves `shortage` as it was.
+impl RefUnwindSafe for Room {}
+
+impl Room {
+    pub(crate) fn new<'a>(publishers: impl IntoIterator<Item = &'a Arc<dyn Publisher>>) -> Arc<Self> {
+        Arc::new(Self { publishers: publishers.into_iter().map(Arc::downgrade).collect(), shortage: Mutex::default() })
+    }
+
+    pub(crate) async fn watch(self: Arc<Self>) -> Infallible {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let publishers: Vec<_> = self.publishers.iter().filter_map(Weak::upgrade).collect();
+            let found =
+                join_all(publishers.iter().map(|publisher| publisher.shortage())).await.into_iter().flatten().next();
+            let mut shortage = self.shortage.lock().unwrap_or_else(PoisonError::into_inner);
+            if let (None, Some(cause)) = (&*shortage, &found) {
+                tracing::warn!(cause, "a destination is nearly full");
+            }
+            *shortage = found;
+        }
+    }
+}
+
+impl Component for Room {
+    fn problems(&self) -> Vec<Problem> {
+        let shortage = self.shortage.lock().unwrap_or_else(PoisonError::into_inner);
+        shortage.iter().map(|cause| Problem::new(Code::NearlyFull, cause)).collect()
+    }
+}
