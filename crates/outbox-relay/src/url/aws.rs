@@ -60,6 +60,16 @@ impl fmt::Debug for AwsCredentials {
     }
 }
 
+/// Takes the region from the environment if the queue's URL has none, as with an emulator.
+#[cfg(feature = "sqs")]
+pub(crate) fn with_default_region(mut config: outbox_sqs::SqsConfig) -> outbox_sqs::SqsConfig {
+    if config.signing_region().is_none() {
+        // tidy: the AWS credential chain reads these variables too
+        config.region = ["AWS_REGION", "AWS_DEFAULT_REGION"].into_iter().find_map(|name| std::env::var(name).ok());
+    }
+    config
+}
+
 /// Creates a publisher that uses the chain unless the config has an access key.
 #[cfg(feature = "sqs")]
 pub(crate) fn sqs_publisher(

@@ -53,7 +53,7 @@ pub(crate) fn build(mut url: Url, format: Format) -> parse::Result<Arc<dyn Publi
         }
         #[cfg(feature = "sqs")]
         "sqs" => {
-            let mut config: outbox_sqs::SqsConfig = url.config()?;
+            let mut config = crate::url::aws::with_default_region(url.config()?);
             config.format = format;
             Arc::new(crate::url::aws::sqs_publisher(config)?)
         }

@@ -96,7 +96,7 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
             let mut config = outbox_sqs::SqsSubscriberConfig::new("");
             config.visibility_timeout =
                 url.take("visibility_timeout")?.map_or(config.visibility_timeout, |Time(time)| time);
-            config.queue = url.config()?;
+            config.queue = crate::url::aws::with_default_region(url.config()?);
             config.queue.format = format;
             let chain = crate::url::aws::AwsCredentials::new().with_region(config.queue.signing_region());
             Ok(Box::new(match config.queue.access_key_id {

@@ -42,8 +42,8 @@ const KEYS: &[Key] = &[
         SQS,
         "region",
         Kind::Text,
-        Default::Absent("the region in `queue_url`"),
-        "AWS region for request signing. Required if `queue_url` contains no region.",
+        Default::Absent("the region in `queue_url`, then `AWS_REGION`"),
+        "AWS region for request signing.",
     ),
     key(
         SQS,

@@ -101,9 +101,11 @@ pub(super) fn init(
     let parts = parts.join(" and ");
     let mut text =
         format!("{verb} {path:?} with {parts}\nedit the addresses in it, then run `outbox-relay migrate up`");
-    if args.source.as_deref() == Some(destination) {
-        text +=
-            "\nthe route's address or topic must differ from the source's, or the consumer receives what it publishes";
+    if args.source.as_deref() == Some("sqs") && existing.is_some_and(|existing| !existing.consumers().is_empty()) {
+        text += &format!(
+            "\nan SQS queue serves one consumer, and nothing feeds {name}.fifo yet; make it another \
+             `[[route.destination]]` of the producer, or subscribe it to an SNS topic"
+        );
     }
     print_report(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": destination }))
 }

@@ -16,6 +16,15 @@ const SOURCES: [(&str, &str); 5] = [
     ("sqs", "sqs+https://sqs.us-east-1.amazonaws.com/123456789012/{sqs_queue}.fifo"),
 ];
 
+/// Changes a broker's template so that a consumer does not publish to its own source.
+const ANOTHER_TOPIC: [(&str, &str); 5] = [
+    ("\"events", "\"forwarded"),
+    ("/events.fifo", "/forwarded.fifo"),
+    ("such as events", "such as forwarded"),
+    ("EVENTS", "FORWARDED"),
+    ("\"billing", "\"forwarded"),
+];
+
 const HANDLER_TABLE: &str = r#"[consumer.route.webhook]
 # Your handler. It answers 2xx when it is done, 422 to reject an event and 503 during an outage.
 url = "http://localhost:8080/events"
@@ -59,7 +68,10 @@ impl<'a> Templates<'a> {
             return Err(CommandError::Usage(format!("--source: {source:?} cannot be a source; use one of {names}")));
         };
         self.require(source)?;
-        let table = self.table(destination)?.replace("[route.", "[consumer.route.");
+        let mut table = self.table(destination)?.replace("[route.", "[consumer.route.");
+        if destination == source {
+            table = ANOTHER_TOPIC.into_iter().fold(table, |table, (old, new)| table.replace(old, new));
+        }
         let table = if destination == "webhook" { HANDLER_TABLE } else { &table };
         let head = include_str!("consumer.toml")
             .replace("{url}", url)
@@ -100,6 +112,16 @@ mod tests {
             let render = |available| Templates { brokers: ALL, available }.publisher(name, "events", "billing");
             assert!(render(vec![name]).unwrap().contains(&format!("[route.{name}]")));
             assert!(matches!(render(vec![]), Err(CommandError::Usage(text)) if text.ends_with(&format!("cli,{name}"))));
+        }
+    }
+
+    #[test]
+    fn bridge_within_one_broker_publishes_to_another_topic() {
+        for (source, _) in SOURCES {
+            let consumer = Consumer { name: "billing", index: 0, source, route: "out", destination: source };
+            let text = Templates { brokers: ALL, available: vec![source] }.consumer(&consumer).unwrap();
+            let route = toml::from_str::<serde_json::Value>(&text).unwrap()["consumer"][0]["route"].to_string();
+            assert!(route.contains("forwarded") && !route.contains("events") && !route.contains("billing"), "{route}");
         }
     }
 

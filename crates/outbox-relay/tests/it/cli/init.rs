@@ -76,12 +76,12 @@ fn publisher_and_consumers_are_appended_to_one_valid_file_in_any_order() {
 
 #[cfg(feature = "nats")]
 #[test]
-fn bridge_within_one_broker_warns_of_a_loop() {
-    for (broker, warns) in [("nats", true), ("stdout", false)] {
-        let directory = tempfile::tempdir().unwrap();
-        let done = relay(directory.path(), &["init", "--source", "nats", "--broker", broker], &[], "");
-        assert_eq!((done.code, done.stdout.contains("receives what it publishes")), (Some(0), warns), "{done:?}");
-    }
+fn bridge_within_one_broker_does_not_publish_to_its_source() {
+    let directory = tempfile::tempdir().unwrap();
+    let done = relay(directory.path(), &["init", "--source", "nats", "--broker", "nats"], &[], "");
+    assert_eq!(done.code, Some(0), "{done:?}");
+    let checked = relay(directory.path(), &["check"], &[], "");
+    assert!(checked.stdout.contains("of order 42: `forwarded."), "{checked:?}");
 }
 
 #[cfg(all(feature = "nats", feature = "webhook"))]
