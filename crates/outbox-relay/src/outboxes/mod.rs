@@ -49,6 +49,7 @@ pub use self::health::{OutboxState, OutboxStatus, PgOutboxesHealth};
 use self::jobs::RetentionPolicy;
 use self::supervisor::Supervisor;
 pub use crate::engine::NAME_HEADER;
+use crate::problems::room::Room;
 
 /// The timeout for closing a publisher.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,6 +99,9 @@ impl PgOutboxes {
                 self.health.clone(),
             ));
         }
+        let room = Room::new(routes.iter().map(|(_, publisher)| publisher));
+        self.health.board().room = std::sync::Arc::clone(&room);
+        jobs.spawn(async { match room.watch().await {} });
         jobs.spawn(jobs::inspect(self.health.clone()));
         jobs.spawn(jobs::check_layouts(self.health.clone()));
         jobs.spawn(jobs::check_removed(self.health.clone()));

@@ -18,6 +18,8 @@ use super::status::{OutboxState, OutboxStatus};
 use crate::metrics::RetentionFigures;
 use crate::outboxes::awake::{self, End, Id};
 use crate::outboxes::discovery::Finder;
+use crate::problems::Component as _;
+use crate::problems::room::Room;
 use crate::problems::rules::{self, Local};
 use crate::problems::{Code, Problem};
 use crate::telemetry::{LINES, LogLimit, Reporter};
@@ -57,6 +59,7 @@ pub(in crate::outboxes) struct Board {
     poll_interval: Duration,
     heartbeat: Option<Instant>,
     shortage: Shortage,
+    pub(in crate::outboxes) room: Arc<Room>,
     log: LogLimit,
     pub(in crate::outboxes) removed: Removed,
     pub(in crate::outboxes) has_crashed: bool,
@@ -90,6 +93,7 @@ impl Board {
             poll_interval,
             heartbeat: None,
             shortage: Shortage::default(),
+            room: Room::new([]),
             log: LogLimit::new(LINES),
             removed: Removed::new(),
             has_crashed: false,
@@ -280,7 +284,11 @@ impl Board {
             None => source.is_empty.then(|| Problem::new(Code::DiscoveryEmpty, &source.found_nothing)),
         });
         let destinations = (0..self.routes.len()).filter_map(|index| self.problem_of_route(index));
-        sources.chain(destinations).chain(self.shortage.problem()).chain(self.removed.problems())
+        sources
+            .chain(destinations)
+            .chain(self.shortage.problem())
+            .chain(self.removed.problems())
+            .chain(self.room.problems())
     }
 
     /// Returns the problems that belong to no outbox that is served, as they are listed.
