@@ -22,6 +22,7 @@ mod operations;
 mod outboxes;
 mod ownership;
 mod performance;
+mod procedures;
 mod queues;
 mod security;
 mod wakeup;

@@ -1,0 +1,53 @@
+//! Runs every command of the runbooks and procedures.
+
+use std::collections::BTreeSet;
+
+use super::service::{Service, login, place, run};
+use crate::fixtures::pages::page;
+
+const PROCEDURES: [&str; 5] = ["backup.md", "checklist.md", "redrive.md", "roles.md", "troubleshooting.md"];
+
+/// Gives the commands that name an event something to find.
+const BURY: &str = "INSERT INTO outbox.dead_letters
+           (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, reason_kind, reason)
+    VALUES (1, 'EVENT_ID', 'order', '1', 'order.placed', '1', now(), 1, 'rejected', '')";
+
+/// Returns the commands in code blocks and within sentences.
+fn commands() -> BTreeSet<String> {
+    let mut commands = BTreeSet::new();
+    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations")).unwrap() {
+        let name = file.unwrap().file_name().into_string().unwrap();
+        if name.starts_with("Outbox") || PROCEDURES.contains(&&*name) {
+            let text = page(&format!("operations/{name}"));
+            let parts = text
+                .split("```")
+                .filter(|block| !block.starts_with("text\n"))
+                .flat_map(|text| text.split(['`', '\n', '|']));
+            commands.extend(parts.map(str::trim).filter(|part| part.starts_with("outbox-relay ")).map(str::to_owned));
+        }
+    }
+    commands
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_command_works_with_the_least_privileges_on_rabbitmq() {
+    let service = Service::on_rabbitmq().await;
+    let _relay = service.config.start_with(&[]).await;
+    let id = place(&service.db, 1);
+    service.until_handled(1).await;
+    service.db.psql(&BURY.replace("EVENT_ID", &id));
+    let migrator = service.config.clone().with("database.url", &login(&service.db, "migrator"));
+    let commands = commands();
+    assert!(commands.len() > 30, "{commands:?}");
+    let mut failures = Vec::new();
+    for command in commands {
+        let config = if command.contains(" migrate ") { &migrator } else { &service.config };
+        let (code, text) = run(config, &command.replace("EVENT_ID", &id).replace("NAME", "partner"));
+        // The service has no capture, which this command needs.
+        let works = if command.contains(" wal init") { text.contains("capture") } else { code == 0 };
+        if !works || text.contains("permission denied") {
+            failures.push(format!("{command}: exit {code}: {text}"));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.concat());
+}

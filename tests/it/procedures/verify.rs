@@ -1,0 +1,110 @@
+//! `inbox verify`.
+
+use std::collections::BTreeSet;
+
+use outbox_fixtures::rabbitmq::Topology;
+use outbox_fixtures::sqs;
+use outbox_fixtures::subscription::Subscription;
+use serde_json::Value;
+
+use super::service::{Service, place, recipe, run, until_history};
+use crate::fixtures::commands::{call, expect};
+use crate::fixtures::deadline::{seconds, until};
+
+const VERIFY: &str = "inbox verify --outbox billing --since 2h --grace 0s";
+
+/// Expects exactly these of all `events` to be missing, and the printed command to bring them to `billing` alone.
+async fn repair(service: &Service, lost: &[String], events: usize) {
+    let config = &service.config;
+    until(seconds(90), "events are missing", async || call(config, VERIFY).1.contains("missing events: ")).await;
+    let output = config.call(&VERIFY.split(' ').chain(["--output", "json"]).collect::<Vec<_>>());
+    assert_eq!(output.status.code(), Some(1));
+    let report = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["items"][0];
+    let listed = report["events"].as_array().unwrap().iter().map(|event| event["event_id"].as_str().unwrap());
+    assert_eq!(listed.collect::<BTreeSet<_>>(), lost.iter().map(String::as_str).collect());
+
+    expect(run(config, report["command"].as_str().unwrap()), 0, &[&format!("{} will be sent", lost.len())]);
+    until(seconds(90), "nothing is missing", async || call(config, VERIFY).0 == 0).await;
+    service.until_handled(events).await;
+    // This follows the copies through the other consumer's queue.
+    place(&service.db, 0);
+    service.until_handled(events + 1).await;
+    assert_eq!(service.mail.received().len(), events + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_the_events_of_a_removed_rabbitmq_binding_and_of_a_restore() {
+    let subscription = Subscription::provision("rabbitmq").await;
+    let [publisher, subscriber] = subscription.urls();
+    let service = Service::new([publisher + "&on_unroutable=drop", subscriber]).await;
+    let db = &service.db;
+    let _relay = service.config.start_with(&[]).await;
+    place(db, 0);
+    service.until_handled(1).await;
+    for order in 1..10 {
+        place(db, order);
+        expect(run(&service.config, &recipe("## Finding missing events", "sh")), 0, &["0 missing"]);
+    }
+    service.until_handled(10).await;
+
+    let name = subscription.name.as_str();
+    let topology = Topology::connect(&subscription.url, name, name).await;
+    topology.channel.queue_unbind(name.into(), name.into(), "#".into(), Default::default()).await.unwrap();
+    let lost = [place(db, 10), place(db, 11)];
+    until_history(db, "outbox", 12).await;
+    topology.bind("#").await;
+    repair(&service, &lost, 12).await;
+
+    db.psql("CREATE TABLE ids AS TABLE inbox.processed_events; CREATE TABLE kept AS TABLE consumer_billing.history");
+    let lost = [place(db, 12)];
+    service.until_handled(14).await;
+    db.psql(
+        "DELETE FROM inbox.processed_events WHERE consumer ~ 'billing' AND event_id NOT IN (SELECT event_id FROM ids);
+         DELETE FROM consumer_billing.history WHERE id NOT IN (SELECT id FROM kept)",
+    );
+    repair(&service, &lost, 14).await;
+}
+
+/// A FIFO queue would drop the replay for five minutes.
+#[tokio::test(flavor = "multi_thread")]
+async fn names_the_events_of_a_purged_sqs_queue_beside_rabbitmq() {
+    let endpoint = sqs::shared_url();
+    let client = sqs::client(&endpoint);
+    let queue = Box::pin(sqs::create_queue(&client, &sqs::unique_name(sqs::Kind::Standard), &[])).await;
+    let url =
+        format!("sqs+{queue}?endpoint_url={endpoint}&region={}&access_key_id=a&secret_access_key=demo", sqs::REGION);
+    let service = Service::new([url.clone(), url]).await;
+    let producer = service.producer.start_with(&[]).await;
+    let lost = [place(&service.db, 1), place(&service.db, 2)];
+    until_history(&service.db, "outbox", 2).await;
+    expect(call(&service.config, VERIFY), 1, &["0 missing", "2 unknown", "the consumer is not running"]);
+    Box::pin(client.purge_queue().queue_url(queue).send()).await.unwrap();
+    assert_eq!(producer.stop().await, Some(0));
+    let _relay = service.config.start_with(&[]).await;
+    repair(&service, &lost, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn never_passes_for_what_it_cannot_compare_on_rabbitmq() {
+    let service = Service::on_rabbitmq().await;
+    let Service { db, config, .. } = &service;
+    expect(call(&config.clone().with("history.keep", "off"), VERIFY), 1, &["set `history.keep`"]);
+    let relay = config.start_with(&[]).await;
+    let [first, second, _] = [1, 2, 3].map(|order| place(db, order));
+    service.until_handled(3).await;
+    expect(call(config, &format!("{VERIFY} --event-type typo")), 1, &["no event could be compared"]);
+
+    db.psql(&format!("DELETE FROM inbox.processed_events WHERE event_id = '{second}'"));
+    let mapped = config.clone().with("consumer.0.source.0.mapping", r#"{"always": true, "unordered": true}"#);
+    until(seconds(90), "it names the mapping", async || call(&mapped, VERIFY).1.contains("a mapping with `always`"))
+        .await;
+
+    assert_eq!(relay.stop().await, Some(0));
+    expect(call(config, &format!("replay --event-id {second}")), 0, &[]);
+    expect(call(config, VERIFY), 1, &["1 replayed events have not arrived"]);
+    db.psql(&format!("DELETE FROM outbox.history WHERE event_id = '{first}'"));
+    let long = VERIFY.replace("2h", "30d");
+    expect(call(config, &long), 1, &["the history is complete only from"]);
+    db.psql("UPDATE outbox.history SET published_at = now() - interval '20 days'; TRUNCATE inbox.processed_events");
+    expect(call(config, &long), 1, &["0 missing", "the inbox may have forgotten 1 events"]);
+}
