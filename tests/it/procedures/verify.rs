@@ -102,6 +102,11 @@ async fn never_passes_for_what_it_cannot_compare_on_rabbitmq() {
     assert_eq!(relay.stop().await, Some(0));
     expect(call(config, &format!("replay --event-id {second}")), 0, &[]);
     expect(call(config, VERIFY), 1, &["1 replayed events have not arrived"]);
+    let rejecting = service.producer.clone().with("route.0.headers", r#"{"to": "{header:absent}"}"#);
+    let relay = rejecting.start_with(&[]).await;
+    until(seconds(90), "it is a dead letter", async || call(config, "dead-letters list").1.contains(&second)).await;
+    assert_eq!(relay.stop().await, Some(0));
+    expect(call(config, VERIFY), 1, &["1 replayed events have not arrived"]);
     db.psql(&format!("DELETE FROM outbox.history WHERE event_id = '{first}'"));
     let long = VERIFY.replace("2h", "30d");
     expect(call(config, &long), 1, &["the history is complete only from"]);

@@ -1,5 +1,5 @@
 -- Called by: Publications::open. Declares a cursor over the published events that match the filters of history_find.sql,
--- and over the replayed ones that wait to be published. A replay must not move an event out of the period, so the
+-- and over the replayed ones that are pending or dead. A replay must not move an event out of the period, so the
 -- creation time stands in for its first publication.
 -- Index: none. Partitions before $8 are pruned. Locks: AccessShareLock.
 DECLARE publications NO SCROLL CURSOR FOR
@@ -9,7 +9,10 @@ SELECT event_id, aggregate_type, aggregate_id, event_type, (extract(epoch FROM p
           FROM {schema}.history LEFT JOIN {schema}.replay_order AS r USING (event_id, created_at)
          UNION ALL
         SELECT event_id, aggregate_type, aggregate_id, event_type, clock_timestamp(), created_at
-          FROM {schema}.events JOIN {schema}.replay_order USING (event_id, created_at)) AS sent
+          FROM {schema}.events JOIN {schema}.replay_order USING (event_id, created_at)
+         UNION ALL
+        SELECT event_id, aggregate_type, aggregate_id, event_type, clock_timestamp(), created_at
+          FROM {schema}.dead_letters JOIN {schema}.replay_order USING (event_id, created_at)) AS sent
  WHERE ($3::uuid[] IS NULL OR event_id = ANY ($3::uuid[]))
    AND ($4::text IS NULL OR aggregate_type = $4)
    AND ($5::text IS NULL OR aggregate_id = $5)

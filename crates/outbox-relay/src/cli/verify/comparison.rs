@@ -53,7 +53,11 @@ impl Comparison<'_> {
             incomplete.push(format!("the inbox may have forgotten {too_old} events from before {start}"));
         }
         if replaying > 0 {
-            incomplete.push(format!("{replaying} replayed events have not arrived yet; verify again later"));
+            incomplete.push(format!("{replaying} replayed events have not arrived yet; see `status`"));
+        }
+        if skipped > 0 && consumer.may_change_types {
+            incomplete
+                .push("a mapping may change the types of skipped events; select one with --event-type".to_owned());
         }
         let mut report =
             Report { published, arrived, skipped, on_their_way, unknown: too_old, incomplete, ..Report::default() };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use outbox_core::mapping::MessageMapping;
 use outbox_core::{SourceReport, StoreErrorKind};
 use outbox_pg::inbox::verify::{Publication, Receipts};
 use outbox_pg::inbox::{HandledType, HandledTypes};
@@ -18,6 +19,8 @@ pub(super) struct Consumer<'a> {
     handled: Vec<HandledType>,
     /// The state of each subscription in each running replica.
     sources: Vec<SourceReport>,
+    /// Whether events may be stored under other types than the producer's, so that `skips` may be wrong.
+    pub(super) may_change_types: bool,
 }
 
 impl<'a> Consumer<'a> {
@@ -41,7 +44,9 @@ impl<'a> Consumer<'a> {
             _ => format!("source:{}", schema.as_str()),
         };
         let receipts = scan(schema, Receipts::find(conn, name)).await?;
-        Ok(Self { outbox, admin, receipts, handled, sources })
+        let may_change_types =
+            mappings(outbox).any(|mapping| mapping.event_type.is_some() || mapping.aggregate_type.is_some());
+        Ok(Self { outbox, admin, receipts, handled, sources, may_change_types })
     }
 
     pub(super) fn skips(&self, Publication { aggregate_type, event_type, .. }: &Publication) -> bool {
@@ -53,18 +58,24 @@ impl<'a> Consumer<'a> {
     }
 
     pub(super) async fn absent(&mut self, events: Vec<Publication>) -> Result<Vec<Publication>, CommandError> {
-        Ok(scan(self.outbox.schema(), self.receipts.absent(self.admin.connect().await?, events)).await?)
+        let unwanted = self.count_skipped(&events);
+        let absent = scan(self.outbox.schema(), self.receipts.absent(self.admin.connect().await?, events)).await?;
+        // A Rust consumer's mapping is not recorded. It shows in events that have arrived although they seem to be skipped.
+        self.may_change_types |= !self.handled.is_empty() && self.count_skipped(&absent) < unwanted;
+        Ok(absent)
+    }
+
+    fn count_skipped(&self, events: &[Publication]) -> usize {
+        events.iter().filter(|event| self.skips(event)).count()
     }
 
     /// Whether the consumer may store events under other IDs. `shares_ids` is whether any published ID was found.
     pub(super) fn may_change_ids(&self, shares_ids: bool) -> bool {
         let has_only_others = !shares_ids && self.receipts.first_at.is_some();
-        let Some(consumer) = self.outbox.consumer() else { return has_only_others };
-        consumer
-            .sources
-            .iter()
-            .filter_map(|source| source.mapping.as_ref())
-            .any(|mapping| mapping.always || has_only_others)
+        if self.outbox.consumer().is_none() {
+            return has_only_others;
+        }
+        mappings(self.outbox).any(|mapping| mapping.always || has_only_others)
     }
 
     /// Returns why older events may still be at the broker, where `recent` ones are expected.
@@ -84,4 +95,8 @@ impl<'a> Consumer<'a> {
         }
         None
     }
+}
+
+fn mappings(outbox: &Outbox) -> impl Iterator<Item = &MessageMapping> {
+    outbox.consumer().into_iter().flat_map(|consumer| &consumer.sources).filter_map(|source| source.mapping.as_deref())
 }

@@ -50,10 +50,8 @@ pub(super) async fn run(selection: &Selection<'_>, args: VerifyArgs, output: Out
     let other =
         args.producer.map(|file| selection.settings.load_other(file)).transpose().map_err(CommandError::Config)?;
     let settings = other.as_ref().unwrap_or(selection.settings);
-    if other.is_none() && settings.served[0].is_local_queue() {
-        return usage(
-            "--producer: is missing; this configuration publishes nothing, so name the file of the service that does",
-        );
+    if settings.served[0].is_local_queue() {
+        return usage("--producer must name the file of the service that publishes; this one only has consumers");
     }
     let all = Selection::all(settings);
     let producers = match all.has_tenants() {
