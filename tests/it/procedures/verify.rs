@@ -95,6 +95,9 @@ async fn never_passes_for_what_it_cannot_compare_on_rabbitmq() {
     expect(call(config, &format!("{VERIFY} --event-type typo")), 1, &["no event could be compared"]);
 
     db.psql(&format!("DELETE FROM inbox.processed_events WHERE event_id = '{second}'"));
+    let hooked = config.clone().with("route.0.match.event_type", "other").with("route.1.name", "hook");
+    let hooked = hooked.with("route.1.url", "http://127.0.0.1:1#signing=none");
+    expect(call(&hooked, VERIFY), 0, &["2 arrived", "1 skipped"]);
     let mapped = config.clone().with("consumer.0.source.0.mapping", r#"{"always": true, "unordered": true}"#);
     until(seconds(90), "it names the mapping", async || call(&mapped, VERIFY).1.contains("a mapping with `always`"))
         .await;

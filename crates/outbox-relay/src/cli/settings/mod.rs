@@ -320,6 +320,10 @@ fn complete(mut layers: Layers, has_file: bool, inputs: &Inputs, needs: Needs) -
             let selects =
                 |flag: &&String| flag.starts_with("database.schema=") || flag.starts_with("database.url_file=");
             settings.flags.extend(inputs.flags.iter().filter(selects).map(|flag| ("set", flag.clone())));
+            // The URL may hold a password, but a command without the flag would act on another database.
+            if inputs.flags.iter().any(|flag| flag.starts_with("database.url=")) {
+                settings.flags.push(("set", "database.url=URL".to_owned()));
+            }
             Ok(settings)
         }
         _ => Err(problems),

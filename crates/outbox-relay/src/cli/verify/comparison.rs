@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant, SystemTime};
 
 use outbox_core::rfc3339_micros;
-use outbox_pg::inbox::verify::{Publications, history_start};
+use outbox_pg::inbox::verify::{Publication, Publications, history_start};
 use outbox_pg::operator::Selector;
 
 use super::consumer::Consumer;
@@ -13,7 +13,7 @@ use super::resend;
 use super::tally::{Bounds, Tally};
 use crate::admin::failure::CommandError;
 use crate::admin::{AdminService, Filter, Limits, scan};
-use crate::cli::settings::{Outbox, for_admin};
+use crate::cli::settings::{DestinationSettings, Outbox, for_admin};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -22,6 +22,9 @@ const DEDUPLICATION: Duration = Duration::from_mins(10);
 
 const DEDUPLICATED: &str = "some brokers drop an event that is sent again too soon: by default, Redis for 2 minutes, SQS \
                             and SNS FIFO for 5, and NATS for 10";
+
+const WHOLE_PERIOD: &str = "the command sends every event of their period again, to all of its destinations; those \
+                            without an inbox get duplicates, so narrow the filters if that matters";
 
 pub(super) struct Comparison<'a> {
     pub(super) producer: &'a Outbox,
@@ -42,7 +45,7 @@ impl Comparison<'_> {
         let bounds = Bounds {
             inbox_start: consumer.receipts.complete_from(now),
             horizon: now.checked_sub(self.grace).unwrap_or(SystemTime::UNIX_EPOCH),
-            limit: self.limit,
+            limit: self.limit.max(resend::MAX_IDS),
         };
         let mut incomplete = Vec::from_iter(self.history_gap(&mut admin, &selector).await?);
         let mut tally = self.count(&mut admin, &selector, &mut consumer, bounds).await?;
@@ -59,16 +62,19 @@ impl Comparison<'_> {
             incomplete
                 .push("a mapping may change the types of skipped events; select one with --event-type".to_owned());
         }
+        let skipped = skipped + tally.elsewhere;
         let mut report =
             Report { published, arrived, skipped, on_their_way, unknown: too_old, incomplete, ..Report::default() };
         let Some((first, last)) = tally.period else { return Ok(report) };
-        if overdue > tally.listed.len() as u64 {
-            report.notes.push(format!("only {} are listed; raise --limit for more", tally.listed.len()));
+        if overdue > self.limit as u64 {
+            report.notes.push(format!("only {} are listed; raise --limit for more", self.limit));
         }
-        if let Some(doubt) = self.doubt(&consumer, &tally).await? {
+        let list = |state| tally.listed.iter().take(self.limit).map(|event| Event::new(state, event.clone())).collect();
+        let recent = self.count_since(&mut admin, bounds.horizon).await?;
+        if let Some(doubt) = self.doubt(&consumer, &tally, recent).await? {
             report.unknown += overdue;
             report.incomplete.push(doubt);
-            report.events = tally.listed.into_iter().map(|event| Event::new("unknown", event)).collect();
+            report.events = list("unknown");
             return Ok(report);
         }
         if consumer.receipts.first_at.is_none_or(|at| first < at) {
@@ -77,9 +83,15 @@ impl Comparison<'_> {
         if now < last + DEDUPLICATION {
             report.notes.push(DEDUPLICATED.to_owned());
         }
+        if resend::selects_period(&tally) {
+            report.notes.push(WHOLE_PERIOD.to_owned());
+        }
+        if self.producer.routes.len() > 1 && self.filter.route.is_none() {
+            report.notes.push("if the consumer does not subscribe to every route, add --route".to_owned());
+        }
         report.missing = overdue;
         report.command = resend::command(&self.flags, self.filter, &tally, &self.consumer.name);
-        report.events = tally.listed.into_iter().map(|event| Event::new("missing", event)).collect();
+        report.events = list("missing");
         Ok(report)
     }
 
@@ -102,11 +114,12 @@ impl Comparison<'_> {
             }
             let size = page.len();
             tally.published += size as u64;
-            tally.recent += page.iter().filter(|event| event.published_at >= bounds.horizon).count() as u64;
             let absent = consumer.absent(page).await?;
             tally.arrived += (size - absent.len()) as u64;
             for event in absent {
-                if consumer.skips(&event) {
+                if self.goes_elsewhere(&event) {
+                    tally.elsewhere += 1;
+                } else if consumer.skips(&event) {
                     tally.skipped += 1;
                 } else {
                     tally.add_absent(event, bounds);
@@ -117,6 +130,26 @@ impl Comparison<'_> {
                 eprintln!("{} events compared so far", tally.published);
             }
         }
+    }
+
+    fn goes_elsewhere(&self, Publication { aggregate_type, event_type, .. }: &Publication) -> bool {
+        let route = self.producer.routes.iter().find(|route| route.config.filter.matches(aggregate_type, event_type));
+        // Without any broker, a webhook must be the way to the consumer.
+        self.producer.destinations().any(is_broker)
+            && route.is_some_and(|route| !route.destinations.iter().any(is_broker))
+    }
+
+    /// Ignores the filters, as the broker's lag does.
+    async fn count_since(&self, admin: &mut AdminService, since: SystemTime) -> Result<u64, CommandError> {
+        let selector = admin.selector(Filter { since: Some(rfc3339_micros(since)), ..Filter::default() }).await?;
+        let schema = self.producer.schema();
+        let open = Publications::open(admin.connect().await?, schema, &selector, Limits::CLI.scan_timeout);
+        let mut history = scan(schema, open).await?;
+        let mut count = 0;
+        while let size @ 1.. = scan(schema, history.next_page()).await?.len() {
+            count += size as u64;
+        }
+        Ok(count)
     }
 
     /// Returns why the history may lack events of the period.
@@ -138,10 +171,10 @@ impl Comparison<'_> {
     }
 
     /// Returns why the overdue events may not be lost.
-    async fn doubt(&self, consumer: &Consumer<'_>, tally: &Tally) -> Result<Option<String>, CommandError> {
-        let mut delay = consumer.delay(tally.recent);
+    async fn doubt(&self, consumer: &Consumer<'_>, tally: &Tally, recent: u64) -> Result<Option<String>, CommandError> {
+        let mut delay = consumer.delay(recent);
         for queue in self.producer.queues.iter().map(|queue| self.producer.queue(queue)) {
-            let feeds_broker = queue.destinations().any(|destination| destination.broker.name() != "webhook");
+            let feeds_broker = queue.destinations().any(is_broker);
             if feeds_broker && for_admin::operator(&queue).counts().await?.pending.oldest_age > Some(self.grace) {
                 delay = Some(format!("events wait in the queue of `{}`", queue.name));
             }
@@ -153,4 +186,8 @@ impl Comparison<'_> {
             None => Some("the inbox has none of these IDs, so a mapping may change them; if not, include an event that has arrived".to_owned()),
         })
     }
+}
+
+fn is_broker(destination: &DestinationSettings) -> bool {
+    destination.broker.name() != "webhook" && !destination.broker.discards()
 }

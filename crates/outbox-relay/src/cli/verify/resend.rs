@@ -9,16 +9,18 @@ use crate::admin::Filter;
 use crate::cli::program;
 
 /// Beyond this, the command selects the events' period instead. Inboxes drop its other events.
-const MAX_IDS: u64 = 100;
+pub(super) const MAX_IDS: usize = 100;
+
+pub(super) const fn selects_period(tally: &Tally) -> bool {
+    tally.overdue > MAX_IDS as u64
+}
 
 /// `flags` select the producer's outbox.
 pub(super) fn command(flags: &[(&str, String)], filter: &Filter, tally: &Tally, consumer: &str) -> Option<String> {
     let (first, last) = tally.period?;
     let mut flags = flags.to_vec();
     flags.push(("since", rfc3339_micros(first)));
-    if tally.overdue <= MAX_IDS.min(tally.listed.len() as u64) {
-        flags.extend(tally.listed.iter().map(|event| ("event-id", event.event_id.to_string())));
-    } else {
+    if selects_period(tally) {
         flags.push(("before", rfc3339_micros(last + Duration::from_micros(1))));
         flags.extend(filter.event_ids.iter().map(|id| ("event-id", id.to_string())));
         for (name, value) in [
@@ -29,6 +31,8 @@ pub(super) fn command(flags: &[(&str, String)], filter: &Filter, tally: &Tally, 
         ] {
             flags.extend(value.clone().map(|value| (name, value)));
         }
+    } else {
+        flags.extend(tally.listed.iter().map(|event| ("event-id", event.event_id.to_string())));
     }
     flags.push(("reason", format!("missing in {consumer}")));
     let words: Vec<String> = flags.iter().map(|(name, value)| format!("--{name}={}", quoted(value))).collect();

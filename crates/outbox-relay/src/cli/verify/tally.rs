@@ -18,9 +18,9 @@ pub(super) struct Bounds {
 pub(super) struct Tally {
     pub(super) published: u64,
     pub(super) skipped: u64,
+    /// Their route leads to no broker.
+    pub(super) elsewhere: u64,
     pub(super) arrived: u64,
-    /// Published after the horizon, whether or not they have arrived.
-    pub(super) recent: u64,
     pub(super) on_their_way: u64,
     /// Those on their way that were sent again, perhaps because they were missing.
     pub(super) replaying: u64,
