@@ -31,7 +31,7 @@ const STATEMENT_LIMIT: Duration = Duration::from_secs(20);
 const MAX_BYTES: i64 = 16 * 1024 * 1024;
 
 /// The maximum number of times that a change is tried when it fails with a deadlock or serialization failure.
-const MAX_ATTEMPTS: usize = 5;
+pub(super) const MAX_ATTEMPTS: usize = 5;
 
 /// Selects the events that match all conditions. The default matches every event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]

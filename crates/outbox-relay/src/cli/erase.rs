@@ -77,6 +77,9 @@ pub(super) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
     if report.results.items.iter().filter_map(|item| item.result).any(|copies| copies.undelivered > 0) {
         report.not_reached.push(BUFFERED.to_owned());
     }
+    if !change.filter.event_ids.is_empty() {
+        report.not_reached.push("copies that --new-id or a mapping gave another id; erase their aggregate".to_owned());
+    }
     for other in selection.settings.served.iter().chain(&recorded).filter(|outbox| !outbox.is_tenant()) {
         if discovered.outboxes.iter().all(|outbox| outbox.name != other.name) {
             report.not_reached.push(format!("another {}; repeat this with --outbox {}", other.noun(), other.name));

@@ -13,6 +13,7 @@ use crate::admin::operator::{self, Operator, Selector};
 use crate::db::lock_wait::LockWait;
 use crate::db::schema::filled;
 use crate::db::session::Begin;
+use crate::db::sqlstate;
 
 /// Numbers of events, by the table that holds them.
 #[doc(hidden)]
@@ -47,6 +48,25 @@ impl Copies {
 /// # Errors
 /// Returns the database error. It is safe to call again.
 pub async fn erase(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    selector: &Selector,
+    operator: &Operator,
+    limit: Duration,
+    erased: &mut Copies,
+) -> sqlx::Result<()> {
+    let mut attempts = 1;
+    loop {
+        match try_erase(conn, schema, selector, operator, limit, erased).await {
+            Err(error) if attempts < operator::MAX_ATTEMPTS && sqlstate::DEADLOCK_OR_SERIALIZATION.matches(&error) => {
+                attempts += 1;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn try_erase(
     conn: &mut PgConnection,
     schema: &SchemaName,
     selector: &Selector,
