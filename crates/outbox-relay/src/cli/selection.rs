@@ -35,6 +35,10 @@ impl<'a> Selection<'a> {
         Self { settings, named: None }
     }
 
+    pub(super) const fn is_named(&self) -> bool {
+        self.named.is_some()
+    }
+
     /// Selects an outbox by its name, or by that of its consumer. Connects only if the configuration lacks the name.
     pub(super) async fn named(settings: &'a Settings, name: &str) -> Result<Self, CommandError> {
         let select = |outbox: &Outbox| Ok(Self { settings, named: Some(outbox.clone()) });

@@ -76,7 +76,8 @@ async fn print_service(selection: &Selection<'_>, output: Output) -> Result<Opti
         service.first.status.problems.extend(scoped_problems(&item));
         if outbox.is_queue() { &mut service.queues } else { &mut service.consumers }.push(item);
     }
-    if service.first.status.problems.iter().all(|problem| problem.code != Code::OutboxStranded)
+    if !selection.is_named()
+        && service.first.status.problems.iter().all(|problem| problem.code != Code::OutboxStranded)
         && let Some(problem) = Box::pin(stranded(selection)).await
     {
         text += &format!(
