@@ -64,6 +64,9 @@ pub(super) async fn replay(
         return Box::pin(backfill::run(admin, outbox, &name, change, late, output)).await;
     }
     let Change { dry_run, new_id, .. } = change;
+    if new_id && !outbox.is_local_queue() && output == Output::Text {
+        eprintln!("note: every consumer repeats its effects for a new id; --outbox CONSUMER replays to only one");
+    }
     let (summary, affected) = execute(admin, Action::Replay, change, true).await?;
     if let Some(hint) = hint(outbox, affected, new_id).filter(|_| output == Output::Text) {
         eprintln!("note: {hint}");
@@ -77,9 +80,8 @@ fn hint(outbox: &Outbox, affected: u64, new_id: bool) -> Option<&'static str> {
         return outbox.history.is_none().then_some(no_history);
     }
     match (outbox.is_local_queue(), new_id) {
-        (true, true) => None,
+        (_, true) => None,
         (true, false) => Some("a handler that records event ids ignores these; use --new-id to avoid that"),
-        (false, true) => Some("every consumer repeats its effects for a new id; --outbox CONSUMER replays to only one"),
         (false, false) => Some(
             "inboxes, and NATS, Redis or FIFO queues and topics within their deduplication window, drop a known event \
              id; to have one consumer handle events again, use --outbox CONSUMER --new-id",
