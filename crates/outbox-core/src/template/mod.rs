@@ -59,12 +59,15 @@ impl MessageTemplate {
     /// value `"{payload}"` stands for the JSON payload, byte for byte. As the whole body, it wraps nothing.
     ///
     /// # Errors
-    /// Fails on any other value or an unknown placeholder.
+    /// Fails on any other value, an empty object or an unknown placeholder.
     pub fn with_body(mut self, template: &Value) -> Result<Self, ConfigError> {
         self.body = match template {
+            Value::Object(members) if members.is_empty() => {
+                return Err(ConfigError::new("body", "is empty; to send the payload unwrapped, use \"{payload}\""));
+            }
             Value::Object(_) | Value::Array(_) => Some(Body::parse(template)?),
             _ if template == PAYLOAD => None,
-            _ => return Err(ConfigError::new("body", "must be a table or an array, which a variable gives as JSON")),
+            _ => return Err(ConfigError::new("body", "must be a table or an array, or valid JSON for one")),
         };
         Ok(self)
     }

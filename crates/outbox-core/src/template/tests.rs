@@ -68,6 +68,7 @@ fn invalid_template_names_its_key() {
         (json!({ "a": "{event_id" }), "body.a: has unbalanced braces"),
         (json!({ "a": "}" }), "body.a: has unbalanced braces"),
         (json!([" {payload}"]), "body.0: `{payload}` must be a whole value"),
+        (json!({}), "body: is empty"),
         (json!("{event_id}"), "body: must be a table"),
         ((0..33).fold(json!(1), |inner, _| json!([inner])), "body: is nested more than 32"),
     ] {

@@ -46,7 +46,7 @@ impl Text {
     fn lacks_header(&self, name: &str) -> PublishError {
         PublishError::new(
             ErrorKind::Rejected,
-            format!("`{}` needs header `{name}`, which the event does not have", self.key),
+            format!("`{}` needs header `{name}`, which is missing or empty", self.key),
         )
     }
 }

@@ -77,7 +77,8 @@ impl Registry {
                 (!self.compiled_in.contains(&name)).then(|| absent.remedy(format!("enable feature `{name}`")))
             }
             None => {
-                let near = nearest(name, self.brokers.iter().map(|broker| broker.name).chain(["destination"]));
+                let near =
+                    nearest(name, self.brokers.iter().map(|broker| broker.name).chain(["destination", "headers"]));
                 let remedy =
                     near.map_or_else(|| format!("this binary has {have}"), |near| format!("did you mean `{near}`?"));
                 Some(InvalidInput::new(key, format!("unknown broker `{name}`")).remedy(remedy))

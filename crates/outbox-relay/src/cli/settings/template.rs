@@ -23,6 +23,9 @@ pub(super) fn read(
         let after = match name {
             "headers" => with_headers(before, &text, format, broker),
             "body" => before.with_body(&serde_json::from_str(&text).unwrap_or_else(|_| text.into())),
+            _ if format.as_str() == "cloudevents-structured" && text.contains("json") && text != "application/json" => {
+                Err(ConfigError::new(name, "this format would send the JSON as `data_base64`; remove the key"))
+            }
             _ => before.with_content_type(&text),
         };
         template = Some(after.map_err(|error| InvalidInput {
@@ -48,17 +51,22 @@ fn with_headers(
     Ok(template)
 }
 
-/// Returns why the publisher would drop a header.
+/// Returns why the publisher would drop or reject a header.
 fn refusal(name: &str, format: &Format, broker: &Table) -> Option<String> {
     let prefix = match broker.name() {
         #[cfg(feature = "webhook")]
         "webhook" if outbox_webhook::is_control(&name.to_ascii_lowercase()) => {
             return Some("controls the request; use the webhook's own `authorization` or `headers`".to_owned());
         }
+        "webhook" if name.contains(|c| r#""(),/:;<=>?@[\]{}"#.contains(c)) => {
+            return Some("is not a valid name in HTTP".to_owned());
+        }
+        "nats" if name.to_ascii_lowercase().contains("nats-") => return Some("is reserved for NATS".to_owned()),
+        "redis" if name.eq_ignore_ascii_case("payload") => return Some("is the field of the body".to_owned()),
         "kafka" => "ce_".to_owned(),
         _ => broker.text("cloudevents_prefix").unwrap_or_else(|| "ce-".to_owned()),
     };
-    let sample = Envelope::new(1, uuid::Uuid::nil().into(), NewEvent::new("a", "a", "a", Payload::raw_json("1")));
-    let is_taken = format.render(&sample, &prefix).system.iter().any(|(own, _)| own.eq_ignore_ascii_case(name));
-    is_taken.then(|| format!("the format `{}` sets this header", format.as_str()))
+    let event = NewEvent::new("a", "a", "a", Payload::raw_json("1")).with_header(name, "a");
+    let is_dropped = format.render(&Envelope::new(1, uuid::Uuid::nil().into(), event), &prefix).own.is_empty();
+    is_dropped.then(|| format!("the format `{}` reserves this header", format.as_str()))
 }

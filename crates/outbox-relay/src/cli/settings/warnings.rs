@@ -9,6 +9,12 @@ pub(crate) fn all(settings: &Settings) -> Vec<String> {
     warnings.extend(of_database_tls(settings));
     warnings.extend_from_slice(&settings.trace_warnings);
     warnings.extend(settings.outboxes.iter().flat_map(|outboxes| outboxes.warnings.clone()));
+    for destination in settings.destinations() {
+        if destination.template.as_ref().is_some_and(|template| !template.has_payload()) {
+            warnings
+                .push(format!("{}: no value of `body` is \"{{payload}}\", so no payload is sent", destination.label()));
+        }
+    }
     let marks_nulls = settings
         .capture
         .iter()
