@@ -123,8 +123,10 @@ fn line(key: &Key, path: Path, values: &Values, with_default: bool) -> Option<Sh
 fn text(key: &Key, value: &Value) -> String {
     match value {
         Value::Text(_) if matches!(key.kind, Kind::Secret | Kind::SecretTable) => "***".to_owned(),
-        // A header may hold an API key.
-        Value::Text(_) if (key.place, key.name) == (Place::Table("route"), "headers") => "***".to_owned(),
+        // A template may hold an API key.
+        Value::Text(_) if matches!((key.place, key.name), (Place::Table("route"), "headers" | "body")) => {
+            "***".to_owned()
+        }
         Value::Text(text) if key.is_secret() => SecretUrl::new(text.clone()).to_string(),
         Value::Text(text) => text.clone(),
         Value::SecretFile(source) => text(key, &Value::Text(source.current())),

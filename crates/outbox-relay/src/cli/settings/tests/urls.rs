@@ -84,3 +84,10 @@ async fn route_and_source_share_a_password_file_as_urls_or_tables() {
         assert_eq!(table(&settings).text("password").unwrap(), "rotated");
     }
 }
+
+#[tokio::test]
+async fn body_is_masked_and_warns_if_it_lacks_the_payload() {
+    let settings = load("[[route]]\nurl = 'stdout:'\nbody = { key = 'geheim', data = '{{payload}}' }", &[]).unwrap();
+    assert!(settings.shown.iter().all(|line| !line.value.contains("geheim")));
+    assert!(crate::cli::settings::warnings::all(&settings).concat().contains("no payload is sent"));
+}
