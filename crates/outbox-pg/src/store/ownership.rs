@@ -387,7 +387,7 @@ pub(super) async fn renew(
             && let Some(marker) = detector.check(&mut session, &sql.begin, deadline).await?
         {
             condition = marker.added_to(&condition);
-            is_prepared = detector.shares_address() && !session.preparing().is_pooled();
+            is_prepared = detector.is_direct(&session);
         }
         // Each field is inserted at the start of the JSON object. The destination is added last, because
         // `standing.sql` expects it to be the first field.

@@ -3,7 +3,7 @@
 mod lock;
 mod suspects;
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Executor as _};
@@ -91,9 +91,12 @@ impl CrashDetector {
         let _ = timeout(STARTUP_WAIT, self.state().wait_for(|state| *state != State::Starting)).await; // on timeout, a later renewal adds the marker
     }
 
-    /// Whether the lock's connection uses the store's address. Holding the lock then shows that no pooler is in between.
-    pub(super) fn shares_address(&self) -> bool {
-        self.liveness.config.listen_url.is_none() && self.liveness.config.listen_url_source.is_none()
+    /// Whether the session may use the driver's prepared statements, which a pooler would mix up. Having held the lock
+    /// through the store's own address shows that there is none.
+    pub(super) fn is_direct(&self, session: &Session<'_>) -> bool {
+        let config = &self.liveness.config;
+        let shares_address = config.listen_url.is_none() && config.listen_url_source.is_none();
+        shares_address && self.last_check().is_some() && !session.preparing().is_pooled()
     }
 
     /// Releases the lock. The next renewal or join takes it again.
@@ -114,11 +117,11 @@ impl CrashDetector {
     ) -> Result<Option<Marker>, CallError> {
         let State::Held { reconnected } = *self.state().borrow() else { return Ok(None) };
         let sent = Instant::now();
-        let last_check = || self.last_check.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, marker)) = last_check().as_ref().filter(|(at, _)| sent < *at + CHECK_INTERVAL) {
+        if let Some((_, marker)) = self.last_check().as_ref().filter(|(at, _)| sent < *at + CHECK_INTERVAL) {
             return Ok(Some(marker.clone()));
         }
-        let check = sqlx::query_as(AssertSqlSafe(&*self.check)).persistent(false).bind(self.liveness.key);
+        let check =
+            sqlx::query_as(AssertSqlSafe(&*self.check)).persistent(self.is_direct(session)).bind(self.liveness.key);
         let Some((marker, missing)) = check.fetch_optional(session.connection()).await? else { return Ok(None) };
         let crashed = self.suspects.lock().unwrap_or_else(PoisonError::into_inner).observe(
             missing,
@@ -135,7 +138,11 @@ impl CrashDetector {
             }
             session.begin(begin, deadline).await?;
         }
-        Ok(Some(last_check().insert((sent, Marker(marker))).1.clone()))
+        Ok(Some(self.last_check().insert((sent, Marker(marker))).1.clone()))
+    }
+
+    fn last_check(&self) -> MutexGuard<'_, Option<(Instant, Marker)>> {
+        self.last_check.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a receiver for the liveness lock's state. The first call starts the task that holds the lock.
