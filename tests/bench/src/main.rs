@@ -113,6 +113,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(maintenance::rabbitmq::run(settings, servers)),
     },
     Scenario {
+        name: "service",
+        about: "PostgreSQL CPU and statements of a route and two consumers, idle and at 5 events/s",
+        run: |settings, servers| Box::pin(everyday::service::run(settings, servers)),
+    },
+    Scenario {
         name: "verify",
         about: "time and memory of `inbox verify` at one and ten times the history",
         run: |settings, servers| Box::pin(verify::run(settings, servers)),

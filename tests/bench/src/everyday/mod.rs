@@ -1,6 +1,7 @@
 //! The relay's cost to PostgreSQL and its latency when events arrive one at a time, against the textbook relay.
 
 pub(crate) mod queues;
+pub(crate) mod service;
 pub(crate) mod tenants;
 pub(crate) mod textbook;
 mod traffic;

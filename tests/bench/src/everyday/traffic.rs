@@ -81,9 +81,18 @@ impl<'a> Producers<'a> {
         Ok(Self { connections, tenants, timeline, rate, random: fastrand::Rng::with_seed(1) })
     }
 
+    fn window(&self, events: usize) -> Duration {
+        Duration::from_secs_f64(events as f64 / self.rate as f64)
+    }
+
+    /// Writes nothing for as long as these events would take.
+    pub(super) async fn skip(&self, events: usize) {
+        sleep_until(Instant::now() + self.window(events)).await;
+    }
+
     /// Commits the given events at independent random times, which is a Poisson process with an exact mean rate.
     pub(super) async fn write(&mut self, numbers: Range<usize>) -> Outcome {
-        let window = Duration::from_secs_f64(numbers.len() as f64 / self.rate as f64);
+        let window = self.window(numbers.len());
         let mut draws: Vec<(Duration, u32)> =
             numbers.clone().map(|_| (window.mul_f64(self.random.f64()), self.random.u32(..AGGREGATES))).collect();
         draws.sort_unstable();
