@@ -36,6 +36,7 @@ pub(super) static FULL: &[Part] = &[
     ("long-performance", || long("performance")),
     ("long-wakeup", || long("wakeup")),
     ("long-operations", || long("adopt|chaos|manual|operations|security")),
+    ("frameworks", || long("frameworks")),
     ("clusters", || long("clusters|debezium")),
     ("three-relays", || tests(NEWEST, THREE_RELAYS)),
     ("chaos-rabbitmq", || chaos::run(&words("--seeds 10 --broker rabbitmq"))),
