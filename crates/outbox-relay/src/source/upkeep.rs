@@ -26,7 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// How long shutdown waits to release the subscription. Otherwise the claim expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-const AFTER_RENAMING: &str = "; if this consumer replaces the other, restart it once the other has stopped";
+const AFTER_RENAMING: &str = "; if this consumer replaces the other, restart it once the other has stopped; a renamed \
+                              `[[consumer]]` must also keep its `schema`";
 
 type UpkeepError = Box<dyn Error + Send + Sync>;
 

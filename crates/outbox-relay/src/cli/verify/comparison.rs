@@ -23,6 +23,9 @@ const DEDUPLICATION: Duration = Duration::from_mins(10);
 const DEDUPLICATED: &str = "some brokers drop an event that is sent again too soon: by default, Redis for 2 minutes, SQS \
                             and SNS FIFO for 5, and NATS for 10";
 
+const BEFORE_FIRST: &str = "some were published before this consumer received its first event; if it handled them under \
+                            another name or schema, do not send them again, because that repeats their effects";
+
 const WHOLE_PERIOD: &str = "the command sends every event of their period again, to all of its destinations; those \
                             without an inbox get duplicates, so narrow the filters if that matters";
 
@@ -78,7 +81,7 @@ impl Comparison<'_> {
             return Ok(report);
         }
         if consumer.receipts.first_at.is_none_or(|at| first < at) {
-            report.notes.push("some were published before this consumer received its first event".to_owned());
+            report.notes.push(BEFORE_FIRST.to_owned());
         }
         if now < last + DEDUPLICATION {
             report.notes.push(DEDUPLICATED.to_owned());
