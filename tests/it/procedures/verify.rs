@@ -41,6 +41,8 @@ async fn names_the_events_of_a_removed_rabbitmq_binding_and_of_a_restore() {
     let _relay = service.config.start_with(&[]).await;
     place(db, 0);
     service.until_handled(1).await;
+    let is_receiving = async || call(&service.config, "status --outbox billing").1.contains(": receiving");
+    until(seconds(90), "the consumer has reported its source", is_receiving).await;
     for order in 1..10 {
         place(db, order);
         expect(run(&service.config, &recipe("## Finding missing events", "sh")), 0, &["0 missing"]);
@@ -78,6 +80,7 @@ async fn names_the_events_of_a_purged_sqs_queue_beside_rabbitmq() {
     let lost = [place(&service.db, 1), place(&service.db, 2)];
     until_history(&service.db, "outbox", 2).await;
     expect(call(&service.config, VERIFY), 1, &["0 missing", "2 unknown", "the consumer is not running"]);
+    expect(call(&service.config, &VERIFY.replace("0s", "1h")), 1, &["2 on their way", "is not running"]);
     Box::pin(client.purge_queue().queue_url(queue).send()).await.unwrap();
     assert_eq!(producer.stop().await, Some(0));
     let _relay = service.config.start_with(&[]).await;

@@ -26,9 +26,9 @@ pub(crate) struct FilterArgs {
     /// Select events that no active route matches
     #[arg(long, conflicts_with_all = ["all", "route"])]
     unrouted: bool,
-    /// Select events that last failed (scheduled, events discard: were written; replay: were published) since TIME: an
-    /// age by the database clock (1h30m), a date (2026-12-24) or a timestamp (2026-12-24T18:00:00Z); UTC unless it has an
-    /// offset
+    /// Select events that last failed (scheduled, events discard: were written; replay, verify: were published) since
+    /// TIME: an age by the database clock (1h30m), a date (2026-12-24) or a timestamp (2026-12-24T18:00:00Z); UTC unless
+    /// it has an offset
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Select events before TIME (see --since)

@@ -61,6 +61,10 @@ impl Comparison<'_> {
         if replaying > 0 {
             incomplete.push(format!("{replaying} replayed events have not arrived yet; see `status`"));
         }
+        if on_their_way > replaying {
+            // Only the consumer's state matters here, not its lag.
+            incomplete.extend(consumer.delay(u64::MAX));
+        }
         if skipped > 0 && consumer.may_change_types {
             incomplete
                 .push("a mapping may change the types of skipped events; select one with --event-type".to_owned());
