@@ -99,13 +99,21 @@ impl Upkeep {
                 }
                 let unclaimed = directory::unclaimed(&mut connection, &self.inbox).await.unwrap_or_default();
                 let stranded = find_stranded(&mut connection, &unclaimed).await;
-                *self.stranded.lock().unwrap_or_else(PoisonError::into_inner) = stranded;
+                self.set_stranded(stranded);
                 Ok(connection.close().await?)
             };
             if let Err(error) = attempt(announce).await {
                 tracing::warn!(error, "failed to record the subscription and the handled types; retrying");
             }
         }
+    }
+
+    fn set_stranded(&self, found: Option<Problem>) {
+        let mut known = self.stranded.lock().unwrap_or_else(PoisonError::into_inner);
+        if let (None, Some(problem)) = (&*known, &found) {
+            tracing::warn!("{}", problem.cause);
+        }
+        *known = found;
     }
 
     /// Claims the schema, or returns why this replica must not use it.
