@@ -38,8 +38,8 @@ async fn mistake_is_reported_once_with_its_key() {
         ("url = 'stdout:'\nkafka.topic = 'b'", "names several brokers"),
         ("url = 'stdout:'\nbody.a = '{id}'", "route[0].body.a (outbox.toml:5): unknown placeholder `{id}`"),
         ("url = 'stdout:'\nheaders.Event-ID = 'a'", "the format `plain` reserves this header"),
-        ("url = 'stdout:'\nformat = 'cloudevents'\nheaders.ce-tenant = 'a'", "reserves this header"),
-        ("url = 'stdout:'\nformat = 'cloudevents-structured'\ncontent_type = 'text/json'", "`data_base64`"),
+        ("url = 'kafka://localhost:1?format=cloudevents'\nheaders.ce-tenant = 'a'", "reserves this header"),
+        ("url = 'kafka://localhost:1?format=cloudevents-structured'\ncontent_type = 'text/json'", "`data_base64`"),
         ("url = 'http://localhost#signing=none'\nheaders.'a:b' = 'c'", "not a valid name in HTTP"),
         ("url = 'http://localhost#signing=none'\nheaders.authorization = 'geheim'", "controls the request"),
     ] {
