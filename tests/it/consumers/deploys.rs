@@ -144,7 +144,7 @@ async fn operator_ends_the_wait_after_a_rollback() {
     assert!(status.contains("handlers expire") && !status.contains("topic_paused"), "{status}");
     assert!(call(&["handlers", "list"]).contains("account new: "));
     assert!(call(&["handlers", "expire", "account", "newer"]).contains("no version of the consumer has this handler"));
-    assert!(call(&["handlers", "list", "--set", "database.schema=outbox"]).contains("set database.schema"));
+    assert!(call(&["handlers", "list", "--set", "database.schema=outbox"]).contains("add --outbox NAME"));
 
     assert!(call(&["handlers", "expire", "account", "new"]).contains("has expired"));
     until(seconds(60), "the aggregate continues", async || db.psql("SELECT version FROM ledger") == "2").await;
