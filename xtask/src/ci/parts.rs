@@ -35,7 +35,7 @@ pub(super) static FULL: &[Part] = &[
     ("long-failures", || long("failures")),
     ("long-performance", || long("performance")),
     ("long-wakeup", || long("wakeup")),
-    ("long-operations", || long("adopt|chaos|manual|operations|security")),
+    ("long-operations", || long("adopt|chaos|manual|operations|procedures|security")),
     ("frameworks", || long("frameworks")),
     ("clusters", || long("clusters|debezium")),
     ("three-relays", || tests(NEWEST, THREE_RELAYS)),
