@@ -131,13 +131,15 @@ async fn single_event_costs_one_round_trip_of_three_statements_and_no_lock_sampl
     relay.stop().await;
 
     let is_one_read = |trips: &&Vec<String>| {
-        let reads: Vec<_> = trips.iter().filter(|trip| trip.contains("EXECUTE outbox_")).collect();
+        let reads: Vec<_> =
+            trips.iter().filter(|trip| trip.contains("READ ONLY") && trip.contains("EXECUTE outbox_")).collect();
         matches!(reads[..], [read] if read.split(';').count() == 3)
     };
     assert!(trips.iter().filter(is_one_read).count() >= 75, "{trips:#?}");
     let count = |text: &str| trips.iter().flatten().filter(|trip| trip.contains(text)).count();
     assert!(count("pg_current_snapshot") <= 5 + millis / 5_000, "too many samples in {millis} ms: {trips:#?}");
-    assert!((1..=2 + millis / 100).contains(&count("DELETE FROM \"outbox\".events")), "{millis} ms: {trips:#?}");
+    // Only a delete has a `bytea` argument.
+    assert!((1..=2 + millis / 100).contains(&count(r"(E'\\x")), "{millis} ms: {trips:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

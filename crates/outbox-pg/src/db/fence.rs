@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use outbox_core::{StoreError, StoreErrorKind};
 
 use super::error::server_error;
-use super::schema::filled;
 
 pub(crate) const REPLACED: &str = "the database server was restarted or replaced";
 
@@ -26,13 +25,13 @@ impl ServerFence {
         *self.started() == started
     }
 
-    /// Returns a statement that fails on any other server.
-    pub(crate) fn check(&self) -> String {
+    /// Returns the server's start time as the SQL literal that `call_settings.sql` checks.
+    pub(crate) fn literal(&self) -> String {
         let started: String = self.started().iter().map(|byte| format!("{byte:02x}")).collect();
-        filled(include_str!("sql/fence.sql"), &[("{started}", &started), ("{replaced}", REPLACED)])
+        format!("'{started}'")
     }
 
-    /// Converts the failure of [`Self::check`] into `Restarted`. Other errors are returned unchanged.
+    /// Converts the failure of that check into `Restarted`. Other errors are returned unchanged.
     pub(crate) fn classify(error: StoreError) -> StoreError {
         if server_error(&error).is_some_and(|cause| cause.to_string().contains(REPLACED)) {
             return StoreError::new(StoreErrorKind::Restarted, REPLACED);

@@ -22,13 +22,16 @@ impl LockWait {
         if matches!(self, Self::Unlimited) { self } else { Self::Moderate }
     }
 
-    /// Replaces `{lock_ms}` in a statement.
-    pub(crate) fn fill(self, statement: &str) -> Arc<str> {
-        let milliseconds = match self {
+    pub(crate) const fn milliseconds(self) -> &'static str {
+        match self {
             Self::Unlimited => "0",
             Self::Short => "250",
             Self::Moderate => "2000",
-        };
-        filled(statement, &[("{lock_ms}", milliseconds)]).into()
+        }
+    }
+
+    /// Replaces `{lock_ms}` in a statement.
+    pub(crate) fn fill(self, statement: &str) -> Arc<str> {
+        filled(statement, &[("{lock_ms}", self.milliseconds())]).into()
     }
 }

@@ -5,15 +5,30 @@
 //! lack it.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _};
 use tokio::time::Instant;
 
+use crate::db::fence::{REPLACED, ServerFence};
+use crate::db::lock_wait::LockWait;
 use crate::db::preparing::Mode;
-use crate::db::schema::{filled, text_literal};
+use crate::db::schema::{SchemaName, filled, text_literal};
 use crate::db::session::Session;
 use crate::db::sqlstate;
+
+/// The statements of one message share a transaction, so it needs no `BEGIN`. `begin_write.sql` explains the level.
+const ISOLATION: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
+
+/// A call for more rows than this is planned for its arguments, because a generic plan assumes short arrays.
+const MAX_GENERIC_ROWS: usize = 64;
+
+static SETTINGS: LazyLock<Prepared> = LazyLock::new(|| {
+    let text = SchemaName::default().sql(include_str!("sql/call_settings.sql"));
+    Prepared::new(filled(&text, &[("{replaced}", REPLACED)]))
+});
 
 /// A statement whose methods take the arguments as SQL literals, and return the text that runs it.
 #[derive(Debug)]
@@ -27,6 +42,10 @@ impl Prepared {
         let mut hasher = DefaultHasher::new();
         text.hash(&mut hasher);
         Self { name: format!("outbox_{:016x}", hasher.finish()), text }
+    }
+
+    pub(crate) fn in_schema(schema: &SchemaName, template: &str) -> Self {
+        Self::new(schema.sql(template).as_ref().to_owned())
     }
 
     /// Runs it without preparing it.
@@ -71,36 +90,74 @@ impl Prepared {
     }
 }
 
-/// Sends `begin`, the calls and `COMMIT` as one message, and returns all rows.
+/// The settings of a [`transaction`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Settings<'a> {
+    pub(crate) deadline: Duration,
+    pub(crate) lock_wait: LockWait,
+    /// The number of rows that the arguments name.
+    pub(crate) rows: usize,
+    /// Makes the transaction fail on any other server.
+    pub(crate) fence: Option<&'a ServerFence>,
+}
+
+impl Settings<'_> {
+    pub(crate) const fn new(deadline: Duration, lock_wait: LockWait) -> Self {
+        Self { deadline, lock_wait, rows: 1, fence: None }
+    }
+
+    /// Returns a statement that applies the settings to an open transaction.
+    pub(crate) fn plain(self) -> String {
+        SETTINGS.plain(&self.arguments())
+    }
+
+    fn arguments(self) -> [String; 4] {
+        let plans = if self.rows > MAX_GENERIC_ROWS { "force_custom_plan" } else { "force_generic_plan" };
+        [
+            text_literal(self.lock_wait.milliseconds()),
+            // PostgreSQL treats a timeout of zero as no timeout.
+            text_literal(&self.deadline.as_millis().max(1).to_string()),
+            text_literal(plans),
+            self.fence.map_or_else(|| "NULL".to_owned(), ServerFence::literal),
+        ]
+    }
+}
+
+/// Runs the calls as one transaction, and returns their rows. It is one message, so a relay that freezes holds no lock.
+///
+/// Drop the session after an error, because it is then unknown which statements it has prepared.
 pub(crate) async fn transaction(
     session: &mut Session<'_>,
-    begin: &str,
+    settings: Settings<'_>,
     calls: &[(&Prepared, &[String])],
 ) -> sqlx::Result<Vec<PgRow>> {
-    let mode = session.preparing().mode(Instant::now());
-    let mut statements = Vec::new();
-    for (statement, arguments) in calls {
-        statements.push(match mode {
-            Mode::Direct => statement.direct(session, arguments),
-            Mode::Pooled | Mode::WarmingUp => statement.pooled(mode == Mode::WarmingUp, arguments),
-            Mode::Unprepared => statement.plain(arguments),
-        });
-    }
-    let mut result = run(session, begin, &statements).await;
+    let settings = settings.arguments();
+    // The settings come first, because `PREPARE` can wait for a lock.
+    let calls = [&[(&*SETTINGS, &settings[..])], calls].concat();
+    let mode = session.preparing().proven_mode(Instant::now());
+    let mut result = send(session, mode, &calls).await;
     if mode == Mode::Unprepared {
         return result;
     }
     if result.as_ref().is_err_and(|error| sqlstate::PREPARED_MISMATCH.matches(error)) {
         session.preparing().missed(Instant::now());
-        let again: Vec<String> = calls.iter().map(|(statement, arguments)| statement.pooled(true, arguments)).collect();
-        result = run(session, &format!("ROLLBACK;\n{begin}"), &again).await;
+        result = send(session, Mode::WarmingUp, &calls).await;
     }
     recorded(session, result)
 }
 
-async fn run(session: &mut Session<'_>, begin: &str, statements: &[String]) -> sqlx::Result<Vec<PgRow>> {
-    let message = format!("{begin};\n{};\nCOMMIT", statements.join(";\n"));
-    session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await
+/// Returns all rows but that of the settings.
+async fn send(session: &mut Session<'_>, mode: Mode, calls: &[(&Prepared, &[String])]) -> sqlx::Result<Vec<PgRow>> {
+    let mut message = vec![ISOLATION.to_owned()];
+    for (statement, arguments) in calls {
+        message.push(match mode {
+            Mode::Direct => statement.direct(session, arguments),
+            Mode::Pooled | Mode::WarmingUp => statement.pooled(mode == Mode::WarmingUp, arguments),
+            Mode::Unprepared => statement.plain(arguments),
+        });
+    }
+    let rows = session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message.join(";\n")))).await?;
+    Ok(rows.into_iter().skip(1).collect())
 }
 
 /// Records the outcome of a message with prepared statements, and passes it through.

@@ -1,4 +1,4 @@
-//! Decides whether reads use prepared statements, from what earlier reads have shown about a pooler. No I/O.
+//! Decides whether calls use prepared statements, from what earlier reads have shown about a pooler. No I/O.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -52,6 +52,13 @@ impl Preparing {
             _ if state.is_pooled => Mode::Pooled,
             _ => Mode::Direct,
         }
+    }
+
+    /// Like [`mode`](Self::mode), for calls other than reads. They leave it to a read to find out whether `PREPARE` is
+    /// refused.
+    pub(crate) fn proven_mode(&self, now: Instant) -> Mode {
+        let has_worked = self.state().has_worked;
+        if has_worked { self.mode(now) } else { Mode::Unprepared }
     }
 
     pub(crate) fn is_pooled(&self) -> bool {
@@ -124,10 +131,12 @@ mod tests {
     #[test]
     fn failure_counts_as_a_refusal_only_if_preparing_has_never_worked() {
         let (preparing, now) = (Preparing::default(), Instant::now());
+        assert_eq!(preparing.proven_mode(now), Mode::Unprepared);
         preparing.failed(now);
         assert_eq!(preparing.mode(now), Mode::Unprepared);
         preparing.hit();
         preparing.failed(now + PAUSE);
         assert_eq!(preparing.mode(now + PAUSE), Mode::Direct);
+        assert_eq!(preparing.proven_mode(now + PAUSE), Mode::Direct);
     }
 }

@@ -20,9 +20,9 @@ use uuid::Uuid;
 
 use super::queue::Queue;
 use crate::db::lock_wait::LockWait;
-use crate::db::prepared::{self, Prepared};
+use crate::db::prepared::{self, Prepared, Settings};
 use crate::db::schema::array_literal;
-use crate::db::session::{Begin, CallError, Pool, Session, Sessions};
+use crate::db::session::{CallError, Pool, Session, Sessions};
 
 /// The timeout for one call, including the wait for a connection.
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -63,7 +63,6 @@ impl Recent {
 pub(super) struct Copier {
     queue: Queue,
     sessions: Arc<Sessions>,
-    begin: String,
     lock: Prepared,
     copy: Prepared,
     /// Another relay may close the queue without knowing that a failover has lost this relay's copies.
@@ -77,7 +76,6 @@ impl Copier {
     pub(super) fn new(queue: Queue, pool: &Arc<Pool>) -> Self {
         Self {
             sessions: Sessions::of_route(pool),
-            begin: Begin::new(queue.schema(), LockWait::Unlimited).sql(DEADLINE),
             lock: Prepared::new(queue.sql(include_str!("sql/copy_lock.sql"))),
             copy: Prepared::new(queue.sql(include_str!("sql/copy.sql"))),
             queue,
@@ -156,7 +154,7 @@ impl Copier {
     }
 
     /// Copies the rows if the queue is active and the server is the expected one. Returns whether the queue is active,
-    /// and the server. The transaction is one message, so a relay that freezes holds no lock.
+    /// and the server.
     async fn execute(
         &self,
         session: &mut Session<'_>,
@@ -167,8 +165,8 @@ impl Copier {
         let (ids, event_ids): (Vec<i64>, Vec<Uuid>) = rows.iter().copied().unzip();
         let arguments =
             [array_literal(&ids), array_literal(&event_ids), server.to_string(), even_if_inactive.to_string()];
-        let results =
-            prepared::transaction(session, &self.begin, &[(&self.lock, &[]), (&self.copy, &arguments)]).await?;
+        let settings = Settings::new(DEADLINE, LockWait::Unlimited);
+        let results = prepared::transaction(session, settings, &[(&self.lock, &[]), (&self.copy, &arguments)]).await?;
         Ok(<(bool, i64)>::from_row(results.last().ok_or(sqlx::Error::RowNotFound)?)?)
     }
 

@@ -1,4 +1,4 @@
--- Called by: session::Begin, for all store calls except reads and promotion, and for operator changes and retention.
+-- Called by: session::Begin, for store calls that take several messages, and for operator changes and retention.
 -- Begins a transaction with server-side timeouts. Every setting is LOCAL, so none leaks to other clients of a pooler.
 -- {limit_ms} is the call's deadline. {idle_ms} is the same, capped at 15 s. {lock_ms} is a LockWait.
 --

@@ -15,7 +15,8 @@ use uuid::Uuid;
 use crate::db::error::server_error;
 use crate::db::fence::ServerFence;
 use crate::db::lock_wait::LockWait;
-use crate::db::schema::{SchemaName, array_literal, filled};
+use crate::db::prepared::{self, Prepared, Settings};
+use crate::db::schema::{SchemaName, array_literal};
 use crate::db::session::{Begin, Sessions};
 use crate::db::sqlstate;
 use crate::store::locked::{SET_LOCK_TIMEOUT, lock_available};
@@ -34,14 +35,15 @@ pub(crate) enum History {
 pub(crate) struct SettleSql {
     deadline: Duration,
     begin: Begin,
+    lock_wait: LockWait,
     /// Whether the previous settle failed, possibly by waiting for a lock on `history`. The next settle then locks the
     /// event rows first and copies them with a short `lock_timeout`. If that expires, `history` must be the cause.
     last_failed: AtomicBool,
-    settle: Arc<str>,
-    settle_range: Arc<str>,
-    settle_retried: Arc<str>,
-    settle_history: Arc<str>,
-    settle_history_range: Arc<str>,
+    settle: Prepared,
+    settle_range: Prepared,
+    settle_retried: Prepared,
+    settle_history: Prepared,
+    settle_history_range: Prepared,
     locked: Arc<str>,
 }
 
@@ -50,38 +52,36 @@ impl SettleSql {
         Self {
             deadline: DEADLINE,
             begin: Begin::new(schema, lock_wait),
+            lock_wait,
             last_failed: AtomicBool::new(false),
-            settle: schema.sql(include_str!("../sql/settle.sql")),
-            settle_range: schema.sql(include_str!("../sql/settle_range.sql")),
-            settle_retried: schema.sql(include_str!("../sql/settle_retried.sql")),
-            settle_history: schema.sql(include_str!("../sql/settle_history.sql")),
-            settle_history_range: schema.sql(include_str!("../sql/settle_history_range.sql")),
+            settle: Prepared::in_schema(schema, include_str!("../sql/settle.sql")),
+            settle_range: Prepared::in_schema(schema, include_str!("../sql/settle_range.sql")),
+            settle_retried: Prepared::in_schema(schema, include_str!("../sql/settle_retried.sql")),
+            settle_history: Prepared::in_schema(schema, include_str!("../sql/settle_history.sql")),
+            settle_history_range: Prepared::in_schema(schema, include_str!("../sql/settle_history_range.sql")),
             locked: schema.sql(include_str!("../sql/locked.sql")),
         }
     }
 
-    /// Renders the cheapest statement that deletes these events.
-    fn delete(&self, confirmed: &[Confirmed], history: History) -> String {
+    /// Returns the cheapest statement that deletes these events, and its arguments.
+    fn delete(&self, confirmed: &[Confirmed], history: History) -> (&Prepared, Vec<String>) {
         let (retried_ids, retried_event_ids) = retried(confirmed);
         let kept = history == History::Kept;
         if retried_ids.is_empty()
             && let Some((lowest, highest)) = dense_range(confirmed)
         {
             let statement = if kept { &self.settle_history_range } else { &self.settle_range };
-            return inline_parameters(
-                statement,
-                &[event_id_slots(confirmed, lowest), lowest.to_string(), highest.to_string()],
-            );
+            return (statement, vec![event_id_slots(confirmed, lowest), lowest.to_string(), highest.to_string()]);
         }
         let (ids, event_ids) = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
         let mut values = vec![array_literal(&ids), array_literal(&event_ids)];
         let statement = match (kept, retried_ids.is_empty()) {
             (true, _) => &self.settle_history,
             (false, false) => &self.settle_retried,
-            (false, true) => return inline_parameters(&self.settle, &values),
+            (false, true) => return (&self.settle, values),
         };
         values.extend([array_literal(&retried_ids), array_literal(&retried_event_ids)]);
-        inline_parameters(statement, &values)
+        (statement, values)
     }
 }
 
@@ -100,18 +100,13 @@ pub(crate) async fn settle(
     // Do not wait again for a row that the previous call found locked.
     let waits = !history_suspect && !confirmed.iter().any(|event| event.locked);
     let (started, mut copying) = (Instant::now(), history == History::Kept);
-    let begin_sql = |limit| match fence {
-        Some(fence) => format!("{};\n{}", sql.begin.sql(limit), fence.check()),
-        None => sql.begin.sql(limit),
-    };
+    let settings = Settings { deadline: sql.deadline, lock_wait: LockWait::Short, rows: confirmed.len(), fence };
     let work = async {
-        let mut session = sessions.open().await?;
-        let mut rollback = "";
         if waits {
-            let (begin, delete) = (begin_sql(sql.deadline), sql.delete(confirmed, history));
-            let message = format!("{begin};\n{SET_LOCK_TIMEOUT};\n{delete};\nCOMMIT");
-            match session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await {
-                Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => rollback = "ROLLBACK;\n",
+            let mut session = sessions.open().await?;
+            let (delete, arguments) = sql.delete(confirmed, history);
+            match prepared::transaction(&mut session, settings, &[(delete, &arguments)]).await {
+                Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => {}
                 done => {
                     done?;
                     session.keep();
@@ -122,14 +117,18 @@ pub(crate) async fn settle(
         // This attempt skips locked rows but has the store's own `lock_timeout`, so it fails on a lock on the whole
         // table. Such a lock blocks all events, and must not be reported as individual locked rows.
         copying = false;
-        let begin = format!("{rollback}{}", begin_sql(sql.deadline.saturating_sub(started.elapsed())));
+        let mut session = sessions.open().await?;
+        let deadline = sql.deadline.saturating_sub(started.elapsed());
+        let settings = Settings { deadline, lock_wait: sql.lock_wait, ..settings };
+        let begin = format!("{};\n{}", sql.begin.sql(deadline), settings.plain());
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
         let events = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
         let locked = lock_available(session.connection(), &sql.locked, retried(confirmed), events).await?;
         copying = history == History::Kept;
         let free: Vec<Confirmed> = confirmed.iter().filter(|event| !locked.contains(&event.id)).copied().collect();
         let lock_timeout = if history_suspect { SET_LOCK_TIMEOUT } else { "" };
-        let message = format!("{lock_timeout};\n{};\nCOMMIT", sql.delete(&free, history));
+        let (delete, arguments) = sql.delete(&free, history);
+        let message = format!("{lock_timeout};\n{};\nCOMMIT", delete.plain(&arguments));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await?;
         session.keep();
         Ok(locked.into_iter().collect())
@@ -142,14 +141,6 @@ pub(crate) async fn settle(
 /// Returns the row IDs and event IDs of the events that may have a row in `retries`.
 fn retried(confirmed: &[Confirmed]) -> (Vec<i64>, Vec<Uuid>) {
     pairs(confirmed.iter().filter(|event| event.retried).map(|event| (event.id, event.event_id)))
-}
-
-/// Inlines the parameters, so that the statement can be sent in one message with its BEGIN and COMMIT. Use this only
-/// for row IDs and event IDs; other values must be bound.
-fn inline_parameters(statement: &str, values: &[String]) -> String {
-    let parameters: Vec<_> =
-        values.iter().zip(1..).map(|(value, number)| (format!("${number}"), value.as_str())).collect();
-    filled(statement, &parameters)
 }
 
 /// Converts a server error into `HistoryRefused`, so that the caller can retry the delete without the copy to
