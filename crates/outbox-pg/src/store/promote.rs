@@ -14,13 +14,17 @@ use tokio::time::Instant;
 
 use crate::db::error::{is_in_function, server_error};
 use crate::db::lock_wait::LockWait;
+use crate::db::prepared::{self, Prepared, Settings};
 use crate::db::schema::{SchemaName, filled};
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 
-/// The client-side timeout of a promotion call. It is the sum of 5 s to check for due events, [`TIME_BUDGET`] for
-/// starting batches, and 15 s for the last batch. The 5 s and 15 s are the statement timeouts in the SQL files.
+/// The client-side timeout of a promotion call. It is the sum of [`CHECK_TIMEOUT`], [`TIME_BUDGET`] for starting
+/// batches, and the 15 s statement timeout of the last batch.
 const DEADLINE: Duration = Duration::from_secs(25);
+
+/// The statement timeout of the check for due events.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A promotion call starts no new batch once it has run for this long.
 const TIME_BUDGET: Duration = Duration::from_secs(5);
@@ -70,7 +74,8 @@ impl Position {
 
 #[derive(Debug)]
 pub(crate) struct PromoteSql {
-    due: Arc<str>,
+    due: Prepared,
+    lock_wait: LockWait,
     promote: Arc<str>,
     position: Arc<str>,
     /// The size of the next batch.
@@ -92,7 +97,8 @@ struct Rejected {
 impl PromoteSql {
     pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
         Self {
-            due: lock_wait.fill(&schema.sql(include_str!("sql/promote_due.sql"))),
+            due: Prepared::in_schema(schema, include_str!("sql/promote_due.sql")),
+            lock_wait,
             promote: lock_wait.fill(&schema.sql(include_str!("sql/promote.sql"))),
             position: schema.sql(include_str!("sql/promote_place.sql")),
             batch_size: AtomicU32::new(MAX_BATCH),
@@ -106,6 +112,14 @@ impl PromoteSql {
 
     fn batch_size(&self) -> u32 {
         self.batch_size.load(Ordering::Relaxed)
+    }
+
+    async fn is_any_due(&self, sessions: &Sessions) -> Result<bool, CallError> {
+        let mut session = sessions.open().await?;
+        let settings = Settings::new(CHECK_TIMEOUT, self.lock_wait);
+        let rows = prepared::transaction(&mut session, settings, &[(&self.due, &[])]).await?;
+        session.keep();
+        Ok(rows.first().ok_or(sqlx::Error::RowNotFound)?.try_get(0)?)
     }
 
     /// Promotes one batch of due events after `position` and adapts the batch size to its duration.
@@ -142,7 +156,7 @@ pub(crate) async fn promote(sessions: &Sessions, sql: &PromoteSql) -> Result<Pro
         let (started, mut events) = (Instant::now(), 0);
         // Check for due events first: the INSERT fires the doorbell's statement-level trigger even if it inserts no
         // rows.
-        let mut due = run_transaction(sessions.open().await?, &sql.due).await?.try_get(0)?;
+        let mut due = sql.is_any_due(sessions).await?;
         let mut from = Position::beginning();
         // Each batch resumes where the previous one ended, to avoid rescanning deleted rows that are not yet vacuumed.
         while due && started.elapsed() < TIME_BUDGET {

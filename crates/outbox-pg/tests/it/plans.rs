@@ -38,18 +38,26 @@ const BURY: (&str, &str) =
     (include_str!("../../src/store/sql/bury.sql"), "bigint[], uuid[], integer[], text[], text[]");
 const RETRY_STATES: (&str, &str) = (include_str!("../../src/store/sql/retry_states.sql"), "bigint[], uuid[]");
 
-/// Returns the `EXPLAIN ANALYZE` output for these parameter values. Forces a custom plan, because the store's unnamed
-/// statements are also planned for their actual values.
+/// Returns the `EXPLAIN ANALYZE` output for these parameter values. Unless `begin` says otherwise, it forces a custom
+/// plan, because the store's unnamed statements are also planned for their actual values.
 pub(crate) async fn plan(conn: &mut PgConnection, begin: &str, (sql, kinds): (&str, &str), values: &str) -> String {
     let sql = sql.replace("{schema}", "outbox");
     let begin = begin.replace("{schema}", "outbox").replace("{limit_ms}", "15000").replace("{idle_ms}", "15000");
     let begin = begin.replace("{lock_ms}", "0");
-    let prepare = format!("{begin}; SET LOCAL plan_cache_mode = force_custom_plan; PREPARE p ({kinds}) AS {sql}");
+    let mode = if begin.contains("force_generic_plan") { "force_generic_plan" } else { "force_custom_plan" };
+    let prepare = format!("{begin}; SET LOCAL plan_cache_mode = {mode}; PREPARE p ({kinds}) AS {sql}");
     run(conn, &prepare).await.unwrap();
     let explain = AssertSqlSafe(format!("EXPLAIN (ANALYZE, TIMING OFF, SUMMARY OFF) EXECUTE p ({values})"));
     let lines: Vec<String> = sqlx::query_scalar(explain).persistent(false).fetch_all(&mut *conn).await.unwrap();
     run(conn, "ROLLBACK; DEALLOCATE p").await.unwrap();
     lines.join("\n")
+}
+
+/// Begins a transaction with the settings of a small prepared call.
+pub(crate) fn begin_generic() -> String {
+    let settings = include_str!("../../src/db/sql/call_settings.sql");
+    let settings = settings.replace("$1", "0").replace("$2", "0").replace("$3", "'force_generic_plan'");
+    format!("BEGIN; {}", settings.replace("$4", "NULL"))
 }
 
 /// Plan nodes that are forbidden in a read, which must use an index scan without sorting.
@@ -118,6 +126,17 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
     assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_HISTORY, &retried).await, FORBIDDEN_IN_WRITES, state);
     let copied = format!("{ids}, {event_ids}, '{{}}', '{{}}'");
     assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_HISTORY, &copied).await, FORBIDDEN_IN_WRITES, state);
+    let (range, few) = ("'', 100001, 100001", "'{100001}', ARRAY[gen_random_uuid()]");
+    let with_retries = &format!("{few}, {few}");
+    for (settle, values) in [
+        (SETTLE, few),
+        (SETTLE_RANGE, range),
+        (SETTLE_HISTORY_RANGE, range),
+        (SETTLE_RETRIED, with_retries),
+        (SETTLE_HISTORY, with_retries),
+    ] {
+        assert_by_index(&plan(conn, &begin_generic(), settle, values).await, FORBIDDEN_IN_WRITES, state);
+    }
     assert_by_index(&plan(conn, BEGIN_WRITE, LOCKED, &retried).await, FORBIDDEN_IN_WRITES, state);
     let of = |value: &str| format!("array_fill({value}, ARRAY[1000])");
     let (text, number) = (of("'x'::text"), of("1"));

@@ -276,9 +276,8 @@ async fn query_for_due_events_does_not_scan_future_events() {
 }
 
 async fn assert_cheap(conn: &mut PgConnection, state: &str) {
-    let message = without_commit(DUE);
-    let (begin, query) = message.split_at(message.rfind("SELECT EXISTS").unwrap());
-    run(conn, begin).await.unwrap();
+    let query = DUE.replace("{schema}", "outbox");
+    run(conn, &crate::plans::begin_generic()).await.unwrap();
     let explain = AssertSqlSafe(format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, SUMMARY OFF) {query}"));
     let plan: Vec<String> = sqlx::query_scalar(explain).persistent(false).fetch_all(&mut *conn).await.unwrap();
     run(conn, "ROLLBACK").await.unwrap();
