@@ -64,13 +64,17 @@ impl Condition {
     /// encoding.
     #[must_use]
     pub fn to_json(&self) -> String {
+        ascii_json(&self.shortened())
+    }
+
+    pub(crate) fn shortened(&self) -> Self {
         let mut short = self.clone();
         let texts =
             [&mut short.difference, &mut short.database_error, &mut short.destination_error, &mut short.paused_topic];
         for text in texts.into_iter().flatten() {
             *text = sanitize(std::mem::take(text), MAX_TEXT_BYTES);
         }
-        ascii_json(&short)
+        short
     }
 
     /// Parses JSON, using defaults for missing fields. Returns `None` if it is unreadable, as a newer relay's may be.
@@ -202,6 +206,10 @@ impl RouteReport {
     /// Serializes to ASCII JSON, like [`Condition::to_json`].
     #[must_use]
     pub fn to_json(&self) -> String {
+        ascii_json(&self.shortened())
+    }
+
+    pub(crate) fn shortened(&self) -> Self {
         let mut short = self.clone();
         short.paused_topics.truncate(Self::MAX_TOPICS);
         let causes = short.problems.iter_mut().map(|problem| &mut problem.cause);
@@ -210,11 +218,11 @@ impl RouteReport {
         {
             *text = sanitize(std::mem::take(text), MAX_TEXT_BYTES);
         }
-        ascii_json(&short)
+        short
     }
 }
 
-fn ascii_json(value: &impl Serialize) -> String {
+pub(crate) fn ascii_json(value: &impl Serialize) -> String {
     // Serialization cannot fail: the values contain only strings, numbers, booleans, lists and a unit enum.
     let json = serde_json::to_string(value).unwrap_or_else(|_| "{}".to_owned());
     let mut ascii = String::with_capacity(json.len());

@@ -85,6 +85,7 @@ mod error;
 mod event;
 mod headers;
 mod lane;
+mod lease_state;
 mod mapped;
 pub mod mapping;
 mod ownership;
@@ -102,6 +103,7 @@ mod template;
 mod timestamp;
 mod topic;
 pub mod units;
+pub mod unstable;
 mod wakeup;
 pub mod wire;
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use outbox_core::unstable::LeaseState;
 use outbox_core::{Buckets, Condition, RouteReport, Routes};
 use sqlx::{AssertSqlSafe, PgConnection};
 use uuid::Uuid;
@@ -13,7 +14,6 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator, system_time};
 use crate::admin::status::COUNT_LIMIT;
-use crate::db::row::route_report;
 use crate::db::session;
 
 /// The number of pages of `events` that [`estimate_backlog`] samples, which hold at most about 15,000 events.
@@ -148,8 +148,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
     let pause = |(route, reason, actor, since)| Pause { route, reason, actor, since: system_time(since) };
     let member =
         |(route, name, version, supports_pause, condition, buckets, renewed, is_late, is_standby, id): MemberRow| {
-            let report = condition.as_deref().and_then(route_report);
-            let condition = condition.as_deref().and_then(Condition::from_json).unwrap_or_default();
+            let LeaseState { report, condition, .. } = LeaseState::from_json(condition.as_deref().unwrap_or_default());
             let is_standby = is_standby && buckets.is_empty();
             let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
             Member {

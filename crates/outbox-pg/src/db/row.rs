@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use outbox_core::{Claimed, Envelope, EventId, NewEvent, Payload, Retrying, RouteReport};
+use outbox_core::{Claimed, Envelope, EventId, NewEvent, Payload, Retrying};
 use sqlx::postgres::PgRow;
 use sqlx::{Row as _, ValueRef as _};
 use uuid::Uuid;
@@ -151,15 +151,6 @@ fn system_time(micros: i64) -> Option<SystemTime> {
     let epoch = UNIX_EPOCH + Duration::from_secs(SECONDS_1970_TO_2000);
     let distance = Duration::from_micros(micros.unsigned_abs());
     if micros < 0 { epoch.checked_sub(distance) } else { epoch.checked_add(distance) }
-}
-
-/// Returns the field `report` of the condition JSON that a relay stores with its lease.
-pub(crate) fn route_report(condition: &str) -> Option<RouteReport> {
-    #[derive(serde::Deserialize)]
-    struct Reported {
-        report: RouteReport,
-    }
-    serde_json::from_str(condition).ok().map(|Reported { report }| report)
 }
 
 #[cfg(test)]

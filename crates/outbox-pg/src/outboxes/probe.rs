@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::StoreError;
+use outbox_core::unstable::LeaseState;
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
@@ -165,6 +166,9 @@ fn decode(row: &PgRow, doorbell: Option<i64>) -> sqlx::Result<Probe> {
         let millis: Option<i64> = row.try_get(column)?;
         Ok::<_, sqlx::Error>(millis.map(|millis| Duration::from_millis(millis.max(0).unsigned_abs())))
     };
+    let states: Vec<String> = row.try_get("states")?;
+    let states: Vec<LeaseState> = states.iter().map(|json| LeaseState::from_json(json)).collect();
+    let mut reports = states.iter().filter_map(|state| state.report.as_ref());
     Ok(Probe {
         doorbell,
         backlog: Backlog {
@@ -174,10 +178,10 @@ fn decode(row: &PgRow, doorbell: Option<i64>) -> sqlx::Result<Probe> {
             retrying: count("retrying")?,
             blocked: count("blocked")?,
             dead_letters: count("dead_letters")?,
-            rank: row.try_get::<Option<i32>, _>("rank")?.map(i32::unsigned_abs),
+            rank: states.iter().filter_map(|state| state.rank).min(),
         },
         is_leased: row.try_get("is_leased")?,
-        has_failing_owner: row.try_get("has_failing_owner")?,
+        has_failing_owner: reports.any(|report| report.fault.is_some() && !report.has_yielded),
         due_in: duration("due_ms")?.map(|due_in| due_in.min(MAX_DUE_IN)),
         work: row.try_get("work")?,
         is_guess: false,

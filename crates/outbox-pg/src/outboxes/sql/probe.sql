@@ -1,5 +1,5 @@
--- Called by: probe::probe. Returns one outbox's counts, whether a relay owns it, whether an owner reports a fault, the
--- best rank of its relays, and when its next event is due.
+-- Called by: probe::probe. Returns one outbox's counts, whether a relay owns it, the states of its live relays,
+-- and when its next event is due.
 -- `work` changes whenever a relay might be able to publish something that it could not before: an event is added or
 -- removed, a retry or scheduled event becomes due, an operator unblocks an event or resumes a route, or the routes
 -- change. Each count stops at 10,000 rows.
@@ -9,11 +9,7 @@ SELECT e.pending, ((extract(epoch FROM now()) - extract(epoch FROM e.oldest)) * 
        (SELECT count(*) FROM (SELECT FROM {schema}.dead_letters LIMIT 10000) AS capped) AS dead_letters,
        EXISTS (SELECT FROM {schema}.relays AS relay JOIN {schema}.buckets AS b ON b.owner = relay.id
                 WHERE relay.lease_end >= now()) AS is_leased,
-       EXISTS (SELECT FROM {schema}.relays AS relay
-                WHERE relay.lease_end >= now() AND strpos(relay.condition::text, '"fault":"') > 0
-                  AND strpos(relay.condition::text, '"has_yielded":true') = 0) AS has_failing_owner,
-       (SELECT min(substring(relay.condition::text FROM '"rank":([0-9]{1,9})')::integer)
-          FROM {schema}.relays AS relay WHERE relay.lease_end >= now()) AS rank,
+       ARRAY(SELECT condition::text FROM {schema}.relays WHERE lease_end >= now() AND condition IS NOT NULL) AS states,
        ceil((extract(epoch FROM least(r.next, (SELECT min(due_at) FROM {schema}.scheduled WHERE due_at > now())))
              - extract(epoch FROM now())) * 1000)::bigint AS due_ms,
        CASE WHEN e.pending > 0 OR s.due > 0

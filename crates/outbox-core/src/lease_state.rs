@@ -1,0 +1,85 @@
+//! The JSON that a relay stores with its lease, for operators and for the other relays.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::condition::{Condition, RouteReport, ascii_json};
+
+/// The column `relays.condition`.
+///
+/// Releases up to 0.1.5 match it as text, so it has no white space and `destination` comes first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct LeaseState {
+    /// A digest of the route's destination.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub destination: Option<String>,
+    /// The marker that lets other relays detect a crash of this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub liveness: Option<String>,
+    /// The route's latest report.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub report: Option<RouteReport>,
+    /// For one of many outboxes, how many other busy outboxes the relay's process has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rank: Option<u32>,
+    /// The route's health.
+    #[serde(flatten)]
+    pub condition: Condition,
+}
+
+impl LeaseState {
+    /// Serializes to ASCII JSON, like [`Condition::to_json`].
+    #[must_use]
+    pub fn into_json(mut self) -> String {
+        self.condition = self.condition.shortened();
+        self.report = self.report.as_ref().map(RouteReport::shortened);
+        ascii_json(&self)
+    }
+
+    /// Parses JSON. A part that is unreadable, as a newer relay's may be, does not hide the others.
+    #[must_use]
+    pub fn from_json(json: &str) -> Self {
+        let json: Value = serde_json::from_str(json).unwrap_or_default();
+        Self {
+            destination: String::deserialize(&json["destination"]).ok(),
+            liveness: String::deserialize(&json["liveness"]).ok(),
+            report: RouteReport::deserialize(&json["report"]).ok(),
+            rank: u32::deserialize(&json["rank"]).ok(),
+            condition: Condition::deserialize(&json).unwrap_or_default(),
+        }
+    }
+
+    /// Whether the relay reports that it cannot deliver.
+    #[must_use]
+    pub fn has_fault(&self) -> bool {
+        self.report.as_ref().is_some_and(|report| report.fault.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RELEASED: &str = concat!(
+        r#"{"destination":"0a1b","liveness":"7/1.5/8,9","report":{"destination":"nats","is_ordered":true,"#,
+        r#""keeps_history":false,"published_per_minute":3,"locked":0,"paused_topics":[],"can_deliver":false,"#,
+        r#""fault":"refus\u00e9","has_yielded":true},"rank":2,"difference":null,"database_error":null,"breaker":"open","#,
+        r#""destination_seconds":5,"destination_error":null,"paused_topics":0,"paused_topic":null,"listener_up":true}"#
+    );
+
+    #[test]
+    fn released_form_is_written_back_byte_for_byte() {
+        assert_eq!(LeaseState::from_json(RELEASED).into_json(), RELEASED);
+        assert_eq!(LeaseState::default().into_json(), Condition::default().to_json());
+    }
+
+    #[test]
+    fn unreadable_part_does_not_hide_the_others() {
+        let state = LeaseState::from_json(&RELEASED.replace("open", "melted"));
+        assert!(state.has_fault());
+        assert_eq!(state, LeaseState { condition: Condition::default(), ..LeaseState::from_json(RELEASED) });
+        for json in ["", "null", "[]", "7"] {
+            assert_eq!(LeaseState::from_json(json), LeaseState::default());
+        }
+    }
+}

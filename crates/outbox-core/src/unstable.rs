@@ -1,0 +1,3 @@
+//! What the other `outbox-*` crates need of this one. Any release may change these items.
+
+pub use crate::lease_state::LeaseState;
