@@ -16,11 +16,6 @@ impl Destination {
         Self { digest: digest(description), differs: AtomicBool::new(false) }
     }
 
-    /// Adds the destination's hash to the condition JSON that a relay stores with each lease renewal.
-    pub(crate) fn added_to(&self, condition: &str) -> String {
-        condition.replacen('{', &format!("{{\"destination\":\"{}\",", self.digest), 1)
-    }
-
     /// Logs a warning when another live relay starts to report a different destination.
     pub(crate) fn report_mismatch(&self, route: &str, differs: bool) {
         if !self.differs.swap(differs, Ordering::Relaxed) && differs {

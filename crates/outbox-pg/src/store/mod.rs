@@ -1,7 +1,7 @@
 //! The PostgreSQL implementation of [`Store`].
 //!
-//! Every call runs in short `READ COMMITTED` transactions with transaction-local settings and unnamed statements, which
-//! makes it safe behind a transaction pooler. Only `reader` and `liveness` keep session state.
+//! Every call runs in short `READ COMMITTED` transactions with transaction-local settings, and with unnamed
+//! statements or those of `db::prepared`. That makes it safe behind a transaction pooler.
 //!
 //! # Lock order
 //! - Acquiring buckets locks `config_in_force`, then the relay's row in `relays`, then `buckets` with `SKIP LOCKED`.
@@ -19,6 +19,7 @@ mod pause_transfer;
 mod pauses;
 mod promote;
 mod reports;
+mod roster;
 mod settle;
 mod write_back;
 

@@ -24,9 +24,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use outbox_core::unstable::LeaseState;
 use outbox_core::{
-    Acquisition, Buckets, Condition, Ownership, Renewal, Routes, Selection, Standing, StoreError, StoreErrorKind,
-    fair_share,
+    Acquisition, Buckets, Condition, Ownership, Renewal, Routes, Selection, StoreError, StoreErrorKind, fair_share,
 };
 use sqlx::postgres::{PgArguments, PgConnection};
 use sqlx::query::Query;
@@ -35,14 +35,16 @@ use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::db::lock_wait::LockWait;
+use crate::db::prepared::{self, Prepared, Settings};
+use crate::db::schema::text_literal;
 use crate::db::session::{Begin, CallError, OPEN_DEADLINE, Purpose, Session, Sessions};
 use crate::queues::Queues;
 use crate::store::destination::Destination;
 use crate::store::liveness::CrashDetector;
-use crate::store::load::Rival;
 use crate::store::pause_transfer::{self, StoredPauses};
 use crate::store::pauses::Pauses;
-use crate::store::reports::{OtherRelay, Reports};
+use crate::store::reports::Reports;
+use crate::store::roster::Roster;
 
 /// The timeout for an ownership call, which touches few rows. A renewal is also limited to a third of its lease.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -62,6 +64,7 @@ const MISSING_PRIVILEGES: &str = "permission denied: the relay's role must read 
 #[derive(Debug)]
 pub(crate) struct OwnershipSql {
     begin: Begin,
+    lock_wait: LockWait,
     expire: Arc<str>,
     create_buckets: Arc<str>,
     lock_config: Arc<str>,
@@ -73,10 +76,7 @@ pub(crate) struct OwnershipSql {
     lock_relay: Arc<str>,
     count_members: Arc<str>,
     take: Arc<str>,
-    renew: Arc<str>,
-    standing: Arc<str>,
-    peers: Arc<str>,
-    rival: Arc<str>,
+    renew: Prepared,
     may_deliver: Arc<str>,
     give_back: Arc<str>,
     release: Arc<str>,
@@ -87,6 +87,7 @@ impl OwnershipSql {
     pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
         Self {
             begin: Begin::new(schema, lock_wait),
+            lock_wait,
             expire: schema.sql(include_str!("sql/expire_relays.sql")),
             create_buckets: schema.sql(include_str!("sql/create_buckets.sql")),
             lock_config: schema.sql(include_str!("sql/lock_config.sql")),
@@ -98,10 +99,7 @@ impl OwnershipSql {
             lock_relay: schema.sql(include_str!("sql/lock_relay.sql")),
             count_members: schema.sql(include_str!("sql/count_members.sql")),
             take: schema.sql(include_str!("sql/take_buckets.sql")),
-            renew: schema.sql(include_str!("sql/renew.sql")),
-            standing: schema.sql(include_str!("sql/standing.sql")),
-            peers: schema.sql(include_str!("sql/peers.sql")),
-            rival: schema.sql(include_str!("sql/rival.sql")),
+            renew: Prepared::in_schema(schema, include_str!("sql/renew.sql")),
             may_deliver: schema.sql(include_str!("sql/may_deliver.sql")),
             give_back: schema.sql(include_str!("sql/give_back.sql")),
             release: schema.sql(include_str!("sql/release.sql")),
@@ -193,10 +191,10 @@ async fn take(
     joining: Option<ThisRelay<'_>>,
 ) -> Result<Acquisition, CallError> {
     let (route, owner) = (ownership.route().to_owned(), ownership.owner);
-    session.begin(&sql.begin, DEADLINE).await?;
     if let Some(detector) = joining.and_then(|relay| relay.detector) {
-        detector.check(&mut session, &sql.begin, DEADLINE).await?;
+        detector.check_beside(&mut session, Settings::new(DEADLINE, sql.lock_wait), &[]).await?;
     }
+    session.begin(&sql.begin, DEADLINE).await?;
     if joining.is_some() {
         check_role(session.connection(), sql).await?;
     }
@@ -212,7 +210,7 @@ async fn take(
                 let difference = in_force.as_ref().map(|in_force| routes.difference(in_force));
                 let condition = Condition { difference, ..Condition::default() };
                 let stand_by = relay.row(&sql.stand_by, relay.standby, &ownership, &ours);
-                connection.execute(stand_by.bind(relay.reports.with_condition(&route, &condition))).await?;
+                connection.execute(stand_by.bind(relay.reports.state(&route, condition).into_json())).await?;
                 relay.pauses.set(&route, pauses.contains_key(&route));
             }
             session.commit().await?;
@@ -371,88 +369,68 @@ pub(super) async fn renew(
     destination: Option<&Destination>,
     ThisRelay { pauses, reports, detector, .. }: ThisRelay<'_>,
 ) -> Result<Renewal, StoreError> {
-    let mut condition = reports.with_condition(ownership.route(), condition);
-    let has_yielded = reports.has_yielded(ownership.route());
+    let route = ownership.route();
+    let mut state = reports.state(route, condition.clone());
+    state.destination = destination.map(|destination| destination.digest.clone());
+    let has_yielded = reports.has_yielded(route);
+    let Some(roster) = extend_lease(sessions, sql, ownership, state, has_yielded, detector).await? else {
+        return Ok(Renewal::Lost);
+    };
+    let mut standing = roster.standing(ownership.tokens.len());
+    if has_yielded {
+        standing.share = 0;
+    }
+    if let Some(candidate) = &reports.candidate {
+        // A relay with a fault needs buckets to find out whether it has recovered.
+        candidate.compare(route, roster.rival().filter(|_| !reports.has_fault()));
+    }
+    if let Some(destination) = destination {
+        destination.report_mismatch(route, roster.has_other_destination(&destination.digest));
+    }
+    pauses.set(route, roster.is_paused);
+    reports.set_peers(route, roster.into_peers(reports.has_fault()));
+    Ok(Renewal::Held(standing))
+}
+
+/// Runs `renew.sql` and the check for crashed relays, normally in one message. Returns `None` if the lease is lost.
+async fn extend_lease(
+    sessions: &Sessions,
+    sql: &OwnershipSql,
+    ownership: &Ownership,
+    state: LeaseState,
+    has_yielded: bool,
+    detector: Option<&CrashDetector>,
+) -> Result<Option<Roster>, StoreError> {
     if let Some(detector) = detector {
         detector.started().await;
     }
     // A third of the lease leaves time for two more attempts before it expires.
-    let deadline = DEADLINE.min(ownership.lease / 3);
+    let settings = Settings::new(DEADLINE.min(ownership.lease / 3), sql.lock_wait);
+    let arguments = || {
+        let state = LeaseState { liveness: detector.and_then(CrashDetector::marker), ..state.clone() };
+        let values = [
+            ownership.owner.to_string(),
+            ownership.lease.as_secs_f64().to_string(),
+            state.into_json(),
+            has_yielded.to_string(),
+            ownership.buckets().bits().cast_signed().to_string(),
+        ];
+        values.map(|value| text_literal(&value))
+    };
     let renewal = async {
         let mut session = sessions.open_for(Purpose::Ownership).await?;
-        session.begin(&sql.begin, deadline).await?;
-        // Planning these statements costs more than running them, but a pooler would mix up prepared ones.
-        let mut is_prepared = false;
-        if let Some(detector) = detector
-            && let Some(marker) = detector.check(&mut session, &sql.begin, deadline).await?
-        {
-            condition = marker.added_to(&condition);
-            is_prepared = detector.is_direct(&session);
-        }
-        // Each field is inserted at the start of the JSON object. The destination is added last, because
-        // `standing.sql` expects it to be the first field.
-        if let Some(destination) = destination {
-            condition = destination.added_to(&condition);
-        }
-        let renewed: Option<(bool, bool)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
-            .persistent(is_prepared)
-            .bind(ownership.owner)
-            .bind(ownership.lease.as_secs_f64())
-            .bind(condition)
-            .bind(has_yielded)
-            .fetch_optional(session.connection())
-            .await?;
-        let Some((is_shared, paused)) = renewed else { return session.commit().await.map(|()| Renewal::Lost) };
-        // A route's only owner has nothing to rebalance, and planning that query costs more than the renewal.
-        let (mut standing, mut differs) = (Standing { relays: 1, share: Buckets::COUNT, free: 0 }, false);
-        let mut any_fails = false;
-        if is_shared || ownership.tokens.len() < Buckets::COUNT {
-            let query = sqlx::query(AssertSqlSafe(&*sql.standing))
-                .persistent(is_prepared)
-                .bind(ownership.owner)
-                .bind(bucket_numbers(ownership))
-                .bind(destination.map(|destination| &destination.digest));
-            let row = query.fetch_one(session.connection()).await?;
-            let before: Option<i64> = row.try_get(2)?;
-            let share = fair_share(count(row.try_get(1)?), before.map(count), ownership.tokens.len());
-            standing = Standing { relays: count(row.try_get(0)?), share, free: count(row.try_get(3)?) };
-            differs = row.try_get(4)?;
-            any_fails = row.try_get(5)?;
-        }
-        if has_yielded {
-            standing.share = 0;
-        }
-        let mut others = Vec::new();
-        if reports.has_fault() {
-            others = other_relays(session.connection(), sql, ownership.owner).await?;
-        }
-        if let Some(candidate) = &reports.candidate {
-            // A relay with a fault needs buckets to find out whether it has recovered.
-            let competes = is_shared && !reports.has_fault();
-            let rival = if competes { rival(session.connection(), sql, ownership.owner).await? } else { None };
-            candidate.compare(ownership.route(), rival);
-        }
-        session.commit().await?;
-        reports.set_peers(ownership.route(), any_fails, others);
-        pauses.set(ownership.route(), paused);
-        if let Some(destination) = destination {
-            destination.report_mismatch(ownership.route(), differs);
-        }
-        Ok(Renewal::Held(standing))
+        let checked = match detector {
+            Some(detector) => detector.check_beside(&mut session, settings, &[(&sql.renew, &arguments())]).await?,
+            None => None,
+        };
+        let rows = match checked {
+            Some(rows) => rows,
+            None => prepared::transaction(&mut session, settings, &[(&sql.renew, &arguments())]).await?,
+        };
+        session.keep();
+        Ok(Roster::decode(&rows)?)
     };
-    sessions.within("renewing the lease", deadline, renewal).await
-}
-
-async fn rival(connection: &mut PgConnection, sql: &OwnershipSql, own: Uuid) -> sqlx::Result<Option<Rival>> {
-    let query = sqlx::query_as(AssertSqlSafe(&*sql.rival)).persistent(false).bind(own);
-    let row: Option<(i32, bool)> = query.fetch_optional(connection).await?;
-    Ok(row.map(|(rank, is_older)| Rival { rank: rank.unsigned_abs(), is_older }))
-}
-
-async fn other_relays(connection: &mut PgConnection, sql: &OwnershipSql, own: Uuid) -> sqlx::Result<Vec<OtherRelay>> {
-    let rows = sqlx::query_as(AssertSqlSafe(&*sql.peers)).persistent(false).bind(own).fetch_all(connection).await?;
-    let relay = |(other_routes, owns_buckets, condition)| OtherRelay { other_routes, owns_buckets, condition };
-    Ok(rows.into_iter().map(relay).collect())
+    sessions.within("renewing the lease", settings.deadline, renewal).await
 }
 
 pub(crate) async fn give_back(

@@ -248,7 +248,7 @@ async fn reads_and_settles_use_expected_number_of_round_trips() {
 }
 
 #[tokio::test]
-async fn lease_renewal_takes_one_statement_and_returns_how_many_buckets_the_relay_should_own() {
+async fn lease_renewal_takes_one_message_and_returns_how_many_buckets_the_relay_should_own() {
     let server = dedicated_server(Options::default().with_setting("log_statement", "all"));
     let mut conn = migrated(&server).await;
     insert(&mut conn, "a").await;
@@ -261,6 +261,5 @@ async fn lease_renewal_takes_one_statement_and_returns_how_many_buckets_the_rela
     let before = (logged("execute "), logged("statement: "));
     let standing = reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap();
     assert_eq!(standing, Renewal::Held(Standing { relays: 1, share: 64, free: 0 }));
-    // Expect one statement, plus the two messages that begin and commit its transaction.
-    assert_eq!((logged("execute ") - before.0, logged("statement: ") - before.1), (1, 2));
+    assert_eq!((logged("execute ") - before.0, logged("statement: ") - before.1), (0, 1));
 }

@@ -1,19 +1,24 @@
 //! Ends the leases of crashed relays early. `docs/adr/0013-crash-detection.md` gives the safety argument.
 
+mod census;
 mod lock;
 mod suspects;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, Executor as _};
+use sqlx::FromRow as _;
+use sqlx::postgres::PgRow;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use self::census::Census;
 use self::lock::{LivenessLock, State};
 use self::suspects::Suspects;
 use crate::db::config::PgConfig;
-use crate::db::session::{Begin, CallError, Session};
+use crate::db::prepared::{self, Prepared, Settings};
+use crate::db::schema::array_literal;
+use crate::db::session::Session;
 
 /// How long a renewal waits for the first attempt to take the liveness lock. This is well below the renewal interval,
 /// which is a third of the lease.
@@ -22,18 +27,6 @@ const STARTUP_WAIT: Duration = Duration::from_millis(500);
 /// The routes of a relay share one check for this long. It is just below the shortest interval between one route's
 /// renewals.
 const CHECK_INTERVAL: Duration = Duration::from_millis(750);
-
-/// A value that a relay stores with its lease, to show that it has held its liveness lock since the server last
-/// started. Only then does a missing lock indicate a crash, so only relays with a marker can be evicted.
-#[derive(Debug, Clone)]
-pub(super) struct Marker(String);
-
-impl Marker {
-    /// Adds the marker to the condition JSON that a relay stores with each lease renewal.
-    pub(super) fn added_to(&self, condition: &str) -> String {
-        condition.replacen('{', &format!("{{\"liveness\":\"{}\",", self.0), 1)
-    }
-}
 
 /// A liveness lock, which is held while any detector uses it. The relays of one process can share it, because they crash
 /// together.
@@ -68,10 +61,10 @@ pub(super) struct CrashDetector {
     liveness: Arc<Liveness>,
     lock: Mutex<Option<Arc<LivenessLock>>>,
     suspects: Mutex<Suspects>,
-    /// When the last check that found this relay's lock was sent, and its marker.
-    last_check: Mutex<Option<(Instant, Marker)>>,
-    check: Arc<str>,
-    evict: Arc<str>,
+    /// When the last check was sent, and this relay's marker. `None` if it did not find this relay's lock.
+    last_check: Mutex<Option<(Instant, String)>>,
+    check: Prepared,
+    evict: Prepared,
 }
 
 impl CrashDetector {
@@ -81,22 +74,20 @@ impl CrashDetector {
             lock: Mutex::default(),
             suspects: Mutex::default(),
             last_check: Mutex::default(),
-            check: config.schema.sql(include_str!("../sql/liveness_check.sql")),
-            evict: config.schema.sql(include_str!("../sql/liveness_evict.sql")),
+            check: Prepared::in_schema(&config.schema, include_str!("../sql/liveness_check.sql")),
+            evict: Prepared::in_schema(&config.schema, include_str!("../sql/liveness_evict.sql")),
         }
     }
 
-    /// Waits briefly for the liveness lock, so that the first lease renewal can already store a [`Marker`].
+    /// Waits briefly for the liveness lock, so that the first lease renewal can already store a marker.
     pub(super) async fn started(&self) {
         let _ = timeout(STARTUP_WAIT, self.state().wait_for(|state| *state != State::Starting)).await; // on timeout, a later renewal adds the marker
     }
 
-    /// Whether the session may use the driver's prepared statements, which a pooler would mix up. Having held the lock
-    /// through the store's own address shows that there is none.
-    pub(super) fn is_direct(&self, session: &Session<'_>) -> bool {
-        let config = &self.liveness.config;
-        let shares_address = config.listen_url.is_none() && config.listen_url_source.is_none();
-        shares_address && self.last_check().is_some() && !session.preparing().is_pooled()
+    /// Returns the [marker](census) to store with this relay's lease.
+    pub(super) fn marker(&self) -> Option<String> {
+        let State::Held { .. } = *self.state().borrow() else { return None };
+        self.last_check().as_ref().map(|(_, marker)| marker.clone())
     }
 
     /// Releases the lock. The next renewal or join takes it again.
@@ -104,44 +95,46 @@ impl CrashDetector {
         self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    /// Ends the leases of crashed relays and returns the [`Marker`] to store with this relay's lease. Does neither
-    /// unless this relay holds its own liveness lock. Repeats a recent check's marker instead of checking again.
+    /// Ends the leases of crashed relays, if a check is due and this relay holds its own liveness lock.
     ///
-    /// Must be called first in a transaction. After an eviction it commits and begins a new transaction, so that the
-    /// caller never waits for a row lock while it holds locks on other relays' rows.
-    pub(super) async fn check(
+    /// The check shares its message with `calls`, and returns their rows. It returns `None` if the caller must run them:
+    /// no check was due, or an eviction or a new marker has outdated them.
+    pub(super) async fn check_beside(
         &self,
         session: &mut Session<'_>,
-        begin: &Begin,
-        deadline: Duration,
-    ) -> Result<Option<Marker>, CallError> {
+        settings: Settings<'_>,
+        calls: &[(&Prepared, &[String])],
+    ) -> sqlx::Result<Option<Vec<PgRow>>> {
         let State::Held { reconnected } = *self.state().borrow() else { return Ok(None) };
         let sent = Instant::now();
-        if let Some((_, marker)) = self.last_check().as_ref().filter(|(at, _)| sent < *at + CHECK_INTERVAL) {
-            return Ok(Some(marker.clone()));
+        if self.last_check().as_ref().is_some_and(|(at, _)| sent < *at + CHECK_INTERVAL) {
+            return Ok(None);
         }
-        let check =
-            sqlx::query_as(AssertSqlSafe(&*self.check)).persistent(self.is_direct(session)).bind(self.liveness.key);
-        let Some((marker, missing)) = check.fetch_optional(session.connection()).await? else { return Ok(None) };
-        let crashed = self.suspects.lock().unwrap_or_else(PoisonError::into_inner).observe(
-            missing,
-            sent,
-            Instant::now(),
-            reconnected,
-        );
-        if !crashed.is_empty() {
-            let evict = sqlx::query_as(AssertSqlSafe(&*self.evict)).persistent(false).bind(crashed);
-            let evicted: Vec<(String, String)> = evict.fetch_all(session.connection()).await?;
-            session.connection().execute(sqlx::raw_sql("COMMIT")).await?;
-            for (route, relay) in evicted {
-                tracing::info!(route, relay, "another relay crashed or disconnected; ended its lease");
-            }
-            session.begin(begin, deadline).await?;
+        let previous = self.marker();
+        let calls = [&[(&self.check, &[][..])], calls].concat();
+        let mut rows = prepared::transaction(session, settings, &calls).await?.into_iter();
+        let census = Census::decode(&rows.next().ok_or(sqlx::Error::RowNotFound)?)?;
+        let marker = census.marker(self.liveness.key);
+        *self.last_check() = marker.clone().map(|marker| (sent, marker));
+        let crashed = match marker {
+            Some(_) => self.suspects().observe(census.missing(), sent, Instant::now(), reconnected),
+            None => Vec::new(),
+        };
+        if crashed.is_empty() {
+            return Ok((marker == previous).then(|| rows.collect()));
         }
-        Ok(Some(self.last_check().insert((sent, Marker(marker))).1.clone()))
+        for row in prepared::transaction(session, settings, &[(&self.evict, &[array_literal(&crashed)])]).await? {
+            let (route, relay) = <(&str, &str)>::from_row(&row)?;
+            tracing::info!(route, relay, "another relay crashed or disconnected; ended its lease");
+        }
+        Ok(None)
     }
 
-    fn last_check(&self) -> MutexGuard<'_, Option<(Instant, Marker)>> {
+    fn suspects(&self) -> MutexGuard<'_, Suspects> {
+        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn last_check(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
         self.last_check.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,0 +1,69 @@
+//! Compares the relays' markers with the liveness locks that are held. Does no I/O.
+//!
+//! A *marker* is "key/server start time/background PIDs". A relay stores it with its lease, to show that it has held its
+//! lock since the server last started. Only then does a missing lock indicate a crash. The PIDs are needed because
+//! recovery from a backend crash keeps the start time but replaces all background processes.
+
+use outbox_core::unstable::LeaseState;
+use sqlx::Row as _;
+use sqlx::postgres::PgRow;
+
+/// The row of `liveness_check.sql`.
+#[derive(Debug)]
+pub(super) struct Census {
+    held: Vec<String>,
+    started: String,
+    processes: Vec<String>,
+    leases: Vec<String>,
+    states: Vec<String>,
+}
+
+impl Census {
+    pub(super) fn decode(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            held: row.try_get("held")?,
+            started: row.try_get("started")?,
+            processes: row.try_get("pids")?,
+            leases: row.try_get("leases")?,
+            states: row.try_get("states")?,
+        })
+    }
+
+    /// Returns the marker of the relay with this key, if its lock is held.
+    pub(super) fn marker(&self, key: i32) -> Option<String> {
+        self.held.contains(&key.to_string()).then(|| format!("{key}/{}/{}", self.started, self.processes.join(",")))
+    }
+
+    /// Returns the leases whose relays may have crashed.
+    pub(super) fn missing(&self) -> Vec<String> {
+        let lacks_lock =
+            |state: &str| LeaseState::from_json(state).liveness.is_some_and(|marker| self.lacks_lock(&marker));
+        let leases = self.leases.iter().zip(&self.states);
+        leases.filter(|(_, state)| lacks_lock(state)).map(|(lease, _)| lease.clone()).collect()
+    }
+
+    fn lacks_lock(&self, marker: &str) -> bool {
+        let [key, started, processes] = marker.split('/').collect::<Vec<_>>()[..] else { return false };
+        let is_running = |pid: &str| self.processes.iter().any(|running| running == pid);
+        started == self.started && processes.split(',').any(is_running) && !self.held.iter().any(|held| held == key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_marker_from_this_run_of_the_server_can_lack_its_lock() {
+        let markers = ["7/1.5/8,9", "6/1.5/3,9", "6/1.4/8,9", "6/1.5/3,4", "6/1.5/", "6", ""];
+        let census = Census {
+            held: vec!["7".to_owned()],
+            started: "1.5".to_owned(),
+            processes: vec!["8".to_owned(), "9".to_owned()],
+            leases: markers.map(str::to_owned).to_vec(),
+            states: markers.map(|marker| format!(r#"{{"liveness":"{marker}"}}"#)).to_vec(),
+        };
+        assert_eq!(census.missing(), ["6/1.5/3,9"]);
+        assert_eq!((census.marker(7).as_deref(), census.marker(6)), (Some(markers[0]), None));
+    }
+}
