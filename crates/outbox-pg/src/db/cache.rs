@@ -27,6 +27,9 @@ const PING_AFTER_IDLE: Duration = Duration::from_secs(1);
 /// The timeout for pinging or closing an idle connection.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a periodic task waits for the connection of another before it takes its own.
+const TURN_WAIT: Duration = Duration::from_millis(250);
+
 /// A connection serves at most this many outboxes. Its backend keeps the plans and catalog entries of each.
 const MAX_SCHEMAS: usize = 100;
 
@@ -151,6 +154,8 @@ pub(crate) struct Server {
     /// The server that the newest connection reached. Connections to any other are not reused.
     primary: watch::Sender<Option<ServerId>>,
     pub(crate) address_check: CheckTimer,
+    /// See [`turn`](Self::turn).
+    periodic_task: tokio::sync::Mutex<()>,
 }
 
 impl Server {
@@ -163,6 +168,7 @@ impl Server {
             preparing: Preparing::default(),
             primary: watch::Sender::default(),
             address_check: CheckTimer::new(),
+            periodic_task: tokio::sync::Mutex::default(),
         })
     }
 
@@ -217,10 +223,17 @@ impl Server {
         }
     }
 
-    fn set_primary(&self, id: ServerId) {
+    /// Records the server that a new connection has reached.
+    pub(crate) fn set_primary(&self, id: ServerId) {
         if self.primary.send_if_modified(|known| known.replace(id).is_some_and(|known| known != id)) {
             self.discard_idle();
         }
+    }
+
+    /// Waits briefly until no other periodic task has borrowed a connection. Their timers start together, so each would
+    /// otherwise open one.
+    pub(crate) async fn turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        timeout(TURN_WAIT, self.periodic_task.lock()).await.ok()
     }
 
     /// Returns an idle connection that responds, or else a new one. Cancel safe.

@@ -1,7 +1,7 @@
 //! The connections of a consumer's handlers.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use outbox_core::{ConfigError, StoreError, StoreErrorKind};
@@ -12,12 +12,13 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::LockMonitor;
-use crate::PgConfig;
+use crate::db::cache::Server;
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
 use crate::db::primary::{self, CheckTimer, FailoverWatch, ServerId};
 use crate::db::schema::filled;
 use crate::db::{dedicated, session};
+use crate::{PgConfig, PgStore};
 
 /// How long a handler waits for a connection from the consumer's own pool.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +39,8 @@ pub struct HandlerPool {
     connector: Arc<Connector>,
     /// The application's pool, which is never replaced.
     given: Option<PgPool>,
+    /// The idle connections of the relay beside an intake.
+    lender: OnceLock<Arc<Server>>,
     size: u32,
     limit: Duration,
     current: Mutex<Option<Arc<HandlerHost>>>,
@@ -143,6 +146,7 @@ impl HandlerPool {
         Self {
             connector: Arc::new(connector),
             given,
+            lender: OnceLock::new(),
             size,
             limit,
             current: Mutex::default(),
@@ -159,6 +163,34 @@ impl HandlerPool {
     /// Fails if no host accepts it.
     pub async fn connect(&self) -> Result<PgConnection, StoreError> {
         dedicated::connect_lasting(&self.connector).await
+    }
+
+    /// Lets [`briefly`](Self::briefly) use the idle connections of a store with the same settings.
+    #[doc(hidden)]
+    pub fn borrow_from(&self, store: &PgStore) {
+        self.lender.get_or_init(|| Arc::clone(&store.pool.server));
+    }
+
+    /// Runs a periodic check on a borrowed connection, because a new one costs the server more than the check. `call`
+    /// must leave no session state.
+    ///
+    /// # Errors
+    /// Fails if `call` does, or if the database is unavailable or fails over.
+    #[doc(hidden)]
+    pub async fn briefly<T, E: From<StoreError>>(
+        &self,
+        call: impl AsyncFnOnce(&mut PgConnection) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let Some(lender) = self.lender.get() else { return call(&mut self.connect().await?).await };
+        let _turn = lender.turn().await;
+        let (mut open, _slot) = Box::pin(lender.checkout(None)).await?;
+        let watch = FailoverWatch::new(&self.connector, open.reached);
+        let output = watch.unless_replaced(call(&mut open.connection)).await??;
+        // This also sends the rollback of a transaction that `call` has dropped.
+        if watch.unless_replaced(open.connection.ping()).await?.is_ok() {
+            lender.keep(open);
+        }
+        Ok(output)
     }
 
     /// Whether a connection from [`Self::connect`] must be replaced, because it is broken or the address has moved to
@@ -180,6 +212,10 @@ impl HandlerPool {
     #[doc(hidden)]
     pub async fn watch(&self, connection: &mut PgConnection) -> Result<FailoverWatch, StoreError> {
         let peer = primary::identify(connection).await.map_err(|error| store_error("identifying the server", error))?;
+        // After a switch-over, the intake must not return to the old server on a borrowed connection.
+        if let Some(lender) = self.lender.get().filter(|_| !peer.is_replica) {
+            lender.set_primary(peer.id);
+        }
         Ok(FailoverWatch::new(&self.connector, peer.id))
     }
 

@@ -171,6 +171,7 @@ impl Sampler {
     }
 
     async fn sample_borrowing(&mut self, lender: &Server, figures: &mut Figures) -> Result<(), String> {
+        let _turn = lender.turn().await;
         let (mut open, _slot) = lender.checkout(Some(&self.schema)).await.map_err(|error| error.to_string())?;
         bounded(self.round(&mut open.connection, figures)).await?;
         lender.keep(open);

@@ -64,7 +64,7 @@ const CACHED_IDS: &str = "the sequence events_id_seq must allocate ids one at a 
 /// Connects lazily, so a relay can start while the database is down. Works behind a pooler in transaction mode.
 #[derive(Debug)]
 pub struct PgStore {
-    pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
     config: PgConfig,
     /// For each route: its connection quota, created on first use, and the ID that this relay's row in `relays` has
     /// while the relay is on standby.

@@ -301,6 +301,10 @@ impl PgRelayBuilder {
         let configured = self.routes.iter().flat_map(|(route, target)| target.configured(&route.name));
         let queues = store.set_destinations(configured.collect()).map_err(single)?;
         let store = Arc::new(store);
+        #[cfg(feature = "source")]
+        if let Some(source) = &self.source {
+            source.borrow_from(&store);
+        }
         let leftovers = Arc::new(Leftovers::new(Arc::clone(&queues), self.drain_relays()));
         self.components.add(Arc::<Leftovers>::clone(&leftovers));
         let retention = self.retention().map_err(single)?;

@@ -29,10 +29,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use outbox_core::{BrokerObject, ConfigError, KnownUse, Provision, ProvisionError, Publisher, Subscriber, TypeNames};
-use outbox_pg::PgConfig;
 use outbox_pg::inbox::{
     DEFAULT_RETENTION, HandlerPool, Inbox, LocalQueue, MIN_RETENTION, Replicas, SchemaClaim, SubscriptionKey,
 };
+use outbox_pg::{PgConfig, PgStore};
 use tokio_util::sync::CancellationToken;
 
 use self::admission::Gate;
@@ -142,6 +142,8 @@ pub struct Source {
     /// Cancelled once the schema is claimed.
     prepared: CancellationToken,
     pool: Arc<HandlerPool>,
+    /// Each intake has its own, because a pool times the checks of one connection.
+    intake_pools: Vec<Arc<HandlerPool>>,
     queue: LocalQueue,
     health: Arc<IntakeHealth>,
 }
@@ -155,6 +157,7 @@ impl Source {
         let pool = Arc::new(HandlerPool::for_intake(database)?);
         let queue = LocalQueue::new(&config.inbox, &config.inbox_name, database.schema.clone());
         let mut intakes = Vec::new();
+        let mut intake_pools = Vec::new();
         let mut gates = Vec::new();
         let mut subscriptions = Vec::new();
         let configured: Vec<String> = config.subscribers.iter().filter_map(Subscriber::subscription).collect();
@@ -168,8 +171,9 @@ impl Source {
             let name = subscriber.subscription().unwrap_or_else(|| format!("subscriber {}", intakes.len() + 1));
             let names = Names { own: name.clone(), configured: configured.clone() };
             let key = SubscriptionKey { id: derived_id("subscription", &name).as_uuid(), name };
-            // A pool of its own, because the pool times the checks of one connection.
-            let store = Store::new(Arc::new(HandlerPool::for_intake(database)?), queue.clone(), key);
+            let intake_pool = Arc::new(HandlerPool::for_intake(database)?);
+            let store = Store::new(Arc::clone(&intake_pool), queue.clone(), key);
+            intake_pools.push(intake_pool);
             intakes.push(Intake::new(
                 subscriber,
                 Arc::clone(&gate),
@@ -206,6 +210,7 @@ impl Source {
             gates,
             prepared: CancellationToken::new(),
             pool,
+            intake_pools,
             queue,
             health,
         })
@@ -214,6 +219,11 @@ impl Source {
     #[must_use]
     pub fn health(&self) -> Arc<IntakeHealth> {
         Arc::clone(&self.health)
+    }
+
+    /// Lets the periodic checks use the idle connections of the relay's store.
+    pub(crate) fn borrow_from(&self, store: &PgStore) {
+        self.intake_pools.iter().chain([&self.pool]).for_each(|pool| pool.borrow_from(store));
     }
 
     /// Returns the tables to migrate, or `None` if the user creates them.

@@ -181,13 +181,14 @@ impl Database for Store {
     }
 
     async fn checkpoint(&mut self, tracker: &Tracker) -> Result<Option<Checkpoint>, String> {
-        let was_connected = self.connected.is_some();
-        let result = self.call(async |store, connection| store.revise(connection, tracker).await).await;
-        if result.is_err() && was_connected {
-            // The connection may have been closed while it was idle.
-            return self.call(async |store, connection| store.revise(connection, tracker).await).await;
+        // A failure is tried again below, because the connection may have been closed while it was idle.
+        if self.connected.is_some()
+            && let Ok(checkpoint) = self.call(async |store, connection| store.revise(connection, tracker).await).await
+        {
+            return Ok(checkpoint);
         }
-        result
+        let pool = Arc::clone(&self.pool);
+        bounded(pool.briefly(async |connection| self.revise(connection, tracker).await)).await
     }
 
     async fn insert(&mut self, batch: &Batch, coverage: &Coverage, misfits: &Misfits) -> Result<Option<u64>, String> {

@@ -90,22 +90,22 @@ impl Upkeep {
         let interval = interval.unwrap_or(ANNOUNCE_INTERVAL).min(ANNOUNCE_INTERVAL);
         loop {
             sleep(interval).await;
-            let announce = async {
-                let mut connection = self.pool.connect().await?;
-                let refusal = self.claim_schema(&mut connection).await?;
-                match refusal {
-                    Some(_) => self.each().for_each(|each| each.set_conflict(refusal.clone())),
-                    None => self.record(&mut connection).await?,
-                }
-                let unclaimed = directory::unclaimed(&mut connection, &self.inbox).await.unwrap_or_default();
-                let stranded = find_stranded(&mut connection, &unclaimed).await;
-                self.set_stranded(stranded);
-                Ok(connection.close().await?)
-            };
+            let announce = self.pool.briefly(async |connection| self.renew(connection).await);
             if let Err(error) = attempt(announce).await {
                 tracing::warn!(error, "failed to record the subscription and the handled types; retrying");
             }
         }
+    }
+
+    async fn renew(&self, connection: &mut PgConnection) -> Result<(), UpkeepError> {
+        let refusal = self.claim_schema(connection).await?;
+        match refusal {
+            Some(_) => self.each().for_each(|each| each.set_conflict(refusal.clone())),
+            None => self.record(connection).await?,
+        }
+        let unclaimed = directory::unclaimed(connection, &self.inbox).await.unwrap_or_default();
+        self.set_stranded(find_stranded(connection, &unclaimed).await);
+        Ok(())
     }
 
     fn set_stranded(&self, found: Option<Problem>) {

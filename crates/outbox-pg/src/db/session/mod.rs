@@ -47,7 +47,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The connections of one store, and the permits that its routes share.
 #[derive(Debug)]
 pub(crate) struct Pool {
-    server: Arc<Server>,
+    pub(crate) server: Arc<Server>,
     schema: SchemaName,
     shared: Semaphore,
     /// Set if the store shares a connection budget with other outboxes.
