@@ -11,7 +11,7 @@ use super::gap::Gap;
 use super::position::{Lsn, Position};
 use super::source::Sender;
 use crate::db::schema::SchemaName;
-use crate::db::session::begin_query;
+use crate::db::session::{begin_query, fetch_one};
 
 /// The stored state of capture.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ impl CaptureState {
 }
 
 /// The status of capture according to the database, independent of any running relay.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct CaptureStatus {
     /// The stored state.
@@ -74,6 +74,11 @@ pub struct CaptureStatus {
 /// # Errors
 /// Fails on a replica, or if the query fails. Discard the connection after an `Unavailable` error.
 pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<CaptureStatus, CaptureError> {
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/is_unused.sql"))));
+    let (is_unused,) = within(CALL_TIMEOUT, async { Ok(fetch_one(conn, query).await?) }).await?;
+    if is_unused {
+        return Ok(CaptureStatus::default());
+    }
     Ok(Observed::load(conn, schema, None).await?.into_status())
 }
 
