@@ -193,15 +193,8 @@ impl Server {
         self.primary.borrow().is_some_and(|primary| primary != id)
     }
 
-    /// Opens one more connection briefly, to find out whether the address leads to another server.
+    /// Finds out whether the address leads to another server. The process's other connections share the check.
     pub(crate) async fn check_address(&self) {
-        if let Some(id) = primary::locate(&self.connector).await {
-            self.set_primary(id);
-        }
-    }
-
-    /// Like [`check_address`](Self::check_address), but shares the check with the process's other connections.
-    pub(crate) async fn share_address_check(&self) {
         let Some(known) = *self.primary.borrow() else { return };
         if let Some(id) = self.address_check.successor(&self.connector, known).await {
             self.set_primary(id);

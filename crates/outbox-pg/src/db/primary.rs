@@ -52,7 +52,7 @@ pub(crate) async fn identify(connection: &mut PgConnection) -> Result<Peer, sqlx
 ///
 /// The other hosts of a list are tried only if the current one is read-only. Otherwise one refused connection could
 /// move the relay to a former primary that has come back.
-pub(crate) async fn locate(connector: &Connector) -> Option<ServerId> {
+async fn locate(connector: &Connector) -> Option<ServerId> {
     let check = async {
         let mut peer = visit(connector.connect_to_preferred().await.ok()?).await?;
         if peer.is_read_only {
@@ -68,11 +68,6 @@ async fn visit(mut connection: PgConnection) -> Option<Peer> {
     // If the Terminate message is not delivered, the server still detects the closed socket.
     let _ = connection.close().await;
     peer
-}
-
-/// Whether the address leads to another primary than `from`.
-pub(crate) async fn has_moved(connector: &Connector, from: ServerId) -> bool {
-    locate(connector).await.is_some_and(|current| current != from)
 }
 
 /// Completes when the address leads to another primary than `from`. Cancel safe.
@@ -158,7 +153,7 @@ impl CheckTimer {
         is_due
     }
 
-    /// Like [`has_moved`], but returns `false` without connecting unless a check is due.
+    /// Whether a check is due, and finds another primary than `from`.
     pub(crate) async fn finds_moved(&self, connector: &Connector, from: ServerId) -> bool {
         self.take_due() && self.successor(connector, from).await.is_some()
     }

@@ -44,7 +44,7 @@ pub struct HandlerPool {
     size: u32,
     limit: Duration,
     current: Mutex<Option<Arc<HandlerHost>>>,
-    host_check: CheckTimer,
+    host_check: Arc<CheckTimer>,
     connection_check: CheckTimer,
     created: Instant,
     /// When every open connection was last in use, in seconds since `created`.
@@ -150,7 +150,7 @@ impl HandlerPool {
             size,
             limit,
             current: Mutex::default(),
-            host_check: CheckTimer::new(),
+            host_check: Arc::new(CheckTimer::new()),
             connection_check: CheckTimer::new(),
             created: Instant::now(),
             last_busy: AtomicU64::new(0),
@@ -200,7 +200,7 @@ impl HandlerPool {
             return false;
         }
         match timeout(ACQUIRE_TIMEOUT, primary::identify(connection)).await {
-            Ok(Ok(peer)) => primary::has_moved(&self.connector, peer.id).await,
+            Ok(Ok(peer)) => self.connection_check.successor(&self.connector, peer.id).await.is_some(),
             _ => true,
         }
     }
@@ -329,8 +329,9 @@ impl HandlerPool {
         }
         let connector = Arc::clone(&self.connector);
         let host = Arc::clone(host);
+        let check = Arc::clone(&self.host_check);
         tokio::spawn(async move {
-            if primary::has_moved(&connector, host.server).await {
+            if check.successor(&connector, host.server).await.is_some() {
                 host.report_outage();
             }
         });

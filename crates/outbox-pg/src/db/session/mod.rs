@@ -82,7 +82,7 @@ impl Pool {
     fn follow_address(&self) {
         if self.server.address_check.take_due() {
             let server = Arc::clone(&self.server);
-            tokio::spawn(async move { server.share_address_check().await });
+            tokio::spawn(async move { server.check_address().await });
         }
     }
 
