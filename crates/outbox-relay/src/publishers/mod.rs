@@ -3,6 +3,8 @@
 pub(crate) mod fan_out;
 mod handler;
 mod stdout;
+#[cfg(any(feature = "postgres", feature = "traces"))]
+pub(crate) mod traced;
 mod transform;
 
 pub use self::fan_out::FanOut;

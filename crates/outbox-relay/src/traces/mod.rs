@@ -36,8 +36,9 @@ pub use config::TracesConfig;
 
 use self::collector::Collector;
 use self::exporter::{Exporter, Spans};
-use self::publisher::TracedPublisher;
+use self::publisher::Recorder;
 use self::span::SharedAttributes;
+use crate::publishers::traced::Traced;
 use crate::{ConfigError, Errors};
 
 /// How long [`Traces::finish`] waits for the collector. It is short so that spans do not delay shutdown.
@@ -75,7 +76,7 @@ impl Traces {
     #[doc(alias = "instrument")]
     pub fn watch(&self, publisher: Arc<dyn Publisher>, route: &str, system: &'static str) -> Arc<dyn Publisher> {
         let watched = Arc::new(SharedAttributes { route: route.to_owned(), system });
-        Arc::new(TracedPublisher::new(publisher, watched, self.spans.clone()))
+        Arc::new(Traced { inner: publisher, tracer: Recorder { watched, spans: self.spans.clone() } })
     }
 
     /// Flushes pending spans for at most two seconds. Later spans are dropped.

@@ -1,96 +1,32 @@
-//! A publisher wrapper that records a span for each traced event.
+//! Records a span for each traced event of a publish call.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use async_trait::async_trait;
-use outbox_core::{
-    BrokerObject, Capabilities, DestinationStats, Envelope, ErrorKind, Outcome, Provision, ProvisionError,
-    PublishError, PublishReport, Publisher,
-};
+use outbox_core::{Envelope, ErrorKind, Outcome, PublishError, Publisher};
 use tokio::time::Instant;
 
 use super::context::Context;
 use super::exporter::Spans;
 use super::span::{Sent, SharedAttributes};
+use crate::publishers::traced::Tracer;
 
 /// Topics and event types in spans are truncated to this many bytes. No broker allows longer names.
 const MAX_TEXT_BYTES: usize = 1024;
 
-/// Delegates to the wrapped publisher and records the outcomes as spans.
 #[derive(Debug)]
-pub(super) struct TracedPublisher {
-    inner: Arc<dyn Publisher>,
-    watched: Arc<SharedAttributes>,
-    spans: Spans,
+pub(super) struct Recorder {
+    pub(super) watched: Arc<SharedAttributes>,
+    pub(super) spans: Spans,
 }
 
-impl TracedPublisher {
-    pub(super) fn new(inner: Arc<dyn Publisher>, watched: Arc<SharedAttributes>, spans: Spans) -> Self {
-        Self { inner, watched, spans }
-    }
-
-    async fn traced(&self, events: &[Envelope], publish: impl Future<Output = PublishReport>) -> PublishReport {
-        let mut call = Call::begin(self, events);
-        if call.sent.is_empty() {
-            return publish.await;
-        }
-        let outcomes = publish.await.into_outcomes(events.len());
-        call.sent.retain(|(index, _)| !outcomes[*index].as_ref().is_err_and(PublishError::is_deferred));
-        call.end(&outcomes);
-        outcomes.into_iter().collect()
-    }
-}
-
-#[async_trait]
-impl Publisher for TracedPublisher {
-    fn describe(&self) -> String {
-        self.inner.describe()
-    }
-
-    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        self.inner.destination_stats()
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
-        self.inner.destination_topics(event)
-    }
-
-    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        self.inner.topic(event)
-    }
-
-    async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.traced(events, self.inner.publish(events)).await
-    }
-
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.inner.can_batch_in_order(event)
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.traced(events, self.inner.publish_in_order(events)).await
-    }
-
-    async fn check(&self) -> Result<(), PublishError> {
-        self.inner.check().await
-    }
-
-    async fn shortage(&self) -> Option<String> {
-        self.inner.shortage().await
-    }
-
-    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.inner.provision(mode).await
-    }
-
-    async fn close(&self) {
-        self.inner.close().await;
+impl Tracer for Recorder {
+    fn begin(&self, inner: &dyn Publisher, events: &[Envelope]) -> Option<impl FnOnce(&[Outcome]) + Send> {
+        let mut call = Call::begin(self, inner, events);
+        (!call.sent.is_empty()).then_some(move |outcomes: &[Outcome]| {
+            call.sent.retain(|(index, _)| !outcomes[*index].as_ref().is_err_and(PublishError::is_deferred));
+            call.end(outcomes);
+        })
     }
 }
 
@@ -103,13 +39,13 @@ struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    fn begin(publisher: &'a TracedPublisher, events: &[Envelope]) -> Self {
+    fn begin(recorder: &'a Recorder, inner: &dyn Publisher, events: &[Envelope]) -> Self {
         let begun = SystemTime::now();
         let sent = events.iter().enumerate().filter_map(|(index, event)| {
             let sent = Sent {
                 context: Context::of(event)?,
-                by: Arc::clone(&publisher.watched),
-                topic: truncate(&publisher.inner.topic(event)),
+                by: Arc::clone(&recorder.watched),
+                topic: truncate(&inner.topic(event)),
                 event_id: event.event_id,
                 event_type: truncate(&event.event_type),
                 begun,
@@ -118,7 +54,7 @@ impl<'a> Call<'a> {
             };
             Some((index, sent))
         });
-        Self { spans: &publisher.spans, sent: sent.collect(), clock: Instant::now() }
+        Self { spans: &recorder.spans, sent: sent.collect(), clock: Instant::now() }
     }
 
     fn end(&mut self, outcomes: &[Outcome]) {

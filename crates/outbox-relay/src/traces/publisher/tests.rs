@@ -6,6 +6,7 @@ use tokio::sync::mpsc::Receiver;
 use uuid::Uuid;
 
 use super::*;
+use crate::publishers::traced::Traced;
 
 const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const UNSAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
@@ -19,11 +20,11 @@ fn event(id: i64, traceparent: Option<&str>) -> Envelope {
     .with_headers(traceparent.map(|value| ("Traceparent".to_owned(), value.to_owned())).into_iter().collect())
 }
 
-fn watched(inner: &Arc<MemoryPublisher>) -> (TracedPublisher, Receiver<Sent>) {
+fn watched(inner: &Arc<MemoryPublisher>) -> (Traced<Recorder>, Receiver<Sent>) {
     let (spans, queue) = Spans::new();
     let watched = Arc::new(SharedAttributes { route: "orders".to_owned(), system: "memory" });
     let inner = Arc::<MemoryPublisher>::clone(inner);
-    (TracedPublisher::new(inner, watched, spans), queue)
+    (Traced { inner, tracer: Recorder { watched, spans } }, queue)
 }
 
 /// Drains the queue and returns each span's event ID and error kind.

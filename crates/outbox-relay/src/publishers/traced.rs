@@ -1,0 +1,83 @@
+//! A publisher wrapper that lets a tracer see each publish call.
+
+use std::borrow::Cow;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use outbox_core::{
+    BrokerObject, Capabilities, DestinationStats, Envelope, Outcome, Provision, ProvisionError, PublishError,
+    PublishReport, Publisher,
+};
+
+pub(crate) trait Tracer: Debug + Send + Sync + 'static {
+    /// Starts the spans of a call, and returns the function that ends them. Returns `None` if no event is traced.
+    fn begin(&self, inner: &dyn Publisher, events: &[Envelope]) -> Option<impl FnOnce(&[Outcome]) + Send>;
+}
+
+#[derive(Debug)]
+pub(crate) struct Traced<T> {
+    pub(crate) inner: Arc<dyn Publisher>,
+    pub(crate) tracer: T,
+}
+
+impl<T: Tracer> Traced<T> {
+    async fn traced(&self, events: &[Envelope], publish: impl Future<Output = PublishReport>) -> PublishReport {
+        let Some(end) = self.tracer.begin(&*self.inner, events) else { return publish.await };
+        let outcomes = publish.await.into_outcomes(events.len());
+        end(&outcomes);
+        outcomes.into_iter().collect()
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
+impl<T: Tracer> Publisher for Traced<T> {
+    fn describe(&self) -> String {
+        self.inner.describe()
+    }
+
+    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
+        self.inner.destination_stats()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
+    }
+
+    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
+        self.inner.destination_topics(event)
+    }
+
+    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
+        self.inner.topic(event)
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        self.traced(events, self.inner.publish(events)).await
+    }
+
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        self.inner.can_batch_in_order(event)
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.traced(events, self.inner.publish_in_order(events)).await
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        self.inner.check().await
+    }
+
+    async fn shortage(&self) -> Option<String> {
+        self.inner.shortage().await
+    }
+
+    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision(mode).await
+    }
+
+    async fn close(&self) {
+        self.inner.close().await;
+    }
+}
