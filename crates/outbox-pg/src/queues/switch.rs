@@ -5,7 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use outbox_core::{
-    BrokerObject, Capabilities, Envelope, ErrorKind, Provision, ProvisionError, PublishError, PublishReport, Publisher,
+    BrokerObject, Capabilities, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError, PublishError,
+    PublishReport, Publisher,
 };
 
 use super::copier::report;
@@ -51,6 +52,7 @@ impl Switch {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl Publisher for Switch {
     fn capabilities(&self) -> Capabilities {
         self.direct.capabilities()
@@ -58,6 +60,14 @@ impl Publisher for Switch {
 
     fn describe(&self) -> String {
         self.direct.describe()
+    }
+
+    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
+        self.direct.destination_stats()
+    }
+
+    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
+        self.direct.destination_topics(event)
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {

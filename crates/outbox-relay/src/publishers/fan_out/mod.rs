@@ -188,6 +188,7 @@ fn acknowledged<'a>(
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl Publisher for FanOut {
     fn capabilities(&self) -> Capabilities {
         self.capabilities

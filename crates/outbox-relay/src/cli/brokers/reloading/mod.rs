@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    BrokerObject, Capabilities, Envelope, ErrorKind, Outcome, Provision, ProvisionError, PublishError, PublishReport,
-    Publisher, Redactor,
+    BrokerObject, Capabilities, DestinationStats, Envelope, ErrorKind, Outcome, Provision, ProvisionError,
+    PublishError, PublishReport, Publisher, Redactor,
 };
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
@@ -255,6 +255,7 @@ fn all_failed_with(outcomes: &[Outcome], kinds: &[ErrorKind]) -> bool {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl Publisher for Reloading {
     fn describe(&self) -> String {
         self.first.describe()
@@ -262,6 +263,14 @@ impl Publisher for Reloading {
 
     fn capabilities(&self) -> Capabilities {
         self.first.capabilities()
+    }
+
+    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
+        self.rotation.current().publisher.destination_stats()
+    }
+
+    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
+        self.first.destination_topics(event)
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
