@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_pg::check::Severity;
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{
     CaptureAdmin, CaptureError, CaptureState, CaptureStatus, DebeziumOutput, InitProgress, Lsn, Start,
 };
 
-use super::check::Finding;
+use super::check::{Finding, Grade};
 use super::error::{AdminError, ErrorCode, Result};
 use super::request::ensure_auditable;
 
@@ -99,27 +98,23 @@ impl CaptureService {
             let slot = self.status().await.ok().and_then(|status| status.slot);
             let text =
                 |slot| format!("slot {slot:?} retains WAL, but [capture] is not set; run `wal drop` if it is unused");
-            return Vec::from_iter(slot.map(|slot| finding("warning", text(slot))));
+            return Vec::from_iter(slot.map(|slot| finding(Grade::Warning, text(slot))));
         }
         let found = match self.admin.check().await {
             Ok(found) => found,
-            Err(error) => return vec![finding("error", error.to_string())],
+            Err(error) => return vec![finding(Grade::Error, error.to_string())],
         };
-        let problems = found.into_iter().map(|problem| match problem.severity {
-            Severity::Warning => finding("warning", problem.text),
-            Severity::Error => finding("error", problem.text),
-        });
-        let mut findings = vec![finding("ok", "the replication connection works".to_owned())];
-        findings.extend(problems);
+        let mut findings = vec![finding(Grade::Ok, "the replication connection works".to_owned())];
+        findings.extend(found.into_iter().map(|found| Finding::of("capture", found)));
         // A problem in the capture status is only a warning, because this check also runs before any relay has started.
-        if findings.iter().all(|finding| finding.severity != "error") {
+        if findings.iter().all(|finding| finding.severity != Grade::Error) {
             let problem = self.status().await.ok().and_then(|status| status.problem);
-            findings.extend(problem.map(|problem| finding("warning", problem)));
+            findings.extend(problem.map(|problem| finding(Grade::Warning, problem)));
         }
         for output in &self.debezium_outputs {
             match Box::pin(self.admin.debezium_differences(*output)).await {
-                Ok(warnings) => findings.extend(warnings.into_iter().map(|text| finding("warning", text))),
-                Err(error) => findings.push(finding("error", error.to_string())),
+                Ok(warnings) => findings.extend(warnings.into_iter().map(|text| finding(Grade::Warning, text))),
+                Err(error) => findings.push(finding(Grade::Error, error.to_string())),
             }
         }
         findings

@@ -29,10 +29,19 @@ pub(crate) struct Requirements<'a> {
     pub(crate) api_login: Option<&'a PgConfig>,
 }
 
+/// The result of one check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Grade {
+    Ok,
+    Warning,
+    Error,
+}
+
 #[derive(Debug, Serialize)]
 pub(crate) struct Finding {
     pub(crate) about: &'static str,
-    pub(crate) severity: &'static str,
+    pub(crate) severity: Grade,
     pub(crate) text: String,
     /// The outbox that the finding concerns, if there are many.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -40,14 +49,19 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    pub(crate) const fn new(about: &'static str, severity: &'static str, text: String) -> Self {
+    pub(crate) const fn new(about: &'static str, severity: Grade, text: String) -> Self {
         Self { about, severity, text, outbox: None }
+    }
+
+    pub(super) fn of(about: &'static str, found: outbox_pg::check::Finding) -> Self {
+        let severity = if found.severity == Severity::Error { Grade::Error } else { Grade::Warning };
+        Self::new(about, severity, found.text)
     }
 }
 
 impl From<AdminError> for Finding {
     fn from(error: AdminError) -> Self {
-        Self::new("database", "error", error.message)
+        Self::new("database", Grade::Error, error.message)
     }
 }
 
@@ -55,7 +69,7 @@ impl From<AdminError> for Finding {
 pub(crate) fn shorten(findings: &mut Vec<Finding>, hint: &str) {
     if findings.len() > MAX_FINDINGS {
         // Keep an error in sight, because it decides the exit code.
-        findings.sort_by_key(|finding| finding.severity != "error");
+        findings.sort_by_key(|finding| finding.severity != Grade::Error);
         let more = findings.split_off(MAX_FINDINGS).len();
         findings.push(warning(format!("{more} more findings; {hint}")));
     }
@@ -68,17 +82,13 @@ pub(super) async fn database(database: &mut Database, needs: &Requirements<'_>, 
     let facts = query(name, facts(connection, name)).await.map_err(|error| error.explained_by(&layout))?;
     let Facts { server_major, database, schema, role, .. } = &facts;
     let summary = format!("PostgreSQL {server_major}, database {database}, schema {schema}, role {role}");
-    let mut findings = vec![Finding::new("database", "ok", summary)];
+    let mut findings = vec![Finding::new("database", Grade::Ok, summary)];
     let cutovers = check_cutovers(connection, name).await;
     findings.extend(cutovers.as_ref().err().map(|error| warning(format!("cut-overs: {}", with_causes(error)))));
-    findings.extend(facts.findings().into_iter().chain(cutovers.unwrap_or_default()).map(|finding| {
-        match finding.severity {
-            Severity::Warning => warning(finding.text),
-            Severity::Error => Finding::new("database", "error", finding.text),
-        }
-    }));
+    let found = facts.findings().into_iter().chain(cutovers.unwrap_or_default());
+    findings.extend(found.map(|found| Finding::of("database", found)));
     if needs.captures {
-        findings.extend(layout.capture_problem().map(|text| Finding::new("database", "error", text)));
+        findings.extend(layout.capture_problem().map(|text| Finding::new("database", Grade::Error, text)));
     }
     if needs.keeps_history {
         findings.extend(query(name, partition_publications(connection, name)).await?.into_iter().map(warning));
@@ -96,7 +106,7 @@ pub(super) async fn database(database: &mut Database, needs: &Requirements<'_>, 
 }
 
 fn warning(text: impl Into<String>) -> Finding {
-    Finding::new("database", "warning", text.into())
+    Finding::new("database", Grade::Warning, text.into())
 }
 
 fn doorbell(is_used: bool, has_trigger: Option<bool>) -> Option<Finding> {
@@ -143,7 +153,7 @@ async fn api_login(needs: &Requirements<'_>, checked: &PgConfig, connection: &mu
         Ok(false) => "points to a different database than database.url; the API would act on the wrong events".into(),
         Err(error) => error.message,
     };
-    Some(Finding::new("database", "error", format!("admin.database_url: {text}")))
+    Some(Finding::new("database", Grade::Error, format!("admin.database_url: {text}")))
 }
 
 /// Checks that notifications arrive on the listening connection.

@@ -8,7 +8,7 @@ use outbox_pg::outboxes::Database;
 use outbox_pg::queues::{Contents, Queue, RecordedQueue};
 
 use crate::admin::AdminService;
-use crate::admin::check::{Finding, shorten};
+use crate::admin::check::{Finding, Grade, shorten};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::cli::each::{Item, Results, for_all};
@@ -47,10 +47,10 @@ async fn check_tenants(selection: &Selection<'_>) -> Result<Vec<Finding>, Comman
     };
     let Results { items, discovery_errors, .. } = for_all(&selection.discover().await, call, |_| Ok(())).await?;
     let mut findings: Vec<_> =
-        discovery_errors.into_iter().map(|error| Finding::new("discovery", "error", one_line(&error))).collect();
+        discovery_errors.into_iter().map(|error| Finding::new("discovery", Grade::Error, one_line(&error))).collect();
     findings.push(match items.len() {
-        0 => Finding::new("discovery", "warning", "no outboxes were found".to_owned()),
-        count => Finding::new("discovery", "ok", format!("outboxes found: {count}")),
+        0 => Finding::new("discovery", Grade::Warning, "no outboxes were found".to_owned()),
+        count => Finding::new("discovery", Grade::Ok, format!("outboxes found: {count}")),
     });
     for Item { outbox, result, error } in items {
         let mut own = result.unwrap_or_default();
@@ -58,7 +58,7 @@ async fn check_tenants(selection: &Selection<'_>) -> Result<Vec<Finding>, Comman
             &mut own,
             "`check --connect --outbox NAME` lists them, and `migrate roles --outbox NAME` prints the grants",
         );
-        let own = own.into_iter().chain(error.map(|error| Finding::new("database", "error", error)));
+        let own = own.into_iter().chain(error.map(|error| Finding::new("database", Grade::Error, error)));
         findings.extend(own.map(|finding| about("outbox", &outbox, finding)));
     }
     Ok(findings)
@@ -80,7 +80,7 @@ async fn check_outbox(settings: &Settings, outbox: &Outbox, listens: bool) -> Re
             findings.extend(former_queues(&mut admin, outbox).await);
             findings.extend(source::check_database(consumer, &outbox.routes, outbox.pg()?).await?);
         }
-        OutboxKind::Queue(queue) if findings.iter().all(|finding| finding.severity != "error") => {
+        OutboxKind::Queue(queue) if findings.iter().all(|finding| finding.severity != Grade::Error) => {
             findings.extend(missing_setup(&mut admin, queue).await);
         }
         _ => {}
@@ -89,13 +89,15 @@ async fn check_outbox(settings: &Settings, outbox: &Outbox, listens: bool) -> Re
 }
 
 fn is_reachable(findings: &[Finding]) -> bool {
-    findings.iter().any(|finding| (finding.about, finding.severity) == ("database", "ok"))
+    findings.iter().any(|finding| (finding.about, finding.severity) == ("database", Grade::Ok))
 }
 
 async fn missing_setup(admin: &mut AdminService, queue: &Queue) -> Option<Finding> {
     match admin.is_queue_set_up(queue).await {
         Ok(true) => None,
-        Ok(false) => Some(Finding::new("database", "error", "is not set up; run `outbox-relay migrate up`".to_owned())),
+        Ok(false) => {
+            Some(Finding::new("database", Grade::Error, "is not set up; run `outbox-relay migrate up`".to_owned()))
+        }
         Err(error) => Some(error.into()),
     }
 }
@@ -114,7 +116,7 @@ async fn former_queues(admin: &mut AdminService, outbox: &Outbox) -> Vec<Finding
             ),
             Err(error) => error.message,
         };
-        findings.push(about("queue", queue.name(), Finding::new("database", "warning", text)));
+        findings.push(about("queue", queue.name(), Finding::new("database", Grade::Warning, text)));
     }
     findings
 }

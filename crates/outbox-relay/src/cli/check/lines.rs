@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::admin::check::Finding;
+use crate::admin::check::{Finding, Grade};
 use crate::admin::escape::one_line;
 use crate::cli::each::counted;
 
@@ -19,7 +19,7 @@ pub(super) fn text(findings: &[Finding]) -> String {
     for finding in findings {
         let cause = finding.text.split_once("`: ").map_or(&*finding.text, |(_, cause)| cause);
         let mut place = lines.len();
-        if let Some(outbox) = finding.outbox.as_ref().filter(|_| finding.severity != "ok") {
+        if let Some(outbox) = finding.outbox.as_ref().filter(|_| finding.severity != Grade::Ok) {
             place = *places.entry((finding.about, finding.severity, cause.replace(outbox, ""))).or_insert(place);
         }
         if place == lines.len() {
@@ -30,7 +30,12 @@ pub(super) fn text(findings: &[Finding]) -> String {
     let line = |Line { first, cause, outboxes }: &Line<'_>| {
         let text =
             if outboxes.len() > 1 { format!("{}: {cause}", one_line(&counted(outboxes))) } else { first.text.clone() };
-        format!("{}: {}: {text}\n", first.about, first.severity)
+        let grade = match first.severity {
+            Grade::Ok => "ok",
+            Grade::Warning => "warning",
+            Grade::Error => "error",
+        };
+        format!("{}: {grade}: {text}\n", first.about)
     };
     lines.iter().map(line).collect()
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::output::{Output, print_report};
 use super::selection::Selection;
 use super::source;
-use crate::admin::check::Finding;
+use crate::admin::check::{Finding, Grade};
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::State;
 use crate::cli::settings::{DestinationSettings, Outbox, RouteSettings, Shown, joined};
@@ -37,16 +37,16 @@ pub(super) async fn run(
     let mut report = Report { config: show.then(|| settings.shown.clone()), findings: Vec::new() };
     // Publishers validate their own configuration, so they are built even without --connect.
     let publishers = crate::cli::brokers::connect(destinations())?;
-    report.findings.push(Finding::new("config", "ok", "the configuration is valid".to_owned()));
+    report.findings.push(Finding::new("config", Grade::Ok, "the configuration is valid".to_owned()));
     for outbox in selection.with_routes() {
         report.splits(outbox);
     }
     let warnings = crate::cli::settings::warnings::all(settings);
-    report.findings.extend(warnings.into_iter().map(|text| Finding::new("config", "warning", text)));
+    report.findings.extend(warnings.into_iter().map(|text| Finding::new("config", Grade::Warning, text)));
     for (destination, publisher) in destinations().zip(&publishers) {
         let Some(topic) = sample_topic(destination, publisher.as_ref()) else { continue };
         let text = format!("{}: sample topic for event `order.placed` of order 42: `{topic}`", destination.label());
-        report.findings.push(Finding::new("config", "ok", text));
+        report.findings.push(Finding::new("config", Grade::Ok, text));
     }
     if connect {
         report.findings.extend(Box::pin(database::check(selection)).await?);
@@ -55,7 +55,7 @@ pub(super) async fn run(
                 report.findings.extend(Box::pin(source::check(source, outbox.pg()?)).await?);
                 let warnings =
                     object_warnings(source::provision(selection.settings, outbox, source, Provision::Inspect).await?);
-                report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", "warning", text)));
+                report.findings.extend(warnings.into_iter().map(|text| Finding::new("source", Grade::Warning, text)));
             }
         }
         for (destination, publisher) in destinations().zip(&publishers) {
@@ -69,7 +69,7 @@ pub(super) async fn run(
         publisher.close().await;
     }
     print_report(output, &report.text(), &report)?;
-    let errors = report.findings.iter().filter(|item| item.severity == "error").count();
+    let errors = report.findings.iter().filter(|item| item.severity == Grade::Error).count();
     match errors {
         0 => Ok(()),
         1 => Err(CommandError::Failed("1 check failed".to_owned())),
@@ -138,7 +138,7 @@ impl Report {
                 name(*first),
                 joined(&others)
             );
-            self.findings.push(Finding::new("config", "warning", text));
+            self.findings.push(Finding::new("config", Grade::Warning, text));
         }
     }
 
@@ -158,13 +158,16 @@ impl Report {
         if checked.is_ok() && !lacks_objects {
             warnings.extend(missing_sample(settings, publisher).await);
         }
-        self.findings.extend(warnings.iter().map(|text| Finding::new("broker", "warning", format!("{label}: {text}"))));
+        self.findings
+            .extend(warnings.iter().map(|text| Finding::new("broker", Grade::Warning, format!("{label}: {text}"))));
         let item = match checked {
-            Ok(_) => Finding::new("broker", "ok", format!("{label}: the destination is reachable")),
+            Ok(_) => Finding::new("broker", Grade::Ok, format!("{label}: the destination is reachable")),
             Err(error) if error.kind() == ErrorKind::Throttled => {
-                Finding::new("broker", "warning", format!("{label}: {}", error.report()))
+                Finding::new("broker", Grade::Warning, format!("{label}: {}", error.report()))
             }
-            Err(error) => Finding::new("broker", "error", format!("{label}: {}: {}", error.kind(), error.report())),
+            Err(error) => {
+                Finding::new("broker", Grade::Error, format!("{label}: {}: {}", error.kind(), error.report()))
+            }
         };
         self.findings.push(item);
     }

@@ -7,7 +7,7 @@ use outbox_pg::inbox::{ConsumerMigrations, Inbox, Positions, Replicas, has_async
 use outbox_pg::{PgConfig, SchemaName};
 
 use self::reloading::Reloading;
-use crate::admin::check::Finding;
+use crate::admin::check::{Finding, Grade};
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::{self, Outbox, RouteSettings, Settings};
 use crate::source::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE, Source, SourceConfig, derived_id};
@@ -113,13 +113,13 @@ pub(super) async fn check_database(
     database: &PgConfig,
 ) -> Result<Vec<Finding>, CommandError> {
     let mut findings =
-        Vec::from_iter(check_inbox(database).await.err().map(|text| Finding::new("database", "error", text)));
+        Vec::from_iter(check_inbox(database).await.err().map(|text| Finding::new("database", Grade::Error, text)));
     if let (true, Ok(Some(pending))) = (findings.is_empty(), pending(database).await) {
-        findings.push(Finding::new("database", "warning", format!("{pending}; run `outbox-relay migrate up`")));
+        findings.push(Finding::new("database", Grade::Warning, format!("{pending}; run `outbox-relay migrate up`")));
     }
     match build(settings, routes, database)?.refusal().await {
-        Ok(refusal) => findings.extend(refusal.map(|text| Finding::new("source", "error", text))),
-        Err(text) => findings.push(Finding::new("database", "error", text)),
+        Ok(refusal) => findings.extend(refusal.map(|text| Finding::new("source", Grade::Error, text))),
+        Err(text) => findings.push(Finding::new("database", Grade::Error, text)),
     }
     Ok(findings)
 }
@@ -135,15 +135,16 @@ pub(super) async fn check(settings: &settings::Source, database: &PgConfig) -> R
     subscriber.close().await;
     let progress = match checked {
         Ok(progress) => progress,
-        Err(error) => return Ok(vec![Finding::new("source", "error", format!("{subscription}: {error}"))]),
+        Err(error) => return Ok(vec![Finding::new("source", Grade::Error, format!("{subscription}: {error}"))]),
     };
-    let mut findings = vec![Finding::new("source", "ok", format!("{subscription} is reachable"))];
+    let mut findings = vec![Finding::new("source", Grade::Ok, format!("{subscription} is reachable"))];
     let warnings = match progress {
         // The database checks report a failure to connect.
         Ok(progress) => risks(&progress, database).await.unwrap_or_default(),
         Err(error) => vec![format!("the lag is unknown: {error}")],
     };
-    findings.extend(warnings.iter().map(|text| Finding::new("source", "warning", format!("{subscription}: {text}"))));
+    findings
+        .extend(warnings.iter().map(|text| Finding::new("source", Grade::Warning, format!("{subscription}: {text}"))));
     Ok(findings)
 }
 
