@@ -7,6 +7,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::causes::{causes, join_causes};
+
 /// The maximum length of an error message in bytes, which is the limit of the `last_error` column.
 pub(crate) const MAX_ERROR_BYTES: usize = 4096;
 
@@ -114,7 +116,7 @@ impl PublishError {
     #[must_use]
     pub fn find_in(error: &(dyn Error + 'static)) -> Option<Self> {
         FORMATTED.set(Some(Vec::new()));
-        for cause in std::iter::successors(Some(error), |&error| error.source()) {
+        for cause in causes(error) {
             drop(cause.to_string());
         }
         FORMATTED.take()?.into_iter().next()
@@ -239,17 +241,8 @@ impl PublishError {
     /// Formats the message and its causes as one line of at most 4 KiB.
     #[must_use]
     pub fn report(&self) -> String {
-        let mut text = self.detail.clone();
-        let mut cause = self.source();
-        while let Some(error) = cause {
-            let message = error.to_string();
-            if !text.contains(&message) {
-                text.push_str(": ");
-                text.push_str(&message);
-            }
-            cause = error.source();
-        }
-        sanitize(text, MAX_ERROR_BYTES)
+        let sources = causes(self).skip(1).map(ToString::to_string);
+        sanitize(join_causes(std::iter::once(self.detail.clone()).chain(sources)), MAX_ERROR_BYTES)
     }
 }
 

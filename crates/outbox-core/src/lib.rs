@@ -76,6 +76,7 @@ mod backoff;
 mod beat;
 mod bisect;
 mod buckets;
+mod causes;
 mod condition;
 mod config_error;
 mod decode;

@@ -1,3 +1,4 @@
 //! What the other `outbox-*` crates need of this one. Any release may change these items.
 
+pub use crate::causes::{causes, join_causes};
 pub use crate::lease_state::LeaseState;

@@ -13,6 +13,7 @@ use hyper::http::Extensions;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::client::legacy::connect::{CaptureConnection, Connect, capture_connection};
 use hyper_util::client::legacy::{Client, ResponseFuture};
+use outbox_core::unstable::causes;
 use outbox_core::{ErrorKind, Headers, PublishError};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -288,14 +289,7 @@ fn describe_redirect(redirect_target: Option<&str>) -> String {
 }
 
 fn is_forbidden(error: &hyper_util::client::legacy::Error) -> bool {
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        if matches!(error.downcast_ref(), Some(ConnectError::Forbidden { .. })) {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    causes(error).any(|cause| matches!(cause.downcast_ref(), Some(ConnectError::Forbidden { .. })))
 }
 
 /// Wraps a boxed error so that it implements `Error`.

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use outbox_core::unstable::{causes, join_causes};
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::{HandlerPool, Inbox, Replicas, SchemaClaim, directory};
 use sqlx::{Connection as _, PgConnection};
@@ -201,5 +202,5 @@ fn schema_conflict(owner: &str, schema: &SchemaName) -> String {
 /// Applies the timeout, and formats an error with its direct cause.
 async fn attempt<T>(call: impl Future<Output = Result<T, UpkeepError>>) -> Result<T, String> {
     let result = timeout(TIMEOUT, Box::pin(call)).await.map_err(|_| format!("no response within {TIMEOUT:?}"))?;
-    result.map_err(|error| error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}")))
+    result.map_err(|error| join_causes(causes(&*error).take(2)))
 }

@@ -1,6 +1,5 @@
 //! Sends export requests to the collector and classifies its responses.
 
-use std::error::Error;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
+use outbox_core::unstable::{causes, join_causes};
 use outbox_tls::rustls::RootCertStore;
 use prost::Message as _;
 use tokio::time::timeout;
@@ -85,7 +85,7 @@ impl Collector {
             login.set_sensitive(true);
             request.headers_mut().insert(AUTHORIZATION, login);
         }
-        let response = self.client.request(request).await.map_err(|error| with_causes(&error))?;
+        let response = self.client.request(request).await.map_err(|error| join_causes(causes(&error)))?;
         let (head, body) = response.into_parts();
         // If the body cannot be read, the status alone decides the outcome.
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
@@ -104,15 +104,6 @@ fn classify(status: StatusCode, body: &[u8]) -> Result<u64, ExportError> {
         429 | 502 | 503 | 504 => ExportError::Retryable(text),
         _ => ExportError::Permanent(text),
     })
-}
-
-fn with_causes(error: &dyn Error) -> String {
-    let (mut text, mut cause) = (error.to_string(), error.source());
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
 }
 
 #[cfg(test)]

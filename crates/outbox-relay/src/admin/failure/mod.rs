@@ -4,6 +4,8 @@ pub(crate) mod problem;
 
 use std::error::Error;
 
+use outbox_core::unstable::join_causes;
+
 use self::problem::InvalidInput;
 
 pub(crate) const EXIT_FAILED: u8 = 1;
@@ -58,17 +60,7 @@ impl CommandError {
 
 /// Formats an error and its causes, omitting those that an outer message already includes.
 pub(crate) fn with_causes(error: &(dyn Error + 'static)) -> String {
-    let mut text = message_of(error);
-    let mut cause = cause_of(error);
-    while let Some(error) = cause {
-        let message = message_of(error);
-        if !text.contains(&message) {
-            text.push_str(": ");
-            text.push_str(&message);
-        }
-        cause = cause_of(error);
-    }
-    text
+    join_causes(std::iter::successors(Some(error), |&error| cause_of(error)).map(message_of))
 }
 
 /// Returns the error's source, except for a PostgreSQL server error, whose source only repeats the message with a line
