@@ -267,20 +267,7 @@ pub fn text_or_hex(bytes: &[u8]) -> Cow<'_, str> {
 /// Reverses [`percent_encode`]. A `%` that is not followed by two hexadecimal digits is kept.
 #[must_use]
 pub fn percent_decode(value: &[u8]) -> Vec<u8> {
-    let digit = |byte: Option<&u8>| byte.and_then(|byte| u8::try_from(char::from(*byte).to_digit(16)?).ok());
-    let mut decoded = Vec::with_capacity(value.len());
-    let mut rest = value;
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
-        match (byte, digit(after.first()), digit(after.get(1))) {
-            (b'%', Some(high), Some(low)) => {
-                decoded.push((high << 4) | low);
-                rest = &after[2..];
-            }
-            _ => decoded.push(byte),
-        }
-    }
-    decoded
+    percent_encoding::percent_decode(value).collect()
 }
 
 /// Whether a character needs no encoding in an HTTP header, per section 3.1.3.2 of the CloudEvents HTTP binding:
