@@ -165,6 +165,16 @@ pub async fn begin_looking(conn: &mut PgConnection, limit: Duration) -> Result<T
     conn.begin_with(AssertSqlSafe(begin)).await
 }
 
+/// The forms of `matches.sql`, each with the table's alias and its columns for the time, the error kind and the error.
+const CONDITIONS: [(&str, [&str; 4]); 6] = [
+    ("{dead_letter_matches}", ["d", "died_at", "reason_kind", "reason"]),
+    ("{retry_matches}", ["r", "updated_at", "last_error_kind", "last_error"]),
+    ("{source_matches}", ["source", "changed_at", "kind", "error"]),
+    ("{event_matches}", ["e", "created_at", "NULL", "NULL"]),
+    ("{scheduled_matches}", ["s", "created_at", "NULL", "NULL"]),
+    ("{history_matches}", ["h", "published_at", "NULL", "NULL"]),
+];
+
 impl Selector {
     /// Filters by event id.
     #[must_use]
@@ -222,9 +232,14 @@ impl Selector {
         self
     }
 
-    /// Substitutes the schema name and the route condition into a statement that takes [`arguments`](Self::arguments).
+    /// Substitutes the schema name and the conditions into a statement that takes [`arguments`](Self::arguments).
     pub(crate) fn sql(schema: &SchemaName, template: &str) -> String {
-        filled(&schema.sql(template), &[("{in_route}", &*schema.sql(include_str!("sql/in_route.sql")))])
+        let mut sql = filled(&schema.sql(template), &[("{in_route}", &*schema.sql(include_str!("sql/in_route.sql")))]);
+        for (placeholder, names) in CONDITIONS {
+            let names: Vec<_> = ["{row}", "{time}", "{kind}", "{error}"].into_iter().zip(names).collect();
+            sql = filled(&sql, &[(placeholder, &filled(&schema.sql(include_str!("sql/matches.sql")), &names))]);
+        }
+        sql
     }
 
     /// Binds $1 to $18 of a statement that selects events: the start id, the row limit and the filter conditions.

@@ -9,16 +9,7 @@ SELECT position, state, id, event_id, aggregate_type, aggregate_id, event_type, 
   FROM (SELECT position, state, id, event_id, aggregate_type, aggregate_id, event_type, bucket, attempts, kind, error,
                created_at, changed_at, due_at
           FROM ({source}) AS source
-         WHERE ($3::uuid[] IS NULL OR event_id = ANY ($3::uuid[]))
-           AND ($4::text IS NULL OR aggregate_type = $4)
-           AND ($5::text IS NULL OR aggregate_id = $5)
-           AND ($6::text IS NULL OR event_type = $6)
-           AND ($7::text IS NULL OR kind = $7)
-           AND ($8::bigint IS NULL OR changed_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
-           AND ($9::bigint IS NULL OR changed_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
-           AND ($10::text IS NULL OR error = $10)
-           AND ($11::text IS NULL OR error ~ $11)
-           AND ($12::text IS NULL OR right(event_id::text, length($12)) = $12)
+         WHERE {source_matches}
            AND {in_route}
            AND ($20::text IS NULL OR state = $20)
          ORDER BY position DESC
