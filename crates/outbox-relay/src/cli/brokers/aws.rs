@@ -34,13 +34,13 @@ pub(super) const fn session_token(place: Place) -> Key {
     )
 }
 
-pub(super) const fn ca_file(place: Place) -> Key {
+pub(super) const fn request_timeout(place: Place) -> Key {
     key(
         place,
-        "ca_file",
-        Kind::Path,
-        Default::Absent("system CA certificates"),
-        "PEM file of CA certificates to trust in addition to the system's. Requires an HTTPS endpoint.",
+        "request_timeout",
+        Kind::Duration,
+        Default::Is("10s"),
+        "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`. A low value causes duplicates when the service is slow.",
     )
 }
 

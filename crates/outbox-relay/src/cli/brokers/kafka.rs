@@ -1,6 +1,6 @@
 //! Configuration keys and publisher setup for Kafka.
 
-use super::{Broker, State};
+use super::{Broker, State, tls};
 use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
 
 const KAFKA: Place = Place::Table("route.kafka");
@@ -95,27 +95,9 @@ const KEYS: &[Key] = &[
         Default::Is("false"),
         "Connect with TLS. The certificate and hostname are always verified.",
     ),
-    key(
-        KAFKA,
-        "ca_file",
-        Kind::Path,
-        Default::Absent("system CA certificates"),
-        "PEM file of CA certificates to trust in addition to the system's. Requires `tls`.",
-    ),
-    key(
-        KAFKA,
-        "cert_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file with the client certificate chain. Requires `tls` and `key_file`.",
-    ),
-    key(
-        KAFKA,
-        "key_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file with the unencrypted client private key. Requires `cert_file`.",
-    ),
+    tls::ca_file(KAFKA),
+    tls::cert_file(KAFKA),
+    tls::key_file(KAFKA),
     key(
         KAFKA,
         "sasl",

@@ -13,6 +13,7 @@ mod reloading;
 mod sns;
 mod sqs;
 mod stdout;
+mod tls;
 mod transforms;
 mod webhook;
 
@@ -122,16 +123,4 @@ fn combine(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::ALL;
-
-    #[test]
-    fn broker_definitions_refer_only_to_their_declared_config_keys() {
-        for broker in ALL {
-            let names = broker.destination_keys.iter().filter(|name| !name.is_empty());
-            for name in names.chain(broker.url_keys).chain(broker.literal_keys) {
-                assert!(broker.keys.iter().any(|key| key.name == *name), "{} has no key {name}", broker.name);
-            }
-        }
-    }
-}
+mod tests;

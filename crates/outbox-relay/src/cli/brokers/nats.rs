@@ -1,6 +1,6 @@
 //! Configuration keys and publisher setup for NATS JetStream.
 
-use super::{Broker, State};
+use super::{Broker, State, tls};
 use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
 
 const NATS: Place = Place::Table("route.nats");
@@ -137,27 +137,9 @@ const KEYS: &[Key] = &[
         Default::Is("_INBOX"),
         "Subject prefix for acknowledgements, up to 40 bytes.",
     ),
-    key(
-        NATS,
-        "ca_file",
-        Kind::Path,
-        Default::Absent("system CA certificates"),
-        "PEM file of CA certificates to trust in addition to the system's. Requires `tls://`.",
-    ),
-    key(
-        NATS,
-        "cert_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file of the client certificate chain. Requires `key_file`.",
-    ),
-    key(
-        NATS,
-        "key_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file of the client private key. Requires `cert_file`.",
-    ),
+    tls::ca_file(NATS),
+    tls::cert_file(NATS),
+    tls::key_file(NATS),
     key(
         NATS,
         "confirm_timeout",

@@ -1,6 +1,6 @@
 //! Configuration keys and publisher setup for RabbitMQ.
 
-use super::{Broker, State};
+use super::{Broker, State, tls};
 use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
 
 const RABBITMQ: Place = Place::Table("route.rabbitmq");
@@ -94,27 +94,9 @@ const KEYS: &[Key] = &[
         Default::Is("cloudEvents:"),
         "Prefix of CloudEvents attributes in binary mode. The Python SDK's `from_rabbitmq` needs `ce-`.",
     ),
-    key(
-        RABBITMQ,
-        "ca_file",
-        Kind::Path,
-        Default::Absent("system CA certificates"),
-        "PEM file of CA certificates to trust in addition to the system's. Requires `amqps://`.",
-    ),
-    key(
-        RABBITMQ,
-        "cert_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file of the client certificate chain. Requires `key_file`.",
-    ),
-    key(
-        RABBITMQ,
-        "key_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file of the client private key (PKCS#8). Requires `cert_file`.",
-    ),
+    tls::ca_file(RABBITMQ),
+    tls::cert_file(RABBITMQ),
+    tls::key_file(RABBITMQ),
     key(
         RABBITMQ,
         "channels",

@@ -1,6 +1,6 @@
 //! Configuration keys and publisher setup for Redis Streams.
 
-use super::{Broker, State};
+use super::{Broker, State, tls};
 use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
 
 const REDIS: Place = Place::Table("route.redis");
@@ -101,27 +101,9 @@ const KEYS: &[Key] = &[
         Default::Is("16MiB"),
         "Maximum body size: 1B to 256MiB. Larger events are dead-lettered.",
     ),
-    key(
-        REDIS,
-        "ca_file",
-        Kind::Path,
-        Default::Absent("system CA certificates"),
-        "PEM file of CA certificates to trust in addition to the system's. Requires `rediss://`.",
-    ),
-    key(
-        REDIS,
-        "cert_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file of the client certificate chain. Requires `key_file`.",
-    ),
-    key(
-        REDIS,
-        "key_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file of the client private key. Requires `cert_file`.",
-    ),
+    tls::ca_file(REDIS),
+    tls::cert_file(REDIS),
+    tls::key_file(REDIS),
 ];
 
 #[cfg(feature = "redis")]

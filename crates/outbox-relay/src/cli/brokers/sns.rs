@@ -1,6 +1,6 @@
 //! Configuration keys and publisher setup for Amazon SNS.
 
-use super::{Broker, State, aws};
+use super::{Broker, State, aws, tls};
 use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
 
 const SNS: Place = Place::Table("route.sns");
@@ -55,14 +55,8 @@ const KEYS: &[Key] = &[
     aws::access_key_id(SNS),
     aws::secret_access_key(SNS),
     aws::session_token(SNS),
-    aws::ca_file(SNS),
-    key(
-        SNS,
-        "request_timeout",
-        Kind::Duration,
-        Default::Is("10s"),
-        "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`. A low value causes duplicates when SNS is slow.",
-    ),
+    tls::ca_file(SNS),
+    aws::request_timeout(SNS),
     aws::connect_timeout(SNS),
     aws::max_in_flight(SNS),
     key(

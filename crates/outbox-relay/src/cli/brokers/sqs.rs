@@ -1,6 +1,6 @@
 //! Configuration keys and publisher setup for Amazon SQS.
 
-use super::{Broker, State, aws};
+use super::{Broker, State, aws, tls};
 use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
 
 const SQS: Place = Place::Table("route.sqs");
@@ -55,14 +55,8 @@ const KEYS: &[Key] = &[
     aws::access_key_id(SQS),
     aws::secret_access_key(SQS),
     aws::session_token(SQS),
-    aws::ca_file(SQS),
-    key(
-        SQS,
-        "request_timeout",
-        Kind::Duration,
-        Default::Is("10s"),
-        "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`. A low value causes duplicates when SQS is slow.",
-    ),
+    tls::ca_file(SQS),
+    aws::request_timeout(SQS),
     aws::connect_timeout(SQS),
     aws::max_in_flight(SQS),
     key(

@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use uuid::Uuid;
 
-use super::{Broker, State};
+use super::{Broker, State, tls};
 use crate::cli::settings::keys::{Default, Key, Kind, Place, key};
 
 const WEBHOOK: Place = Place::Table("route.webhook");
@@ -164,27 +164,9 @@ const KEYS: &[Key] = &[
         Default::Is("loopback"),
         "Hosts for which unencrypted `http://` is allowed.",
     ),
-    key(
-        WEBHOOK,
-        "ca_file",
-        Kind::Path,
-        Default::Absent("system CA certificates"),
-        "PEM file of CA certificates to trust in addition to the system's. Requires `https://`.",
-    ),
-    key(
-        WEBHOOK,
-        "cert_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file of the client certificate chain. Requires `key_file`.",
-    ),
-    key(
-        WEBHOOK,
-        "key_file",
-        Kind::Path,
-        Default::Absent("no client certificate"),
-        "PEM file of the client private key. Requires `cert_file`.",
-    ),
+    tls::ca_file(WEBHOOK),
+    tls::cert_file(WEBHOOK),
+    tls::key_file(WEBHOOK),
 ];
 
 #[cfg(feature = "webhook")]

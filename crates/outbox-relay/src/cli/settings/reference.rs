@@ -1,5 +1,6 @@
 //! Generates the configuration reference from the key table. A test compares the result with the committed page.
 
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
 
 use super::keys::{Default, Key, Kind, Place};
@@ -59,9 +60,10 @@ fn tables() -> Vec<(String, &'static str)> {
     own.chain(brokers::ALL.iter().map(|broker| (format!("route.{}", broker.name), broker.about))).collect()
 }
 
-/// Renders the page as Markdown.
+/// Renders the page as Markdown. A key that several tables share is described in the first.
 fn page() -> String {
     let mut page = HEAD.to_owned();
+    let mut first_tables = HashMap::new();
     for (table, about) in tables() {
         let title = if matches!(&*table, "consumer" | "route" | "route.destination" | "capture.table") {
             format!("[[{table}]]")
@@ -81,10 +83,20 @@ fn page() -> String {
         if keys.peek().is_some() {
             page.push_str("\n| Key | Type | Default | Description |\n|---|---|---|---|\n");
         }
+        let mut repeated: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for key in keys {
             let star = if key.place == Place::RelayOrRoute { " *" } else { "" };
             let file = if key.is_secret() { format!(", `{}_file`", key.name) } else { String::new() };
-            let _ = writeln!(page, "| `{}`{file}{star} | {} | {} | {} |", key.name, kind(key), default(key), key.doc);
+            let row = format!("| `{}`{file}{star} | {} | {} | {} |\n", key.name, kind(key), default(key), key.doc);
+            let first = first_tables.entry(row.clone()).or_insert_with(|| table.clone());
+            if *first == table {
+                page += &row;
+            } else {
+                repeated.entry(first.clone()).or_default().push(format!("`{}`", key.name));
+            }
+        }
+        for (first, names) in repeated {
+            let _ = writeln!(page, "\nAs in [`[{first}]`](#{}): {}.", first.replace('.', ""), names.join(", "));
         }
     }
     page
