@@ -138,8 +138,7 @@ pub(super) fn read(
     let path = table.child("schema");
     let schema = lookup.text(&path).unwrap_or_else(|| format!("{SCHEMA_PREFIX}{}", consumer.name));
     problems.extend(check_prefix(lookup, &path, &schema));
-    let schema = SchemaName::new(schema).map_err(|error| problems.push(lookup.problem(&path, error.to_string())));
-    Some((consumer, schema.ok()?))
+    Some((consumer, lookup.valid(&path, SchemaName::new(schema), problems)?))
 }
 
 fn check_prefix(lookup: &Lookup<'_>, path: &Path, schema: &str) -> Option<InvalidInput> {

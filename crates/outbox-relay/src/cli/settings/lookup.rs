@@ -50,6 +50,19 @@ impl Lookup<'_> {
         InvalidInput::new(path.to_string(), problem).at(origin)
     }
 
+    /// Returns the value, or else adds the error to `problems`.
+    pub(super) fn valid<T>(
+        &self,
+        path: &Path,
+        result: Result<T, impl ToString>,
+        problems: &mut Vec<InvalidInput>,
+    ) -> Option<T> {
+        if let Err(error) = &result {
+            problems.push(self.problem(path, error.to_string()));
+        }
+        result.ok()
+    }
+
     pub(super) fn value(&self, path: &Path) -> Option<Value> {
         if let Some((value, _)) = self.values.get(path) {
             return Some(value.clone());

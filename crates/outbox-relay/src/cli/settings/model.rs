@@ -136,7 +136,8 @@ impl Reader<'_> {
         let mut pg = database.and_then(|database| database.pg.clone());
         if let Some(url) = self.text(&path("database_url")) {
             let mut own = pg.unwrap_or_else(|| PgConfig::new("postgres://localhost"));
-            (own.url, own.url_source) = (url, self.source(&path("database_url")));
+            own.url = url;
+            own.url_source = self.source(&path("database_url"));
             if let Err(error) = own.connect_options() {
                 problems.push(self.problem(&path("database_url"), error.problem));
             }
@@ -178,7 +179,8 @@ impl Reader<'_> {
             problems.push(self.missing(&path("slot"), "app_outbox"));
         }
         let mut config = CaptureConfig::new(self.text(&path("slot"))?);
-        (config.url, config.message_prefix) = (url, self.text(&path("message_prefix")));
+        config.url = url;
+        config.message_prefix = self.text(&path("message_prefix"));
         config.public_messages = self.value(&path("public_messages")) == Some(Value::Switch(true));
         if let Some(Value::Number(events)) = self.value(&path("batch_size")) {
             config.batch_size = events.try_into().unwrap_or(usize::MAX);
@@ -190,8 +192,7 @@ impl Reader<'_> {
             config.idle_checkpoint = interval;
         }
         if let Some(json) = self.text(&path("table")) {
-            config.tables =
-                parse_tables(&json).map_err(|error| problems.push(self.problem(&path("table"), error))).ok()?;
+            config.tables = self.valid(&path("table"), parse_tables(&json), problems)?;
         }
         problems.extend(config.validate().err().map(|error| self.problem(&path(&error.field), error.problem)));
         // Capture uses `relay.lease`, which is validated with the routes. Capture also derives PostgreSQL timeouts
@@ -213,7 +214,10 @@ impl Reader<'_> {
             return None;
         };
         let config = traces::config(endpoint, login, self.source(&path("authorization")), self.text(&relay("name"))?);
-        config.map_err(|own| problems.extend(own.into_iter().map(|problem| self.with_origin(problem)))).ok()
+        if let Err(own) = &config {
+            problems.extend(own.iter().map(|problem| self.with_origin(problem.clone())));
+        }
+        config.ok()
     }
 
     /// Reads `[database]`. Without a URL, the result has a placeholder.
@@ -223,10 +227,7 @@ impl Reader<'_> {
         if needed && url.is_none() && !self.is_set(&path("url")) {
             problems.push(self.missing(&path("url"), "postgres://relay@localhost/app"));
         }
-        let schema = SchemaName::new(self.text(&path("schema"))?);
-        if let Err(error) = &schema {
-            problems.push(self.problem(&path("schema"), error.to_string()));
-        }
+        let schema = self.valid(&path("schema"), SchemaName::new(self.text(&path("schema"))?), problems);
         let connections = match self.value(&path("max_connections")) {
             Some(Value::Number(number)) => Some(u32::try_from(number).unwrap_or(u32::MAX)),
             _ => None,
@@ -239,15 +240,15 @@ impl Reader<'_> {
         let counts = counts.or_else(|| routes.and_then(|routes| counted.check_routes(routes).err()));
         let mut pg = PgConfig::new(url.as_deref().unwrap_or("postgres://localhost"));
         pg.listen_url = self.text(&path("listen_url"));
-        (pg.url_source, pg.listen_url_source) = (self.source(&path("url")), self.source(&path("listen_url")));
+        pg.url_source = self.source(&path("url"));
+        pg.listen_url_source = self.source(&path("listen_url"));
         let listening = pg.listen_url.as_ref().and_then(|_| pg.listen_options().err());
         for error in counts.into_iter().chain(pg.connect_options().err()).chain(listening) {
             problems.push(self.problem(&path(&error.field), error.problem));
         }
         pg.password_source = self.password_source(problems);
-        let schema = schema.ok()?;
         pg.max_connections = connections;
-        pg = pg.with_schema(schema);
+        pg = pg.with_schema(schema?);
         if let Some(file) = self.text(&path("ca_file")) {
             pg = pg.with_ca_file(file);
         }
@@ -258,9 +259,7 @@ impl Reader<'_> {
         let (command, iam) = (Path::new(None, "database.password_command"), Path::new(None, "database.rds_iam_region"));
         match (self.value(&command), self.text(&iam)) {
             (Some(Value::List(words)), None) => Some(credentials::password_command(words)),
-            (None, Some(region)) => {
-                credentials::rds_iam(&region).map_err(|problem| problems.push(self.problem(&iam, problem))).ok()
-            }
+            (None, Some(region)) => self.valid(&iam, credentials::rds_iam(&region), problems),
             (Some(_), Some(_)) => {
                 problems.push(self.problem(&iam, "contradicts `database.password_command`").remedy("keep one of them"));
                 None
