@@ -183,27 +183,43 @@ impl Activity {
     }
 }
 
+/// Whether a relay owns buckets of its outbox, or can expect some.
+struct Stake {
+    had_yielded: bool,
+    /// Getting a share back takes a renewal of each relay, which can be longer than [`LEAVE_AFTER`].
+    awaits_return: bool,
+    unowned_since: Instant,
+}
+
+impl Stake {
+    /// Records a tick, and returns whether the relay should leave the outbox to another process.
+    fn is_lost(&mut self, health: &RelayHealth, candidate: &Candidate, has_yielded: bool) -> bool {
+        // The other process has let the outbox sleep. If this one kept it, the next event would wait.
+        if self.had_yielded && !has_yielded && health.routes().iter().any(fails_alone) {
+            return true;
+        }
+        self.had_yielded = has_yielded;
+        let is_standby = health.routes().iter().any(|route| route.status().standby.is_some());
+        let still_waits = self.awaits_return && !is_owner(health) && !candidate.is_outranked();
+        self.awaits_return = !is_standby && (has_yielded || still_waits);
+        if self.awaits_return || is_owner(health) || health.routes().iter().any(may_get_buckets) {
+            self.unowned_since = Instant::now();
+        }
+        self.unowned_since.elapsed() >= LEAVE_AFTER
+    }
+}
+
 /// Waits until the relay has no reason to run. One with a problem keeps running: it alone remembers ambiguous failures,
 /// and without its database it could not release its leases.
 ///
 /// No event depends on this being exact, because the watcher probes the outbox afterwards.
 async fn finished(health: &RelayHealth, candidate: &Candidate, mut activity: Activity, sleep_after: Duration) -> End {
-    let (mut seen, mut quiet_since, mut unowned_since) = (0, Instant::now(), Instant::now());
-    let mut had_yielded = false;
-    // Getting a share back takes a renewal of each relay, which can be longer than `LEAVE_AFTER`.
-    let mut awaits_return = false;
+    let mut stake = Stake { had_yielded: false, awaits_return: false, unowned_since: Instant::now() };
+    let mut quiet_since = Instant::now();
+    let mut seen = 0;
     loop {
         let has_yielded = health.routes().iter().any(|route| route.status().yielded.is_some());
-        // The other process has let the outbox sleep. If this one kept it, the next event would wait.
-        if had_yielded && !has_yielded && health.routes().iter().any(fails_alone) {
-            return End::Left;
-        }
-        had_yielded = has_yielded;
-        let is_standby = health.routes().iter().any(|route| route.status().standby.is_some());
-        awaits_return = !is_standby && (has_yielded || awaits_return && !is_owner(health) && !candidate.is_outranked());
-        if awaits_return || is_owner(health) || health.routes().iter().any(may_get_buckets) {
-            unowned_since = Instant::now();
-        } else if unowned_since.elapsed() >= LEAVE_AFTER {
+        if stake.is_lost(health, candidate, has_yielded) {
             return End::Left;
         }
         let outcomes = health.routes().iter().map(outcomes).sum();
