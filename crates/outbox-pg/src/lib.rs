@@ -29,8 +29,10 @@
 //! }
 //! ```
 //!
-//! Events are written on your `sqlx` transaction, so the `sqlx` version (0.9) is part of the public API. For other
-//! database drivers, use the `outbox-producer` crate.
+//! Events are written on your `sqlx` transaction, so the `sqlx` version (0.9) is part of the public API.
+//!
+//! Enqueue with [`Outbox::in_transaction`], as above. A handler uses its `outbox_consumer::Context` instead, and other
+//! database drivers use `outbox_producer::Producer`.
 //!
 //! # Cargo features
 //!

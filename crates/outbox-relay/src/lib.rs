@@ -35,6 +35,18 @@
 //! To publish to a broker, enable its feature and pass its publisher instead. The relay retries through database and
 //! broker outages and logs them with `tracing`, so install a subscriber.
 //!
+//! # Which type starts a relay
+//!
+//! Use [`Service`], unless you need one of these:
+//!
+//! | Need | Type |
+//! |---|---|
+//! | One outbox, without consumers or queued destinations | [`PgRelay`] |
+//! | Only handlers | `outbox_consumer::Consumer` |
+//! | A schema or database per tenant | Those in [`outboxes`] |
+//! | The binary's configuration and commands | [`cli::Cli`] |
+//! | Another store than PostgreSQL | [`Relay`], or [`Route`] for one route |
+//!
 //! # Cargo features
 //!
 //! | Feature | Enables | Default |
@@ -60,11 +72,9 @@
 //!
 //! | Task | Start at |
 //! |---|---|
-//! | Add consumers and your server | [`Service`] |
 //! | Write events to the outbox | [`outbox_pg`] |
 //! | Configure filters, ordering, retries and memory limits | [`RouteConfig`] |
 //! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
-//! | Serve a schema or database per tenant | [`outboxes`] |
 //! | Choose the broker at run time | [`url`] |
 //! | Send every event to several brokers | [`FanOut`] |
 //! | Change payloads or headers before they are sent | [`Transform`], [`MessageTemplate`] |
@@ -72,7 +82,7 @@
 //! | Mount the console and the API in your application | [`http::AdminRouter`] |
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`problems`], [`metrics`] |
 //! | React to published, retried and dead-lettered events | [`Observer`] |
-//! | Use a custom store, or publish the backlog and exit | [`Relay`], [`Relay::run_until_idle`] |
+//! | Publish the backlog and exit | [`Relay::run_until_idle`] |
 //! | Support another broker | [`outbox_core::Publisher`], [`cli::Cli`] |
 //!
 //! The manual is in the repository's `docs` directory. Start with `guides/service.md`, and see
