@@ -1,5 +1,5 @@
-//! Checks module structure: sibling modules have no import cycles, and in the published crates a type's inherent
-//! methods are in one file.
+//! Checks module structure: sibling modules have no import cycles, the relay's layers import only downwards, and in the
+//! published crates a type's inherent methods are in one file.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,6 +8,15 @@ use super::outline::{Outline, Path};
 
 /// The crates that are checked only for import cycles.
 const UNPUBLISHED: [&str; 4] = ["crates/outbox-fixtures", "crates/outbox-services", "crates/outbox-testkit", "xtask"];
+
+/// The modules of `outbox-relay`, from the top layer down, as in `ARCHITECTURE.md`.
+const LAYERS: [&[&str]; 5] = [
+    &["main", "cli"],
+    &["http", "admin"],
+    &["url", "traces"],
+    &["service", "outboxes", "pg_relay", "source", "metrics", "problems"],
+    &["publishers", "engine", "telemetry", "config", "observer", "wakeup"],
+];
 
 /// For each module, the siblings that it or its descendants import, each with a file that does so.
 type Graph<'a> = BTreeMap<Path<'a>, BTreeMap<Path<'a>, &'a str>>;
@@ -27,7 +36,10 @@ pub(super) fn check<'a>(files: impl Iterator<Item = (&'a str, &'a str)>, finding
         }
     }
     for (package, files) in &crates {
-        check_crate(files, !UNPUBLISHED.contains(package), findings);
+        let graph = check_crate(files, !UNPUBLISHED.contains(package), findings);
+        if *package == "crates/outbox-relay" {
+            check_layers(files, &graph, findings);
+        }
     }
 }
 
@@ -42,7 +54,28 @@ fn locate(path: &str) -> Option<(&str, Path<'_>)> {
     Some((package, file.split('/').filter(|part| *part != root && *part != "mod").collect()))
 }
 
-fn check_crate(files: &[File<'_>], is_published: bool, findings: &mut Vec<Finding>) {
+fn check_layers(files: &[File<'_>], graph: &Graph<'_>, findings: &mut Vec<Finding>) {
+    let layer = |name: &str| LAYERS.iter().position(|layer| layer.contains(&name));
+    for File { path, module, .. } in files {
+        let [name] = module[..] else { continue };
+        let Some(own) = layer(name) else {
+            findings.push(Finding::new(
+                *path,
+                format!("`{name}` is in no layer"),
+                "add it to `LAYERS` and ARCHITECTURE.md",
+            ));
+            continue;
+        };
+        for (target, file) in graph.get(module).into_iter().flatten() {
+            if layer(target[0]).is_some_and(|other| other < own) {
+                let problem = format!("`{name}` imports `{}` from a higher layer", target[0]);
+                findings.push(Finding::new(*file, problem, "move the item down, or pass it in from above"));
+            }
+        }
+    }
+}
+
+fn check_crate<'a>(files: &[File<'a>], is_published: bool, findings: &mut Vec<Finding>) -> Graph<'a> {
     let is_module = |path: &Path<'_>| files.iter().any(|file| file.module == *path);
     // Ignore imports whose name is also a module's name. A re-exported function may share its module's name, and paths
     // through the module must not resolve to that function.
@@ -76,6 +109,7 @@ fn check_crate(files: &[File<'_>], is_published: bool, findings: &mut Vec<Findin
             reported.extend(cycle);
         }
     }
+    graph
 }
 
 /// Follows imports and re-exports from `path` to the definition, returning every path on the way.
@@ -156,6 +190,21 @@ mod tests {
             assert_eq!(with_child(text), ["`a::A` also has inherent methods in crates/x/src/a.rs"]);
         }
         assert_eq!(with_child("use super::A; impl Drop for A {}"), [""; 0]);
+    }
+
+    #[test]
+    fn layers_of_the_relay_import_only_downwards() {
+        let files = [
+            ("lib", "pub use service::Service;"),
+            ("cli", "use crate::engine;"),
+            ("engine/mod", ""),
+            ("engine/route", "use crate::{config, Service};"),
+            ("extra", ""),
+        ];
+        assert_eq!(
+            problems_in("crates/outbox-relay", &files),
+            ["`engine` imports `service` from a higher layer", "`extra` is in no layer"]
+        );
     }
 
     #[test]
