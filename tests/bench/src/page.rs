@@ -1,4 +1,4 @@
-//! Renders a scenario's JSON results as a Markdown section.
+//! Renders a scenario's JSON results as Markdown, which is printed after the run.
 
 use serde_json::Value;
 
@@ -22,8 +22,7 @@ pub(crate) fn markdown(report: &Value) -> String {
     let [cores, model, build, commit, day, load] =
         ["cores", "model", "build", "commit", "day", "load_before"].map(|key| text(&report["machine"][key]));
     format!(
-        "{page}\nSettings: {}.\n{cores} cores ({model}), {build} of commit `{commit}`, {day}, load {load} at start. \
-         [JSON]({scenario}.json).\n",
+        "{page}\nSettings: {}.\n{cores} cores ({model}), {build} of commit `{commit}`, {day}, load {load} at start.\n",
         settings.join(", "),
     )
 }

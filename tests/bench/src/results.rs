@@ -1,4 +1,4 @@
-//! The results directory: a JSON file per scenario, an appendix generated from them, and charts.
+//! The results directory: a JSON file per scenario, and charts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,14 +15,6 @@ const PUBLISHED_DIR: &str = "docs/performance";
 
 /// The directory for results of other scenarios, debug builds or non-default settings.
 const SCRATCH_DIR: &str = "target/bench";
-
-const APPENDIX: &str = "results.md";
-
-const INTRODUCTION: &str = "# Benchmark results
-
-`cargo xtask bench SCENARIO` generates this page from the JSON files beside it. Each heading names a scenario.
-Values are medians across rounds, with the range in parentheses.
-";
 
 /// Prints a report and writes its files.
 pub(crate) fn record(scenario: &str, report: &Report, machine: &Machine, settings: &Settings) -> Outcome {
@@ -45,8 +37,7 @@ pub(crate) fn record(scenario: &str, report: &Report, machine: &Machine, setting
     if !report.charted_ratios.is_empty() {
         write(&format!("{scenario}.svg"), chart::draw(report))?;
     }
-    write(APPENDIX, appendix(&dir)?)?;
-    eprintln!("wrote {scenario}.json and {APPENDIX} in {}", dir.canonicalize()?.display());
+    eprintln!("wrote {scenario}.json in {}", dir.canonicalize()?.display());
     Ok(())
 }
 
@@ -57,33 +48,4 @@ pub(crate) fn is_published(scenario: &str) -> bool {
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
-}
-
-fn appendix(dir: &Path) -> Outcome<String> {
-    let mut sections = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "json") {
-            let report = serde_json::from_slice(&fs::read(&path)?);
-            sections.push(page::markdown(&report.map_err(|error| format!("{}: {error}", path.display()))?));
-        }
-    }
-    sections.sort();
-    Ok(format!("{INTRODUCTION}\n{}", sections.join("\n")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn appendix_matches_the_published_results() {
-        let dir = root().join(PUBLISHED_DIR);
-        let (path, page) = (dir.join(APPENDIX), appendix(&dir).unwrap());
-        if std::env::var_os("UPDATE_DOCS").is_some() {
-            fs::write(&path, &page).unwrap();
-        }
-        let written = fs::read_to_string(path).unwrap();
-        assert!(written == page, "{APPENDIX} is out of date: run this test once with UPDATE_DOCS=1");
-    }
 }

@@ -21,7 +21,7 @@ options:
   --only NAME        run one variant, or one case of `debezium-kafka` or `everyday`, without writing reports
   --out DIR          output directory
 
-Each scenario writes NAME.json and regenerates results.md. Optimized builds with default options replace published
+Each scenario prints its results and writes NAME.json. Optimized builds with default options replace published
 results in docs/performance; other runs write to target/bench. --out overrides both.
 
 PostgreSQL is started with durable settings unless OUTBOX_BENCH_PG_URL is set. Brokers are started on demand and
