@@ -16,10 +16,10 @@ const SCRAPE_INTERVAL: Duration = seconds(5);
 /// A failure must page within this time.
 const PAGE_WITHIN: Duration = seconds(300);
 
-/// Returns the alert that the runbooks' index gives for a code.
+/// Returns the critical alert that the runbooks' index gives for a code.
 pub(super) fn alert_of(code: Code) -> Option<&'static str> {
     let index = include_str!("../../../../docs/operations/README.md");
-    let row = index.lines().find_map(|line| line.strip_prefix(&format!("| `{}` | [", code.as_str())))?;
+    let row = index.lines().find_map(|line| line.strip_prefix(&format!("| `{}` | error | [", code.as_str())))?;
     row.split(']').next()
 }
 

@@ -1,4 +1,4 @@
-//! The kinds of problem. Their names are a public contract, which `docs/operations/monitoring.md` lists.
+//! The kinds of problem. Their names are a public contract, which `docs/operations/README.md` lists.
 
 /// How urgent a problem is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
