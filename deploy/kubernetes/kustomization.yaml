@@ -1,4 +1,4 @@
-# kubectl apply -k deploy/kubernetes; see docs/start/installing.md for the prerequisites.
+# kubectl apply -k deploy/kubernetes; see docs/operations/deploying.md for the prerequisites.
 # The manifests are the Helm chart's default output. Change them in the chart, or patch them here.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

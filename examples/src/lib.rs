@@ -5,7 +5,7 @@
 //! | `src/bin/axum-service.rs` | A web service that produces, relays and consumes events, with tests |
 //! | `src/orders.rs` | Business code that writes data and its event in one transaction |
 //! | `src/legacy_outbox.rs` | The same service with a Debezium outbox table, for change data capture |
-//! | `src/bin/billing.rs` | The tutorial's typed handler |
+//! | `src/bin/billing.rs` | The tutorial's handler, in Rust |
 //! | `src/bin/custom-relay.rs` | A custom relay binary for any broker |
 //! | `src/bin/journal-relay.rs` | The stock command line with a custom publisher and a transform |
 //! | `src/bin/idempotent-consumer.rs` | A consumer that ignores duplicate deliveries |
@@ -13,6 +13,7 @@
 //! | `src/bin/saga.rs` | Two services with typed handlers and a compensating action |
 //! | `src/consumer/` | A consumer for JSON Lines and for each broker |
 //! | `src/bin/demo/` | The end-to-end demo: `cargo xtask demo` |
+//! | `walkthrough.md` | Two relays through an outage, rejected events and a rolling upgrade |
 
 #[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../README.md")]
@@ -27,8 +28,8 @@ mod consuming {}
 mod other_producers {}
 
 #[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/inbox.md")]
-mod inbox {}
+#[doc = include_str!("../../docs/reference/consumer.md")]
+mod consumer_reference {}
 
 #[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/service.md")]
@@ -58,7 +59,7 @@ mod queued_destinations {}
 #[doc = include_str!("../../docs/guides/outboxes.md")]
 mod outboxes {}
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/writing-events.md")]
 mod writing_events {}
 

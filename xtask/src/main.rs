@@ -85,7 +85,7 @@ cargo xtask <command>
   bench [SCENARIO...] [--quick] [--help]   benchmark the relay against baselines (docs/performance.md)
   chaos [--minutes N] [--seed S] [--seeds N] [--broker {chaos_brokers}]
                                            inject faults and verify the delivery history
-  dist [--broker NAME]                     build release archives in target/dist (docs/start/installing.md)
+  dist [--broker NAME]                     build release archives in target/dist (docs/operations/deploying.md)
   install-check                            install the relay from its packages and from Git, and run it
   drivers                                  lint and test the diesel-async, SeaORM and sqlx 0.8 producers
   fuzz [--minutes N] [TARGET]              fuzz the input parsers

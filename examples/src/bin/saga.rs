@@ -2,6 +2,16 @@
 //! Two services with separate databases talk through any broker:
 //! `saga (orders | payments) DATABASE_URL PUBLISH_URL SUBSCRIBE_URL`
 //! The `orders` service reads one order per line from standard input: `ORDER CENTS`
+//!
+//! With NATS and two empty databases, the orders `1 6000` and `2 6000` end as `paid` and `cancelled`:
+//!
+//! ```sh
+//! saga="cargo run -p outbox-examples --features saga --bin saga --"
+//! $saga payments postgres://localhost/payments \
+//!   'nats://localhost?topic=P.events' 'nats://localhost?stream=O&consumer=payments' &
+//! $saga orders postgres://localhost/orders \
+//!   'nats://localhost?topic=O.events' 'nats://localhost?stream=P&consumer=orders'
+//! ```
 
 use anyhow::{Context as _, bail};
 use outbox_consumer::{Consumer, Context};

@@ -76,7 +76,7 @@ async fn second_name_receives_only_if_it_starts_after_the_first_has_stopped(brok
     until_seen(&db, "second", "7 8").await;
 }
 
-/// The recipe in `docs/guides/patterns.md`: a new name and a new subscription, which starts at the oldest message.
+/// The recipe in `docs/reference/consumer.md`: a new name and a new subscription, which starts at the oldest message.
 async fn new_name_and_subscription_receive_the_past_and_the_future(broker: &str) {
     let (subscription, db) = setup(broker).await;
     let subscriber = |name: &str| {

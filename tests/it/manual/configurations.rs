@@ -7,7 +7,7 @@ use outbox_testkit::certificates::Authority;
 use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::relay::binary;
 
-const PAGES: [&str; 15] = [
+const PAGES: [&str; 14] = [
     "brokers/kafka.md",
     "brokers/moving.md",
     "brokers/nats.md",
@@ -18,7 +18,6 @@ const PAGES: [&str; 15] = [
     "brokers/webhook.md",
     "concepts/routing.md",
     "guides/capture.md",
-    "guides/http-handlers.md",
     "guides/other-producers.md",
     "guides/outboxes.md",
     "guides/queued-destinations.md",

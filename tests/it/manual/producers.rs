@@ -15,10 +15,11 @@ use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::{seconds, within};
+use crate::fixtures::pages::blocks;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// The page that links to each example program and embeds the Python one.
+/// The page that links to each example program and quotes the Python one.
 const PAGE: &str = include_str!("../../../docs/guides/producers.md");
 
 /// Selects the rows without their generated columns. JSON is normalized, because whitespace differs between languages.
@@ -153,9 +154,12 @@ async fn psql_producer_matches_rust_enqueue() {
 fn manual_embeds_current_producer_examples() {
     for entry in fs::read_dir(file("")).unwrap() {
         let path = entry.unwrap().path();
-        let block = format!("\n{}```\n", fs::read_to_string(&path).unwrap());
         let name = path.file_name().unwrap().to_str().unwrap();
         assert!(PAGE.contains(&format!("/examples/producers/{name})")), "the page does not link to {name}");
-        assert!(name != "producer.py" || PAGE.contains(&block), "the page's copy of {name} is out of date");
+    }
+    let program = fs::read_to_string(file("producer.py")).unwrap();
+    let (_, excerpts) = blocks(PAGE).find(|(kind, _)| *kind == "python").unwrap();
+    for excerpt in excerpts.split("\n\n") {
+        assert!(program.contains(excerpt), "producer.py lacks: {excerpt}");
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the walkthrough, the quickstart and the tutorial as scripts and checks their output.
+//! Runs the walkthrough and the tutorial as scripts and checks their output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,16 +27,6 @@ const BROKER: &str = r#"broker() {
     until [ "$(cat done 2>/dev/null)" = "$1" ]; do sleep 0.05; done
 }
 "#;
-
-/// Stands in for the quickstart's reader, who has installed the relay and stops `run` once the event has appeared.
-const READER: &str = r#"outbox-relay() {
-    [ "$1" = run ] || { "$BUILT" "$@"; return; }
-    "$BUILT" "$@" 2>relay.log &
-    echo $! >relay.pid
-    until grep -qs order.placed events.jsonl; do sleep 0.1; done
-    kill $!
-    wait $!
-}"#;
 
 /// A shell block and its documented output.
 #[derive(Debug, PartialEq, Eq)]
@@ -185,7 +175,7 @@ async fn walkthrough_commands_print_documented_output() {
     require("curl", curl);
     // Use a dedicated server, because the walkthrough creates cluster-wide roles.
     let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
-    let page = page("operations/walkthrough.md");
+    let page = page("../examples/walkthrough.md");
     let steps = steps(&page);
     within(seconds(250), async {
         let queue = Queue::declared(&url).await;
@@ -216,39 +206,22 @@ async fn walkthrough_commands_print_documented_output() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn getting_started_commands_print_documented_output() {
-    let relay = binary();
-    let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
-    let page = page("start/getting-started.md").replace("postgres://postgres@localhost/app", &server.url());
-    let mut steps = steps(&page);
-    steps.insert(0, Step { shell: READER, prints: None });
-    within(seconds(60), async {
-        let variables =
-            [("BUILT", relay.to_str().unwrap()), ("PSQLRC", "/dev/null"), ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0")];
-        let mut shell = Session::begin(&steps, &server, &variables);
-        until(seconds(50), "the script exits", || std::future::ready(shell.watch())).await;
-        shell.judge(&steps);
-    })
-    .await;
-}
-
-/// Runs the tutorial without the step that starts with `other_handler`.
-async fn tutorial_prints_documented_output(other_handler: &str) {
+/// Runs a variant of the tutorial, and then the steps in `sequel`.
+async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str) {
     let relay = binary();
     let (server, nats, psycopg) = block_in_place(|| {
         let psycopg = require("python", drivers::psycopg(&|_| {}));
         (require("pg", Postgres::start(Options::default())), require("nats", Nats::start(Version::New)), psycopg)
     });
     let port = free_port().unwrap().to_string();
-    let page = page("start/tutorial.md")
+    let page = tutorial
         .replace("8080", &port)
         .replace("postgres://postgres@localhost/app", &server.url())
         .replace("nats://localhost:4222", &nats.url())
         .replace("~/outbox", concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     let (_, page) = page.split_once("Work in an empty directory").unwrap();
-    let mut steps = steps(page);
-    steps.remove(steps.iter().position(|step| step.shell.starts_with(other_handler)).unwrap());
+    let mut steps: Vec<_> = steps(page).into_iter().chain(steps(sequel)).collect();
+    steps.push(Step { shell: "kill $(cat ./*.pid)", prints: None });
     steps.insert(0, Step { shell: r#"PATH="$BUILT:$PATH""#, prints: None });
     let variables = [
         ("BUILT", relay.parent().unwrap().to_str().unwrap()),
@@ -264,12 +237,23 @@ async fn tutorial_prints_documented_output(other_handler: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tutorial_works_with_a_python_handler() {
-    tutorial_prints_documented_output("billing ").await;
+    let pages = page("guides/producers.md") + page("guides/http-handlers.md").as_str();
+    let sequel: Vec<String> = blocks(&pages)
+        .filter(|(kind, _)| matches!(*kind, "sh" | "text"))
+        .map(|(kind, text)| format!("\n```{kind}\n{text}\n```\n"))
+        .collect();
+    tutorial_prints_documented_output(&page("start/tutorial.md"), &sequel.concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tutorial_works_with_a_rust_handler() {
-    tutorial_prints_documented_output("cat >>outbox.toml").await;
+    // The example `billing` replaces both the relay's consumer and the Python program.
+    let page = page("start/tutorial.md");
+    let (before, rest) = page.split_once("[[consumer]]\n").unwrap();
+    let (_, rest) = rest.split_once("END\n").unwrap();
+    let (between, after) = rest.split_once(r#"python3 "$CLONE/examples/consumers/handler.py" 2>"#).unwrap();
+    let billing = r#"billing "$DATABASE_URL" "$NATS?stream=EVENTS&consumer=billing" >"#;
+    tutorial_prints_documented_output(&format!("{before}END\n{between}{billing}{after}"), "").await;
 }
 
 #[test]

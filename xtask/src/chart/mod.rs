@@ -23,7 +23,7 @@ const RELEASED_VALUES: &str = include_str!("released.yaml");
 const CONVENTIONAL_VALUES: &str = include_str!("conventional.yaml");
 
 /// The page whose only YAML block is a pod with a handler and a relay.
-const SIDECAR_PAGE: &str = "docs/guides/http-handlers.md";
+const SIDECAR_PAGE: &str = "docs/operations/deploying.md";
 
 pub(crate) fn check() -> Outcome {
     let released = compat::released_directory(RELEASED, "deploy/helm")?;
@@ -124,7 +124,8 @@ fn disabled_dependency(namespace: &Namespace) -> Outcome {
 /// The manual's pod is valid, and its handler is the native sidecar, which starts first and stops last.
 fn sidecar(namespace: &Namespace) -> Outcome {
     let page = fs::read_to_string(root().join(SIDECAR_PAGE)).map_err(|error| format!("{SIDECAR_PAGE}: {error}"))?;
-    let block = page.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```"));
+    let section = page.split_once("## Running as a sidecar").map_or("", |(_, section)| section);
+    let block = section.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```"));
     namespace.write("sidecar.yaml", block.ok_or_else(|| format!("{SIDECAR_PAGE} has no YAML block"))?.0)?;
     namespace.kubectl("create configmap billing")?;
     namespace.kubectl("apply --validate=strict --filename=sidecar.yaml")?;

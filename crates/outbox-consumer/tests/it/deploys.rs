@@ -93,10 +93,8 @@ async fn consumer_without_migrations_runs_without_the_table_and_uses_the_manuals
     case.queue.send(&event("other", 0));
     case.queue.send(&event("placed", 1));
     case.wait_for(ENTRIES, "1");
-    let sql = include_str!("../../../../docs/guides/consuming.md")
-        .split("```")
-        .find(|block| block.contains("billing.handled_types ("));
-    case.db.psql(&sql.unwrap().trim_start_matches("sql").replace("billing", "test")).unwrap();
+    let sql = include_str!("../../../../docs/reference/consumer-tables.sql");
+    case.db.psql(&sql.replace("billing", "test")).unwrap();
     case.wait_for(TYPES, "1");
 }
 

@@ -112,7 +112,7 @@ async fn concurrent_inbox_creation_succeeds_in_any_schema() {
         tx.commit().await.unwrap();
     }
     // The SQL script for other migration tools creates the same table, and matches the script in the documentation.
-    let page = std::fs::read_to_string("../../docs/guides/inbox.md").unwrap();
+    let page = std::fs::read_to_string("../../docs/reference/consumer-tables.sql").unwrap();
     assert!(page.contains(&Inbox::default().sql().replace("\"inbox\"", "inbox")));
     run(&mut conn, "CREATE SCHEMA by_hand").await.unwrap();
     run(&mut conn, &Inbox::new(SchemaName::new("by_hand").unwrap()).sql().repeat(2)).await.unwrap();
