@@ -24,7 +24,7 @@ use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::relay::RelayConfig;
 
-/// The quickstart's tables, with a column that records the order of the invoices.
+/// The tutorial's tables, with a column that records the order of the invoices.
 const TABLES: &str = "CREATE TABLE invoices (order_id bigint, place bigserial);
                       CREATE TABLE processed_events (event_id uuid PRIMARY KEY)";
 const INVOICES: &str = "SELECT string_agg(order_id::text, ' ' ORDER BY place) FROM invoices";
