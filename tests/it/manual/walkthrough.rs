@@ -237,7 +237,8 @@ async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tutorial_works_with_a_python_handler() {
-    let pages = page("guides/producers.md") + page("guides/http-handlers.md").as_str();
+    // The producer runs last, so that no later step waits behind its 20,000 events.
+    let pages = page("guides/http-handlers.md") + page("guides/producers.md").as_str();
     let sequel: Vec<String> = blocks(&pages)
         .filter(|(kind, _)| matches!(*kind, "sh" | "text"))
         .map(|(kind, text)| format!("\n```{kind}\n{text}\n```\n"))
