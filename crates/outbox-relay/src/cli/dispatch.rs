@@ -11,8 +11,8 @@ use super::output::Output;
 use super::routes::RoutesCommand;
 use super::selection::Selection;
 use super::{
-    adopt, all_outboxes, audit, blocked, check, daemon, dead_letters, enqueue, events, gaps, generate, handlers,
-    history, inbox, init, logging, migrate, provision, retries, routes, scheduled, status, wal,
+    adopt, all_outboxes, audit, blocked, check, daemon, dead_letters, enqueue, events, gaps, generate, handlers, inbox,
+    init, logging, migrate, provision, purge, replay, retries, routes, scheduled, status, wal,
 };
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::Transforms;
@@ -137,8 +137,8 @@ async fn run(
         Command::Blocked(command) => blocked::run(admin()?, selection, command, output).await,
         Command::Retries(command) => retries::run(admin()?, selection, command, output).await,
         Command::Scheduled(command) => scheduled::run(admin()?, command, output).await,
-        Command::Replay(args) => history::replay(admin()?, selection.one()?, args, output).await,
-        Command::Purge(args) => history::purge(admin()?, selection.one()?, args, output).await,
+        Command::Replay(args) => replay::run(admin()?, selection.one()?, args, output).await,
+        Command::Purge(args) => purge::run(admin()?, selection.one()?, args, output).await,
         Command::Wal(command) => {
             Box::pin(wal::run(for_admin::capture_service(settings, selection.one()?)?, command, output)).await
         }

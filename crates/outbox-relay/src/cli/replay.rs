@@ -1,13 +1,13 @@
-//! `replay` and `purge`.
+//! `replay`: sends events of the history again.
 
 use clap::Args;
 
 use super::backfill;
-use super::change::{RepublishArgs, apply, execute, print_result};
+use super::change::{RepublishArgs, execute, print_result};
 use super::output::Output;
 use crate::admin::failure::CommandError;
-use crate::admin::{Action, AdminService, Change, Filter};
-use crate::cli::settings::{Outbox, format_duration};
+use crate::admin::{Action, AdminService, Change};
+use crate::cli::settings::Outbox;
 
 pub(crate) const REPLAY_EXAMPLES: &str = "\
 Examples:
@@ -16,12 +16,6 @@ Examples:
   outbox-relay replay --since 2026-12-24T18:00:00Z --before 2026-12-24T19:00:00Z
   outbox-relay replay --outbox billing --since 2h --new-id
   outbox-relay replay --into partner --since 7d";
-
-pub(crate) const PURGE_EXAMPLES: &str = "\
-Examples:
-  outbox-relay purge --dry-run
-  outbox-relay purge --before 30d --reason 'disk is full'
-  outbox-relay purge --dead-letters --before 90d --reason 'retention policy'";
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplayArgs {
@@ -36,23 +30,7 @@ pub(crate) struct ReplayArgs {
     late: bool,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct PurgeArgs {
-    /// Cutoff: an age by the database clock (30d) or a timestamp (2026-12-24T18:00:00Z) [default: history.keep]
-    #[arg(long, value_name = "TIME")]
-    before: Option<String>,
-    /// Delete events dead-lettered before the cutoff instead of history
-    #[arg(long, requires = "before")]
-    dead_letters: bool,
-    /// Count matching events without changing them
-    #[arg(long)]
-    dry_run: bool,
-    /// Reason to record in the `audit` table; required to delete dead letters
-    #[arg(long, value_name = "TEXT")]
-    reason: Option<String>,
-}
-
-pub(super) async fn replay(
+pub(super) async fn run(
     admin: AdminService,
     outbox: &Outbox,
     args: ReplayArgs,
@@ -87,19 +65,4 @@ fn hint(outbox: &Outbox, affected: u64, new_id: bool) -> Option<&'static str> {
              id; to have one consumer handle events again, use --outbox CONSUMER --new-id",
         ),
     }
-}
-
-pub(super) async fn purge(
-    admin: AdminService,
-    outbox: &Outbox,
-    args: PurgeArgs,
-    output: Output,
-) -> Result<(), CommandError> {
-    let PurgeArgs { before, dead_letters, dry_run, reason } = args;
-    let before = before.or_else(|| outbox.history.map(|history| format_duration(history.keep)));
-    let before =
-        before.ok_or_else(|| CommandError::Usage("--before: is required when history.keep is off".to_owned()))?;
-    let filter = Filter { before: Some(before), ..Filter::default() };
-    let action = if dead_letters { Action::Discard } else { Action::PurgeHistory };
-    apply(admin, action, Change { filter, dry_run, reason, ..Change::default() }, output).await
 }
