@@ -4,16 +4,16 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::args::{Command, Migrate};
-use super::blocked::{self, BlockedCommand};
-use super::change::{execute, os_user};
-use super::dead_letters::{self, DeadLettersCommand};
+use super::bulk::change::{execute, os_user};
+use super::commands::blocked::{self, BlockedCommand};
+use super::commands::dead_letters::{self, DeadLettersCommand};
+use super::commands::events::{self, EventsCommand};
+use super::commands::retries::{self, RetriesCommand};
+use super::commands::routes::{self, RoutesCommand};
+use super::commands::scheduled::{self, ScheduledCommand};
 use super::each::{Item, Results, for_all};
-use super::events::{self, EventsCommand};
-use super::list::columns;
-use super::output::{Output, print};
-use super::retries::{self, RetriesCommand};
-use super::routes::{self, RoutesCommand};
-use super::scheduled::{self, ScheduledCommand};
+use super::print::list::columns;
+use super::print::output::{Output, print};
 use super::selection::{Discovered, NO_OTHER_OUTBOXES, Selection};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
@@ -46,7 +46,7 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
         Command::DeadLetters(DeadLettersCommand::Discard(args)) => apply(selection, Action::Discard, args.into()).await,
         Command::Events(EventsCommand::Discard(args)) => apply(selection, Action::DiscardEvents, (*args).into()).await,
         Command::Events(EventsCommand::Erase(args)) => {
-            return Box::pin(super::erase::run(selection, args, output)).await;
+            return Box::pin(super::commands::erase::run(selection, args, output)).await;
         }
         Command::Events(EventsCommand::List(args)) => search(selection, (*args).into()).await,
         Command::DeadLetters(DeadLettersCommand::List(args)) => {
@@ -156,7 +156,7 @@ async fn list<T: Serialize>(
 /// script, which the text then has once.
 async fn roles(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
     let call = async |outbox: &Outbox| {
-        let sql = super::migrate::roles_sql(outbox);
+        let sql = super::commands::migrate::roles_sql(outbox);
         Ok(Printed { json: json!({ "sql": sql }), text: sql })
     };
     let results = for_all(&discover(selection).await?, call, |_| Ok(())).await?;

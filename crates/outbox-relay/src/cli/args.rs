@@ -5,25 +5,25 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-use super::adopt::AdoptArgs;
-use super::audit::AuditCommand;
-use super::blocked::BlockedCommand;
-use super::dead_letters::DeadLettersCommand;
-use super::enqueue::EnqueueArgs;
-use super::events::EventsCommand;
-use super::gaps::GapsCommand;
-use super::generate::{Generate, version};
-use super::handlers::HandlersCommand;
-use super::inbox::InboxCommand;
-use super::init::InitArgs;
-use super::migrate::SqlArgs;
-use super::output::Output;
-use super::purge::{PURGE_EXAMPLES, PurgeArgs};
-use super::replay::{REPLAY_EXAMPLES, ReplayArgs};
-use super::retries::RetriesCommand;
-use super::routes::RoutesCommand;
-use super::scheduled::ScheduledCommand;
-use super::wal::WalCommand;
+use super::commands::adopt::AdoptArgs;
+use super::commands::audit::AuditCommand;
+use super::commands::blocked::BlockedCommand;
+use super::commands::dead_letters::DeadLettersCommand;
+use super::commands::enqueue::EnqueueArgs;
+use super::commands::events::EventsCommand;
+use super::commands::gaps::GapsCommand;
+use super::commands::generate::{Generate, version};
+use super::commands::handlers::HandlersCommand;
+use super::commands::inbox::InboxCommand;
+use super::commands::init::InitArgs;
+use super::commands::migrate::SqlArgs;
+use super::commands::purge::{PURGE_EXAMPLES, PurgeArgs};
+use super::commands::replay::{REPLAY_EXAMPLES, ReplayArgs};
+use super::commands::retries::RetriesCommand;
+use super::commands::routes::RoutesCommand;
+use super::commands::scheduled::ScheduledCommand;
+use super::commands::wal::WalCommand;
+use super::print::output::Output;
 use crate::cli::settings::parse_duration;
 
 const EXAMPLES: &str = "\
@@ -82,7 +82,7 @@ pub(crate) enum Invocation {
     ///
     /// Writes outbox.toml, or the file given by --config. If the file exists, a new consumer or its first route is
     /// appended to it. Nothing is ever overwritten.
-    #[command(after_help = super::init::EXAMPLES)]
+    #[command(after_help = super::commands::init::EXAMPLES)]
     Init(InitArgs),
     #[command(flatten)]
     Command(Box<Command>),
@@ -126,7 +126,7 @@ pub(crate) enum Command {
     ///
     /// Lists what exists, what is missing and what differs. It never deletes anything, and can be repeated or
     /// run twice at once. Exits 1 if a broker is unreachable or refuses.
-    #[command(after_help = super::provision::EXAMPLES)]
+    #[command(after_help = super::commands::provision::EXAMPLES)]
     Provision {
         /// Create what is missing
         #[arg(long)]
@@ -159,11 +159,11 @@ pub(crate) enum Command {
     },
 
     /// Find events in any state, show why they are waiting, or delete them
-    #[command(subcommand, after_help = super::events::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::events::EXAMPLES)]
     Events(EventsCommand),
 
     /// List, pause or resume routes
-    #[command(subcommand, after_help = super::routes::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::routes::EXAMPLES)]
     Routes(RoutesCommand),
 
     /// List the changes that operators have made
@@ -173,30 +173,30 @@ pub(crate) enum Command {
     /// List, show, redrive or discard dead letters
     ///
     /// Changes are recorded in the `audit` table. Requires the outbox_operator role.
-    #[command(subcommand, after_help = super::dead_letters::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::dead_letters::EXAMPLES)]
     DeadLetters(DeadLettersCommand),
 
     /// List, retry or skip failed events that block their aggregates (on_dead = "block")
     ///
     /// A running relay picks up changes within about a second. Changes are recorded in the `audit` table.
-    #[command(subcommand, after_help = super::blocked::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::blocked::EXAMPLES)]
     Blocked(BlockedCommand),
 
     /// List failed events awaiting a retry, or retry them now
-    #[command(subcommand, after_help = super::retries::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::retries::EXAMPLES)]
     Retries(RetriesCommand),
 
     /// List or cancel scheduled events
     ///
     /// Changes are recorded in the `audit` table.
-    #[command(subcommand, after_help = super::scheduled::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::scheduled::EXAMPLES)]
     Scheduled(ScheduledCommand),
 
     /// Republish events from the history (history.keep) in their original order
     ///
     /// Events move back into the outbox, after any newer events of the same aggregate. Concurrent replays move each
     /// event only once. Changes are recorded in the `audit` table. Requires the outbox_operator role.
-    #[command(after_help = super::history::REPLAY_EXAMPLES)]
+    #[command(after_help = REPLAY_EXAMPLES)]
     Replay(ReplayArgs),
 
     /// Delete old history or dead letters
@@ -204,36 +204,36 @@ pub(crate) enum Command {
     /// Relays do this automatically when history.keep or dead_letters.keep is set. History partitions are dropped only
     /// when they are entirely older than the cutoff. Changes are recorded in the `audit` table. Requires the
     /// outbox_operator role.
-    #[command(after_help = super::history::PURGE_EXAMPLES)]
+    #[command(after_help = PURGE_EXAMPLES)]
     Purge(PurgeArgs),
 
     /// Set up, inspect or remove change data capture from the write-ahead log
     ///
     /// Relays with a `[capture]` section do the capturing. Changes are recorded in the `audit` table.
-    #[command(subcommand, after_help = super::wal::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::wal::EXAMPLES)]
     Wal(WalCommand),
 
     /// Propose a mapping for an existing outbox table, or print the SQL that cuts over from its relay
     ///
     /// Changes nothing, and needs only database.url. The output is a `[[capture.table]]` entry, with notes and sample
     /// events as comments. A mapping for the table in --mapping, or else in the configuration, replaces the proposal.
-    #[command(after_help = super::adopt::EXAMPLES)]
+    #[command(after_help = super::commands::adopt::EXAMPLES)]
     Adopt(Box<AdoptArgs>),
 
     /// Find the events that a consumer has missed, or create or purge its inbox table
-    #[command(subcommand, after_help = super::inbox::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::inbox::EXAMPLES)]
     Inbox(InboxCommand),
 
     /// List a Rust consumer's handlers, or stop waiting for one after a rollback
-    #[command(subcommand, after_help = super::handlers::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::handlers::EXAMPLES)]
     Handlers(HandlersCommand),
 
     /// List or acknowledge messages that a broker deleted before a consumer received them
-    #[command(subcommand, after_help = super::gaps::EXAMPLES)]
+    #[command(subcommand, after_help = super::commands::gaps::EXAMPLES)]
     Gaps(GapsCommand),
 
     /// Write events to the outbox in one transaction
-    #[command(after_help = super::enqueue::EXAMPLES)]
+    #[command(after_help = super::commands::enqueue::EXAMPLES)]
     Enqueue(Box<EnqueueArgs>),
 }
 

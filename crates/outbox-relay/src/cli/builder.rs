@@ -11,9 +11,11 @@ use outbox_core::{Envelope, Headers, Payload, Publisher};
 use serde::de::DeserializeOwned;
 
 use super::args::Args;
+use super::commands::generate;
 use super::dispatch::dispatch;
-use super::output::{Output, render_failure};
-use super::{generate, help, program};
+use super::help;
+use super::print::output::{Output, render_failure};
+use super::print::program;
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::{self, Transforms, custom};
 use crate::cli::settings::InvalidInput;

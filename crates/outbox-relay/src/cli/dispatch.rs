@@ -5,15 +5,16 @@ use std::num::NonZeroUsize;
 use outbox_core::Provision;
 
 use super::args::{Args, Command, Invocation, Migrate};
-use super::dead_letters::DeadLettersCommand;
-use super::inbox::InboxCommand;
-use super::output::Output;
-use super::routes::RoutesCommand;
-use super::selection::Selection;
-use super::{
-    adopt, all_outboxes, audit, blocked, check, daemon, dead_letters, enqueue, events, gaps, generate, handlers, inbox,
-    init, logging, migrate, provision, purge, replay, retries, routes, scheduled, status, wal,
+use super::commands::dead_letters::DeadLettersCommand;
+use super::commands::inbox::InboxCommand;
+use super::commands::routes::RoutesCommand;
+use super::commands::{
+    adopt, audit, blocked, check, dead_letters, enqueue, events, gaps, generate, handlers, inbox, init, migrate,
+    provision, purge, replay, retries, routes, scheduled, status, wal,
 };
+use super::print::output::Output;
+use super::selection::Selection;
+use super::{all_outboxes, daemon, logging};
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::table::Broker;

@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use super::enqueue;
-use super::output::{Output, render_failure};
+use super::commands::enqueue;
+use super::print::output::{Output, render_failure};
 use crate::cli::settings::{self, Inputs, Needs};
 use crate::http::api;
 

@@ -1,0 +1,99 @@
+//! Filter and pagination flags.
+
+use clap::Args;
+use outbox_core::EventId;
+use uuid::Uuid;
+
+use crate::admin::{ERROR_KINDS, Filter, Page};
+
+#[derive(Debug, Args)]
+pub(crate) struct FilterArgs {
+    /// Filter by event id (repeatable)
+    #[arg(long = "event-id", value_name = "UUID")]
+    event_ids: Vec<Uuid>,
+    /// Filter by aggregate type
+    #[arg(long, value_name = "NAME")]
+    aggregate_type: Option<String>,
+    /// Filter by aggregate id
+    #[arg(long, value_name = "ID")]
+    aggregate_id: Option<String>,
+    /// Filter by event type
+    #[arg(long, value_name = "NAME")]
+    event_type: Option<String>,
+    /// Filter by the active route that matches
+    #[arg(long, value_name = "NAME", conflicts_with = "all")]
+    route: Option<String>,
+    /// Select events that no active route matches
+    #[arg(long, conflicts_with_all = ["all", "route"])]
+    unrouted: bool,
+    /// Select events that last failed (scheduled, events discard: were written; replay, verify: were published) since
+    /// TIME: an age by the database clock (1h30m), a date (2026-12-24) or a timestamp (2026-12-24T18:00:00Z); UTC unless
+    /// it has an offset
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Select events before TIME (see --since)
+    #[arg(long, value_name = "TIME")]
+    before: Option<String>,
+    /// Select all events
+    #[arg(long, conflicts_with_all = ["event_ids", "aggregate_type", "aggregate_id", "event_type", "since", "before"])]
+    all: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ListArgs<F: Args = FailedFilterArgs> {
+    #[command(flatten)]
+    filter: F,
+    /// Page size, 1 to 10,000
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000), value_name = "N")]
+    limit: u32,
+    /// Start after this id, the last one of the previous page
+    #[arg(long, default_value_t = 0, value_name = "ID")]
+    after: i64,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct FailedFilterArgs {
+    #[command(flatten)]
+    filter: FilterArgs,
+    /// Filter by the kind of the last error
+    #[arg(long, value_name = "KIND", value_parser = ERROR_KINDS, conflicts_with = "all")]
+    kind: Option<String>,
+    /// Filter by the exact text of the last error
+    #[arg(long, value_name = "TEXT", conflicts_with = "all")]
+    error: Option<String>,
+    /// Filter by a pattern that `dead-letters reasons --normalized` prints; * stands for a word with a digit
+    #[arg(long, value_name = "PATTERN", conflicts_with = "all")]
+    error_pattern: Option<String>,
+}
+
+impl From<FilterArgs> for Filter {
+    fn from(args: FilterArgs) -> Self {
+        let FilterArgs { event_ids, aggregate_type, aggregate_id, event_type, route, unrouted, since, before, all } =
+            args;
+        let event_ids = event_ids.into_iter().map(EventId::from_uuid).collect();
+        Self {
+            event_ids,
+            aggregate_type,
+            aggregate_id,
+            event_type,
+            route,
+            unrouted,
+            since,
+            before,
+            all,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<FailedFilterArgs> for Filter {
+    fn from(args: FailedFilterArgs) -> Self {
+        Self { kind: args.kind, error: args.error, error_pattern: args.error_pattern, ..args.filter.into() }
+    }
+}
+
+impl<F: Args + Into<Filter>> ListArgs<F> {
+    pub(crate) fn split(self) -> (Filter, Page) {
+        (self.filter.into(), Page { after: self.after, limit: self.limit })
+    }
+}

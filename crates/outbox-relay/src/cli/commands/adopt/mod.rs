@@ -1,0 +1,194 @@
+//! `adopt`: proposes a mapping for an existing outbox table, or prints its cut-over.
+
+mod mapping_file;
+mod report;
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, ValueEnum};
+use outbox_pg::adopt::{AdoptError, ForwardAt, OldRelay, Proposal, SourceTable};
+use serde_json::json;
+
+use crate::admin::escape::one_line;
+use crate::admin::failure::{CommandError, with_causes};
+use crate::cli::print::output::{Output, print};
+use crate::cli::settings::{Outbox, Settings};
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay adopt outbox_events > mapping.toml
+  outbox-relay adopt outbox_events --mapping mapping.toml --rows 10
+  outbox-relay adopt outbox_events --mapping mapping.toml --sql > cutover.sql
+  outbox-relay adopt outbox --sql=drain --published status=sent";
+
+const NEEDS_OLD_RELAY: &str = "--sql: cannot tell how the old relay finds its rows; pass --published COLUMN=VALUE if it \
+    polls for unmarked rows, --delete-rows if it sends every row that exists, or --old-slot SLOT if it reads the WAL";
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("old_relay").args(["published", "delete_rows", "old_slot"]).requires("sql")))]
+pub(crate) struct AdoptArgs {
+    /// The existing table, as `table` or `schema.table`
+    table: String,
+    /// Use the table's `[[capture.table]]` entry in this TOML file
+    #[arg(long, value_name = "FILE")]
+    mapping: Option<PathBuf>,
+    /// Number of existing rows to show as events, 0 to 100
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(0..=100))]
+    rows: u16,
+    /// Print the SQL of a trigger cut-over, or one part of it
+    #[arg(long, value_enum, value_name = "PART", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "all", conflicts_with = "rows")]
+    sql: Option<Part>,
+    /// The old relay skips rows with this value, such as status=sent; new rows get it (repeatable)
+    #[arg(long, value_name = "COLUMN=VALUE", value_parser = parse_published)]
+    published: Vec<(String, String)>,
+    /// The old relay has yet to send rows with this value, or with NULL if it is omitted (repeatable) [default: the
+    /// defaults of the --published columns]
+    #[arg(long, value_name = "COLUMN[=VALUE]", value_parser = parse_pending)]
+    #[arg(requires = "published", conflicts_with_all = ["delete_rows", "old_slot"])]
+    pending: Vec<(String, Option<String>)>,
+    /// The old relay sends every row that exists; delete new rows in the transaction that inserts them
+    #[arg(long)]
+    delete_rows: bool,
+    /// The old relay reads the WAL through this slot, as Debezium does; replace the table with an unlogged one
+    #[arg(long, value_name = "SLOT")]
+    old_slot: Option<String>,
+    /// When the trigger forwards a row [default: commit]
+    #[arg(long, value_enum, value_name = "WHEN", requires = "sql", conflicts_with = "old_slot")]
+    forward_at: Option<Moment>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Moment {
+    /// With its final values, after the events that its transaction writes directly
+    Commit,
+    /// In the order written, without later updates
+    Insert,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Part {
+    /// The cut-over, followed by the other parts as comments
+    All,
+    /// The transaction that installs the trigger
+    Cutover,
+    /// The query that shows whether the old relay has finished
+    Drain,
+    /// The statement that forwards the rows that the old relay gave up on
+    Requeue,
+    /// The transaction that hands pending events back to the old relay
+    Rollback,
+    /// The statements to run once no service writes to the old table
+    Cleanup,
+}
+
+fn parse_published(text: &str) -> Result<(String, String), &'static str> {
+    let (column, value) = text.split_once('=').ok_or("write COLUMN=VALUE, such as status=sent or processed_at=now")?;
+    Ok((column.to_owned(), value.to_owned()))
+}
+
+fn parse_pending(text: &str) -> Result<(String, Option<String>), Infallible> {
+    Ok(parse_published(text).map_or_else(|_| (text.to_owned(), None), |(column, value)| (column, Some(value))))
+}
+
+pub(crate) async fn run(
+    settings: &Settings,
+    outbox: &Outbox,
+    args: &AdoptArgs,
+    output: Output,
+) -> Result<(), CommandError> {
+    let from_file = args.mapping.as_deref().map(mapping_file::read).transpose()?;
+    let database = outbox.pg()?;
+    let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
+    let table = SourceTable::inspect(&mut connection, &args.table).await.map_err(failure)?;
+    let name = table.name();
+    let given = if let Some(mappings) = from_file {
+        let missing =
+            || CommandError::Usage(format!("--mapping: the file has no `[[capture.table]]` with name = {name:?}"));
+        Some(("file", mappings.into_iter().find(|mapping| mapping.name == name).ok_or_else(missing)?))
+    } else {
+        let mut mappings = settings.capture.iter().flat_map(|capture| &capture.tables);
+        mappings.find(|mapping| mapping.name == name).map(|mapping| ("configuration", mapping.clone()))
+    };
+    let (origin, proposal) = match given {
+        Some((origin, mapping)) => (origin, table.review(mapping).map_err(failure)?),
+        None => ("proposal", table.propose(&mut connection).await.map_err(failure)?),
+    };
+    if let Some(part) = args.sql {
+        let sql = sql(outbox, args, &table, &proposal, part)?;
+        return print(output, &sql, &json!({ "sql": sql }));
+    }
+    let samples = table.samples(&mut connection, &proposal, args.rows).await.map_err(failure)?;
+    print(
+        output,
+        &report::text(origin, &proposal, table.old_relay().is_some(), &samples),
+        &report::json(origin, &proposal, &samples),
+    )
+}
+
+fn sql(
+    outbox: &Outbox,
+    args: &AdoptArgs,
+    table: &SourceTable,
+    proposal: &Proposal,
+    part: Part,
+) -> Result<String, CommandError> {
+    if !proposal.unresolved.is_empty() {
+        return Err(CommandError::Usage(format!(
+            "--sql: could not infer {}; save the output of `adopt` without --sql, complete it, and pass it as --mapping",
+            proposal.unresolved.join(", ")
+        )));
+    }
+    let old_relay = old_relay(args, table, proposal)?;
+    let forward_at = match args.forward_at {
+        Some(Moment::Insert) => ForwardAt::Insert,
+        Some(Moment::Commit) | None => ForwardAt::Commit,
+    };
+    let cutover = table.cutover_at(outbox.schema(), proposal, &old_relay, forward_at).map_err(failure)?;
+    if matches!(part, Part::All | Part::Cutover) {
+        // The SQL may be piped straight into psql, so the caveats go to stderr.
+        for note in report::caveats(proposal, &old_relay, forward_at).iter().chain(&cutover.rollback_problem) {
+            tracing::warn!(target: "outbox_relay::cli::adopt", "{}", one_line(note));
+        }
+    }
+    Ok(match part {
+        Part::All => cutover.document(),
+        Part::Cutover => cutover.script,
+        Part::Drain => cutover.drain,
+        Part::Requeue => cutover.requeue.ok_or_else(|| {
+            CommandError::Usage("--sql=requeue: this kind of cut-over has no requeue step; see --published".to_owned())
+        })?,
+        Part::Rollback => cutover.rollback,
+        Part::Cleanup => cutover.cleanup,
+    })
+}
+
+fn old_relay(args: &AdoptArgs, table: &SourceTable, proposal: &Proposal) -> Result<OldRelay, CommandError> {
+    if let Some(slot) = &args.old_slot {
+        return Ok(OldRelay::Slot(slot.clone()));
+    }
+    if args.delete_rows {
+        return Ok(OldRelay::Deletes);
+    }
+    if args.published.is_empty() {
+        let options =
+            proposal.old_relays.iter().fold(NEEDS_OLD_RELAY.to_owned(), |text, option| text + "; possible: " + option);
+        return table.old_relay().ok_or_else(|| CommandError::Usage(one_line(&options)));
+    }
+    let mut pending = args.pending.clone();
+    // An option such as `--pending attempts=0` only adds a reset, so the marker's own value is still needed.
+    if !args.published.iter().any(|(column, _)| pending.iter().any(|(other, _)| other == column)) {
+        for (column, _) in &args.published {
+            pending.push((column.clone(), table.initial_value(column).map_err(failure)?));
+        }
+    }
+    Ok(OldRelay::Marks { published: args.published.clone(), pending })
+}
+
+fn failure(error: AdoptError) -> CommandError {
+    match error {
+        AdoptError::Invalid(problem) => CommandError::Usage(one_line(&problem)),
+        other => CommandError::Failed(one_line(&with_causes(&other))),
+    }
+}

@@ -1,0 +1,68 @@
+//! `blocked list|retry|skip`.
+
+use clap::Subcommand;
+
+use crate::admin::failure::CommandError;
+use crate::admin::response::{BlockedEvent, EventSummary};
+use crate::admin::{Action, AdminService};
+use crate::cli::bulk::change::{ChangeArgs, apply};
+use crate::cli::bulk::filter::ListArgs;
+use crate::cli::print::list::print_page;
+use crate::cli::print::notes::mention_others;
+use crate::cli::print::output::Output;
+use crate::cli::selection::Selection;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay blocked list --aggregate-type order
+  outbox-relay blocked retry --aggregate-type order --aggregate-id 17 --reason 'consumer fixed'
+  outbox-relay blocked skip --event-id 0191d1a2-0000-7000-8000-000000000001 --reason 'sent manually'
+  outbox-relay blocked retry --all --dry-run --output json";
+
+const RETRY_EXAMPLE: &str = "\
+Example:
+  outbox-relay blocked retry --aggregate-type order --aggregate-id 17 --reason 'consumer fixed'";
+
+const SKIP_EXAMPLE: &str = "\
+Example:
+  outbox-relay blocked skip --event-id 0191d1a2-0000-7000-8000-000000000001 --reason 'sent manually'";
+
+const LIST_EXAMPLE: &str = "\
+Examples:
+  outbox-relay blocked list --aggregate-type order
+  outbox-relay blocked list --after 4711 --limit 1000 --output json";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BlockedCommand {
+    /// List the event that blocks each aggregate, ordered by id
+    #[command(after_help = LIST_EXAMPLE)]
+    List(ListArgs),
+    /// Retry blocked events, resetting their attempt and crash counts
+    #[command(after_help = RETRY_EXAMPLE)]
+    Retry(ChangeArgs),
+    /// Dead-letter blocked events so that their aggregates can continue
+    #[command(after_help = SKIP_EXAMPLE)]
+    Skip(ChangeArgs),
+}
+
+pub(crate) async fn run(
+    mut admin: AdminService,
+    selection: &Selection<'_>,
+    command: BlockedCommand,
+    output: Output,
+) -> Result<(), CommandError> {
+    match command {
+        BlockedCommand::List(args) => {
+            let (filter, page) = args.split();
+            mention_others(selection, output);
+            print_page(output, page, &admin.blocked(filter, page).await?, describe)
+        }
+        BlockedCommand::Retry(args) => apply(admin, Action::RetryBlocked, args.into(), output).await,
+        BlockedCommand::Skip(args) => apply(admin, Action::SkipBlocked, args.into(), output).await,
+    }
+}
+
+pub(crate) fn describe(item: &BlockedEvent) -> (&EventSummary, String) {
+    let BlockedEvent { event, attempts, crashes, kind, error, blocked_seconds: age } = item;
+    (event, format!("{kind} after {attempts} attempts and {crashes} crashes, {} s ago: {error}", age.trunc()))
+}

@@ -1,0 +1,140 @@
+//! `dead-letters list|reasons|show|redrive|discard`.
+
+use clap::Subcommand;
+use outbox_core::EventId;
+use uuid::Uuid;
+
+use crate::admin::escape::{multiline, one_line};
+use crate::admin::failure::CommandError;
+use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter, undecodable_text};
+use crate::admin::{Action, AdminService};
+use crate::cli::bulk::change::{ChangeArgs, RepublishArgs, apply};
+use crate::cli::bulk::filter::{FailedFilterArgs, ListArgs};
+use crate::cli::print::columns::Columns;
+use crate::cli::print::list::print_page;
+use crate::cli::print::notes::{mention_copies, mention_dead_letters, mention_others};
+use crate::cli::print::output::{Output, print};
+use crate::cli::selection::Selection;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay dead-letters list --since 2h
+  outbox-relay dead-letters show 0191d1a2-0000-7000-8000-000000000001
+  outbox-relay dead-letters redrive --event-type order.placed --rate 50 --reason 'consumer fixed'
+  outbox-relay dead-letters discard --kind rejected --before 2026-12-01T00:00:00Z --reason 'test data' --dry-run";
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  outbox-relay dead-letters list --kind failed --since 2h
+  outbox-relay dead-letters list --after 4711 --limit 1000 --output json";
+
+const SHOW_EXAMPLE: &str = "\
+Example:
+  outbox-relay dead-letters show 0191d1a2-0000-7000-8000-000000000001";
+
+const REDRIVE_EXAMPLES: &str = "\
+Examples:
+  outbox-relay dead-letters redrive --event-type order.placed --rate 50 --reason 'consumer fixed'
+  outbox-relay dead-letters redrive --event-id 0191d1a2-0000-7000-8000-000000000001 --new-id";
+
+const DISCARD_EXAMPLE: &str = "\
+Example:
+  outbox-relay dead-letters discard --kind rejected --before 2026-12-01T00:00:00Z --reason 'test data'";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DeadLettersCommand {
+    /// List dead letters in their original order, without payloads
+    #[command(after_help = LIST_EXAMPLES)]
+    List(ListArgs),
+    /// Count dead letters by error, most frequent first
+    #[command(after_help = "Example:\n  outbox-relay dead-letters reasons --since 2h")]
+    Reasons {
+        #[command(flatten)]
+        filter: FailedFilterArgs,
+        /// Group errors that differ only in sizes or IDs; select a group with --error-pattern
+        #[arg(long)]
+        normalized: bool,
+    },
+    /// Show a dead letter's failure reason, headers and payload
+    #[command(after_help = SHOW_EXAMPLE)]
+    Show {
+        /// Event id
+        #[arg(value_name = "EVENT_ID")]
+        event_id: Uuid,
+    },
+    /// Move dead letters back into the outbox in their original order
+    ///
+    /// They are published after any newer events of the same aggregate. Concurrent redrives move each event only once.
+    #[command(after_help = REDRIVE_EXAMPLES)]
+    Redrive(RepublishArgs),
+    /// Permanently delete dead letters
+    #[command(after_help = DISCARD_EXAMPLE)]
+    Discard(ChangeArgs),
+}
+
+pub(crate) async fn run(
+    mut admin: AdminService,
+    selection: &Selection<'_>,
+    command: DeadLettersCommand,
+    output: Output,
+) -> Result<(), CommandError> {
+    match command {
+        DeadLettersCommand::List(args) => {
+            let (filter, page) = args.split();
+            mention_others(selection, output);
+            print_page(output, page, &admin.dead_letters(filter, page).await?, describe)
+        }
+        DeadLettersCommand::Reasons { filter, normalized } => {
+            let found = admin.reasons(filter.into(), normalized).await?;
+            let mut list = Columns::new([" EVENTS", "ERROR"]);
+            for Reason { kind, error, events, .. } in &found.items {
+                list.row([&format!("{events:>7}"), &format!("{kind}: {error}")]);
+            }
+            let total = if found.total.exact { "in total" } else { "counted; there may be more" };
+            list.note(&format!("{:>7}  {total}", found.total.rows));
+            list.print(output, &found)
+        }
+        DeadLettersCommand::Show { event_id } => {
+            let found = admin.dead_letter(EventId::from_uuid(event_id)).await?;
+            let name = &selection.one()?.name;
+            if output == Output::Text && *name != selection.settings.served[0].name {
+                eprintln!("note: to change this dead letter, add --outbox {}", one_line(name));
+            }
+            print(output, &found.items.iter().map(details).collect::<Vec<_>>().join("\n"), &found)
+        }
+        DeadLettersCommand::Redrive(args) => {
+            apply(admin, Action::Redrive, args.into(), output).await?;
+            mention_dead_letters(selection, output).await;
+            Ok(())
+        }
+        DeadLettersCommand::Discard(args) => {
+            apply(admin, Action::Discard, args.into(), output).await?;
+            mention_copies(selection, output).await;
+            Ok(())
+        }
+    }
+}
+
+pub(crate) fn describe(item: &DeadLetter) -> (&EventSummary, String) {
+    let DeadLetter { event, attempts, kind, reason, dead_seconds } = item;
+    (event, format!("{kind} after {attempts} attempts, {} s ago: {reason}", dead_seconds.trunc()))
+}
+
+fn details(item: &WholeDeadLetter) -> String {
+    let DeadLetter { event, attempts, kind, reason, dead_seconds } = &item.letter;
+    let body = undecodable_text(&event.event_type, item.payload_base64.as_deref());
+    let fields = [
+        ("event id", Some(event.event_id.to_string())),
+        ("id", Some(event.id.to_string())),
+        ("aggregate", Some(one_line(&format!("{} {}", event.aggregate_type, event.aggregate_id)))),
+        ("event type", Some(one_line(&event.event_type))),
+        ("created at", Some(item.created_at.clone())),
+        ("dead-lettered", Some(one_line(&format!("{dead_seconds:.0} s ago, {kind} after {attempts} attempts")))),
+        ("reason", Some(one_line(reason))),
+        ("headers", Some(one_line(item.headers.as_deref().unwrap_or("none")))),
+        ("content type", item.content_type.as_deref().map(one_line)),
+        ("payload base64", item.payload_base64.clone()),
+        ("payload", item.payload.as_deref().or(body.as_deref()).map(multiline)),
+    ];
+    fields.into_iter().filter_map(|(name, value)| Some(format!("{name:<16}{}\n", value?))).collect()
+}

@@ -1,0 +1,297 @@
+//! `enqueue`: writes events into the outbox, in one transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+use outbox_core::units::parse_time;
+use outbox_core::{EventId, NewEvent, Payload, parse_headers};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use crate::admin::escape::excerpt;
+use crate::admin::failure::CommandError;
+use crate::admin::response::Items;
+use crate::admin::{AdminService, Due};
+use crate::cli::print::output::{Output, print};
+use crate::cli::settings::{parse_duration, text_file};
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay enqueue --aggregate-type order --aggregate-id 17 --event-type order.placed --payload '{\"total\": 5}'
+  outbox-relay enqueue --aggregate-type scan --aggregate-id 9 --event-type scan.made \\
+      --payload-file scan.png --content-type image/png --header tenant=acme
+
+  # Schedule an event; `scheduled cancel` can delete it until it is due
+  outbox-relay enqueue --in 10m --aggregate-type order --aggregate-id 17 --event-type order.expired --payload '{}'
+
+  # Write several events atomically, one JSON object per line
+  printf '%s\\n' '{\"aggregate_type\":\"order\",\"aggregate_id\":\"1\",\"event_type\":\"order.placed\",\"payload\":{}}' \\
+      | outbox-relay enqueue --stdin
+
+Each line requires aggregate_type, aggregate_id, event_type and either payload (any JSON) or payload_base64 (bytes).
+Optional fields: content_type (with payload_base64), headers (a JSON object) and event_id (UUID).
+Prints the event ids in input order, one per line.";
+
+/// Size limit for stdin and payload files, because all events of the transaction are held in memory.
+const MAX_INPUT_BYTES: u64 = 256 * 1024 * 1024;
+
+#[derive(Debug, Args)]
+pub(crate) struct EnqueueArgs {
+    /// Aggregate type, such as order
+    #[arg(long, required_unless_present = "stdin", value_name = "NAME")]
+    aggregate_type: Option<String>,
+    /// Aggregate id; events of one aggregate are published in order
+    #[arg(long, required_unless_present = "stdin", value_name = "ID")]
+    aggregate_id: Option<String>,
+    /// Event type, such as order.placed
+    #[arg(long, required_unless_present = "stdin", value_name = "NAME")]
+    event_type: Option<String>,
+    /// JSON payload
+    #[arg(long, required_unless_present_any = ["stdin", "payload_file"], conflicts_with = "payload_file", value_name = "JSON")]
+    payload: Option<String>,
+    /// Read the payload from a file: JSON, or binary with --content-type
+    #[arg(long, value_name = "FILE")]
+    payload_file: Option<PathBuf>,
+    /// Treat the payload as opaque bytes of this media type
+    #[arg(long, requires = "payload_file", value_name = "TYPE")]
+    content_type: Option<String>,
+    /// Add a header (repeatable)
+    #[arg(long = "header", value_name = "NAME=VALUE")]
+    headers: Vec<String>,
+    /// Event id [default: a new UUIDv7]
+    #[arg(long, value_name = "UUID")]
+    event_id: Option<Uuid>,
+    /// Schedule delivery after a delay by the database clock, such as 10m, 1h30m or 7d
+    #[arg(long = "in", value_parser = parse_duration, value_name = "DELAY")]
+    delay: Option<Duration>,
+    /// Schedule delivery at a time, such as 2026-12-24 or 2026-12-24T18:00:00+01:00; UTC unless it has an offset
+    #[arg(long, conflicts_with = "delay", value_name = "TIME")]
+    at: Option<String>,
+    /// Read events from stdin, one JSON object per line
+    #[arg(long, conflicts_with_all = ["aggregate_type", "aggregate_id", "event_type", "payload", "payload_file", "content_type", "headers", "event_id"])]
+    stdin: bool,
+}
+
+/// One line of stdin. Values are converted one by one, so that errors can name the field without quoting its value.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, bound(deserialize = "'de: 'a"))]
+struct Line<'a> {
+    aggregate_type: Option<&'a RawValue>,
+    aggregate_id: Option<&'a RawValue>,
+    event_type: Option<&'a RawValue>,
+    #[serde(deserialize_with = "present")]
+    payload: Option<&'a RawValue>,
+    payload_base64: Option<&'a RawValue>,
+    content_type: Option<&'a RawValue>,
+    headers: Option<&'a RawValue>,
+    event_id: Option<&'a RawValue>,
+}
+
+/// Distinguishes `"payload": null`, which is a valid payload, from a missing field.
+fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
+    Deserialize::deserialize(deserializer).map(Some)
+}
+
+#[derive(Debug, Serialize)]
+struct Written {
+    event_id: EventId,
+}
+
+pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Output) -> Result<(), CommandError> {
+    let events = if args.stdin { from_lines(&read(std::io::stdin(), "stdin")?)? } else { vec![from_flags(args)?] };
+    let due = match (&args.at, args.delay) {
+        (Some(at), _) => Some(Due::At(time(at)?)),
+        (None, delay) => delay.map(Due::In),
+    };
+    let ids = admin.enqueue(&events, due).await?;
+    let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
+    let items = ids.into_iter().map(|event_id| Written { event_id }).collect();
+    // If printing fails, say that the events were written; otherwise the caller might retry and write them twice.
+    let printed = print(output, &text, &Items { items });
+    printed.map_err(|failure| failure.context("the events are committed, do not write them again"))
+}
+
+fn time(text: &str) -> Result<SystemTime, CommandError> {
+    let wrong = || CommandError::Usage(format!("--at: `{text}` is not a timestamp like 2026-12-24T18:00:00Z"));
+    parse_time(text).ok_or_else(wrong)
+}
+
+fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, CommandError> {
+    let name = |name: &Option<String>| name.clone().unwrap_or_default(); // clap ensures that these are present
+    let payload = match (&args.payload, &args.payload_file) {
+        (_, Some(path)) => {
+            let shown = path.display().to_string();
+            let unreadable = |error| CommandError::Usage(format!("--payload-file {shown} can't be read: {error}"));
+            let data = read(std::fs::File::open(path).map_err(unreadable)?, &shown)?;
+            match &args.content_type {
+                Some(content_type) => Payload::bytes(data, content_type.clone()),
+                None => {
+                    let json =
+                        text_file::to_utf8(&data).map_err(|problem| unreadable(std::io::Error::other(problem)))?;
+                    Payload::raw_json(json.into_owned())
+                }
+            }
+        }
+        (payload, None) => Payload::raw_json(payload.clone().unwrap_or_default()),
+    };
+    let event = NewEvent::new(name(&args.aggregate_type), name(&args.aggregate_id), name(&args.event_type), payload);
+    let pair = |header: &String| header.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let headers: Option<Vec<_>> = args.headers.iter().map(pair).collect();
+    let headers = headers.ok_or_else(|| CommandError::Usage("--header needs NAME=VALUE".to_owned()))?;
+    let event = with_headers(event, headers).map_err(|problem| CommandError::Usage(format!("--header: {problem}")))?;
+    Ok(match args.event_id {
+        Some(id) => event.with_event_id(EventId::from_uuid(id)),
+        None => event,
+    })
+}
+
+/// Rejects duplicate names, because only the last value would be kept.
+fn with_headers(mut event: NewEvent, headers: Vec<(String, String)>) -> Result<NewEvent, String> {
+    let mut names = BTreeSet::new();
+    for (name, value) in headers {
+        if !names.insert(name.clone()) {
+            return Err(format!("the header `{}` is given twice; keep one of them", excerpt(&name)));
+        }
+        event = event.with_header(name, value);
+    }
+    Ok(event)
+}
+
+pub(crate) fn from_lines(input: &[u8]) -> Result<Vec<NewEvent>, CommandError> {
+    let input =
+        text_file::to_utf8(input).map_err(|problem| CommandError::Usage(format!("stdin can't be read: {problem}")))?;
+    let mut events = Vec::new();
+    for (index, line) in input.split(|&byte| byte == b'\n').enumerate() {
+        if line.trim_ascii().is_empty() {
+            continue;
+        }
+        events.push(from_line(line).map_err(|problem| CommandError::Usage(format!("line {}: {problem}", index + 1)))?);
+    }
+    if events.is_empty() { Err(CommandError::Usage("stdin contains no events".to_owned())) } else { Ok(events) }
+}
+
+fn from_line(json: &[u8]) -> Result<NewEvent, String> {
+    let line: Line<'_> = serde_json::from_slice(json).map_err(|error| {
+        match serde_json::from_slice::<BTreeMap<String, &RawValue>>(json) {
+            // The line is a JSON object, so the error names an unknown or duplicate field and is safe to show. Other
+            // parser messages could quote a value.
+            Ok(_) => {
+                let message = error.to_string();
+                // An unknown name can have any length. The list of valid fields follows it.
+                let (named, valid) = message.split_at(message.rfind("`, expected ").unwrap_or(0));
+                format!("is not an event: {}{}", excerpt(named), valid.replace(" at line 1 ", " at "))
+            }
+            Err(error) if error.is_data() => "is not an event: expected a JSON object".to_owned(),
+            Err(error) => format!("invalid JSON (at column {})", error.column()),
+        }
+    })?;
+    let optional = |name: &str, value: Option<&RawValue>| {
+        let text = value.map(|value| serde_json::from_str::<String>(value.get()));
+        text.transpose().map_err(|_| format!("{name} must be a string"))
+    };
+    let required = |name: &str, value| optional(name, value)?.ok_or_else(|| format!("{name} is missing"));
+    let (aggregate_type, aggregate_id) =
+        (required("aggregate_type", line.aggregate_type)?, required("aggregate_id", line.aggregate_id)?);
+    let (event_type, content_type) =
+        (required("event_type", line.event_type)?, optional("content_type", line.content_type)?);
+    let payload = match (line.payload.map(RawValue::get), optional("payload_base64", line.payload_base64)?) {
+        (Some(json), None) if content_type.is_none() => Payload::raw_json(json.to_owned()),
+        (Some(_), None) => return Err("content_type requires payload_base64".to_owned()),
+        (None | Some("null"), Some(text)) => {
+            let data = STANDARD.decode(text).map_err(|_| "payload_base64 is not valid base64 with padding")?;
+            Payload::Bytes { data: data.into(), content_type }
+        }
+        _ => return Err("needs exactly one of payload and payload_base64".to_owned()),
+    };
+    let headers =
+        parse_headers(line.headers.map_or("null", RawValue::get).as_bytes()).map_err(|error| error.to_string())?;
+    let event = with_headers(NewEvent::new(aggregate_type, aggregate_id, event_type, payload), headers)?;
+    Ok(match optional("event_id", line.event_id)? {
+        Some(id) => event.with_event_id(id.parse().map_err(|_| "event_id must be a UUID")?),
+        None => event,
+    })
+}
+
+fn read(from: impl Read, name: &str) -> Result<Vec<u8>, CommandError> {
+    let mut data = Vec::new();
+    let read = from.take(MAX_INPUT_BYTES + 1).read_to_end(&mut data);
+    read.map_err(|error| CommandError::Failed(format!("{name} can't be read: {error}")))?;
+    if data.len() as u64 > MAX_INPUT_BYTES {
+        return Err(CommandError::Usage(format!("{name} exceeds {MAX_INPUT_BYTES} bytes; split the input")));
+    }
+    Ok(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::Event as _;
+
+    use super::*;
+
+    #[test]
+    fn null_is_accepted_for_optional_fields_and_errors_name_the_field() {
+        let line = |rest: &str| {
+            from_line(format!(r#"{{"aggregate_type":"a","event_type":"e","payload":null{rest}}}"#).as_bytes())
+        };
+        line(r#","aggregate_id":"1","headers":null,"event_id":null,"content_type":null,"payload_base64":null"#)
+            .unwrap();
+        line(r#","aggregate_id":"1","headers":{"version":2},"payload_base64":"AA==""#).unwrap();
+        assert_eq!(line("").unwrap_err(), "aggregate_id is missing");
+        assert_eq!(line(r#","aggregate_id":17"#).unwrap_err(), "aggregate_id must be a string");
+        assert!(line(r#","id":17"#).unwrap_err().contains("unknown field `id`"));
+    }
+
+    #[test]
+    fn stdin_lines_are_parsed_into_events() {
+        let text = r#"{"aggregate_type":"order","aggregate_id":"1","event_type":"e","payload":{"n": 1.10},"headers":{"a":"b"}}
+
+{"aggregate_type":"order","aggregate_id":"2","event_type":"e","payload_base64":"AP8K","content_type":"x/y"}
+{"aggregate_type":"order","aggregate_id":"3","event_type":"e","payload":null,"event_id":"00000000-0000-0000-0000-000000000001"}"#;
+        let events = from_lines(text.as_bytes()).unwrap();
+        let one = NewEvent::new("order", "1", "e", Payload::raw_json(r#"{"n": 1.10}"#)).with_header("a", "b");
+        let two = NewEvent::new("order", "2", "e", Payload::bytes(vec![0, 255, 10], "x/y"));
+        assert_eq!(events[..2], [one, two]);
+        assert_eq!(events[2].event_id().unwrap().as_uuid(), Uuid::from_u128(1));
+        assert_eq!(events[2].payload().unwrap(), Payload::raw_json("null"));
+    }
+
+    #[test]
+    fn invalid_line_is_reported_by_number_without_its_content() {
+        let check = |line: &str, expected: &str| {
+            let text = format!("\n{line}\n");
+            let Err(CommandError::Usage(problem)) = from_lines(text.as_bytes()) else { panic!("{line}") };
+            assert!(problem.contains(expected) && !problem.contains("geheim"), "{problem}");
+        };
+        let with = |rest: &str| format!(r#"{{"aggregate_type":"o","aggregate_id":"1","event_type":"e"{rest}}}"#);
+        check("", "stdin contains no events");
+        check("{geheim", "line 2: invalid JSON");
+        check(r#"{"aggregate_type":"geheim"}"#, "line 2: aggregate_id is missing");
+        check(&with(""), "line 2: needs exactly one of payload and payload_base64");
+        check(&with(r#","payload":1,"payload_base64":"""#), "line 2: needs exactly one");
+        check(&with(r#","payload":"geheim","content_type":"x""#), "line 2: content_type requires payload_base64");
+        check(&with(r#","payload_base64":"geheim!""#), "line 2: payload_base64 is not valid base64");
+        check(&with(r#","payload":1,"paylod":"geheim""#), "line 2: is not an event");
+        let twice = r#","payload":1,"headers":{"tenant":"geheim","a":"b","tenant":"geheim"}"#;
+        check(&with(twice), "line 2: the header `tenant` is given twice");
+    }
+
+    #[test]
+    fn long_names_are_shortened_in_errors() {
+        let problem = |rest: String| {
+            let line = format!(r#"{{"aggregate_type":"o","aggregate_id":"1","event_type":"e","payload":1,{rest}}}"#);
+            let problem = from_line(line.as_bytes()).unwrap_err();
+            assert!(problem.len() < 450 && problem.contains('…'), "{problem}");
+            problem
+        };
+        for name in ["x", "🦀", "\u{202e}", "`, expected "].map(|part| part.repeat(1_000)) {
+            assert!(problem(format!(r#""{name}":1"#)).contains("expected one of `aggregate_type`"));
+            assert!(problem(format!(r#""headers":{{"{name}":1,"{name}":2}}"#)).contains("is given twice"));
+        }
+    }
+}

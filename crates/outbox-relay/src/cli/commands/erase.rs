@@ -1,0 +1,133 @@
+//! `events erase`: deletes every copy of some events.
+
+use std::collections::BTreeMap;
+
+use clap::{ArgGroup, Args};
+use outbox_pg::events::Copies;
+use serde::Serialize;
+use uuid::Uuid;
+
+use crate::admin::escape::one_line;
+use crate::admin::failure::CommandError;
+use crate::admin::{Action, Change, Filter};
+use crate::cli::bulk::change::os_user;
+use crate::cli::each::{Item, Results, for_all};
+use crate::cli::print::output::{Output, print};
+use crate::cli::selection::{Discovered, Selection};
+use crate::cli::settings::{Outbox, for_admin};
+
+pub(crate) const EXAMPLE: &str = "\
+Example:
+  outbox-relay events erase --aggregate-type customer --aggregate-id 17 --reason 'request 4711'";
+
+/// Relays copy events between outboxes, so the passes continue until one finds nothing.
+const MAX_PASSES: usize = 5;
+
+const UNREACHABLE: [&str; 4] = [
+    "messages at the broker, and what handlers have stored",
+    "events in flight, which can still arrive; repeat this command once the consumers have caught up",
+    "undecodable messages, and events that a mapping gave another aggregate; erase them with --event-id",
+    "backups, WAL and row versions that await vacuum; logs and the audit table keep the aggregate id",
+];
+
+const BUFFERED: &str = "undelivered events in a running relay's memory, which it can still send; `routes pause` and \
+                        `routes resume` make it drop them";
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("subject").args(["aggregate_id", "event_ids"]).required(true).multiple(true))]
+pub(crate) struct EraseArgs {
+    /// Type of the aggregate to erase
+    #[arg(long, value_name = "NAME")]
+    aggregate_type: Option<String>,
+    /// Id of the aggregate to erase
+    #[arg(long, value_name = "ID", requires = "aggregate_type")]
+    aggregate_id: Option<String>,
+    /// Erase only this event (repeatable)
+    #[arg(long = "event-id", value_name = "UUID")]
+    event_ids: Vec<Uuid>,
+    /// Count the copies without deleting them
+    #[arg(long)]
+    dry_run: bool,
+    /// Reason to record in the `audit` table; required unless --dry-run is given
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Report {
+    affected: u64,
+    #[serde(flatten)]
+    results: Results<Copies>,
+    not_reached: Vec<String>,
+    /// The last pass still found events.
+    #[serde(skip)]
+    is_unfinished: bool,
+}
+
+pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Output) -> Result<(), CommandError> {
+    let EraseArgs { aggregate_type, aggregate_id, event_ids, dry_run, reason } = args;
+    let event_ids = event_ids.into_iter().map(Into::into).collect();
+    let filter = Filter { event_ids, aggregate_type, aggregate_id, ..Filter::default() };
+    let change = Change { filter, dry_run, reason, actor: os_user(), ..Change::default() };
+    change.validate(Action::DiscardEvents)?;
+
+    let discovered = selection.discover().await;
+    let recorded = selection.recorded_consumers().await?;
+    let mut report = erase_all(&discovered, &change).await?;
+    if report.results.items.iter().filter_map(|item| item.result).any(|copies| copies.undelivered > 0) {
+        report.not_reached.push(BUFFERED.to_owned());
+    }
+    if !change.filter.event_ids.is_empty() {
+        report.not_reached.push("copies that --new-id or a mapping gave another id; erase their aggregate".to_owned());
+    }
+    for other in selection.settings.served.iter().chain(&recorded).filter(|outbox| !outbox.is_tenant()) {
+        if discovered.outboxes.iter().all(|outbox| outbox.name != other.name) {
+            report.not_reached.push(format!("another {}; repeat this with --outbox {}", other.noun(), other.name));
+        }
+    }
+    print(output, &report.text(dry_run), &report)?;
+    report.results.verdict()?;
+    if report.is_unfinished {
+        return Err(CommandError::Failed("such events are still arriving; stop producing them, and repeat".to_owned()));
+    }
+    Ok(())
+}
+
+async fn erase_all(outboxes: &Discovered, change: &Change) -> Result<Report, CommandError> {
+    let mut erased: BTreeMap<String, Copies> = BTreeMap::new();
+    let mut passes = 0;
+    loop {
+        let call = async |outbox: &Outbox| {
+            let mut copies = erased.get(&outbox.name).copied().unwrap_or_default();
+            for_admin::operator(outbox).erase(change.clone(), &mut copies).await?;
+            Ok(copies)
+        };
+        let results = for_all(outboxes, call, |_| Ok(())).await?;
+        passes += 1;
+        let before: u64 = erased.values().map(|copies| copies.total()).sum();
+        erased.extend(results.items.iter().filter_map(|item| Some((item.outbox.clone(), item.result?))));
+        let affected = erased.values().map(|copies| copies.total()).sum();
+        let is_unfinished = affected > before && !change.dry_run;
+        if !is_unfinished || passes == MAX_PASSES {
+            return Ok(Report { affected, results, not_reached: UNREACHABLE.map(str::to_owned).into(), is_unfinished });
+        }
+    }
+}
+
+impl Report {
+    fn text(&self, dry_run: bool) -> String {
+        let verb = if dry_run { "would be erased" } else { "erased" };
+        let mut lines = Vec::new();
+        for Item { outbox, result, error } in &self.results.items {
+            lines.push(match result {
+                Some(copies @ Copies { scheduled, undelivered, dead, published }) => format!(
+                    "{outbox}: {} {verb} ({scheduled} scheduled, {undelivered} undelivered, {dead} dead, {published} published)",
+                    copies.total()
+                ),
+                None => format!("{outbox}: error: {}", error.as_deref().unwrap_or_default()),
+            });
+        }
+        lines.extend(self.not_reached.iter().map(|place| format!("not reached: {place}")));
+        lines.iter().map(|line| one_line(line) + "\n").collect()
+    }
+}

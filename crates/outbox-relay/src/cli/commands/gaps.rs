@@ -1,0 +1,101 @@
+//! `gaps list` and `gaps acknowledge`, for messages that a broker deleted before a consumer received them.
+
+use clap::Subcommand;
+use outbox_core::{StoreError, StoreErrorKind, rfc3339_micros};
+use outbox_pg::inbox::{Gap, Positions};
+use outbox_pg::operator::Operator;
+use serde_json::{Value, json};
+
+use crate::admin::escape::one_line;
+use crate::admin::failure::CommandError;
+use crate::cli::bulk::change::os_user;
+use crate::cli::print::columns::Columns;
+use crate::cli::print::output::{Output, print};
+use crate::cli::selection::Selection;
+use crate::cli::settings::Outbox;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay gaps list
+  outbox-relay gaps acknowledge --outbox billing --reason 'replayed by the shop'
+  outbox-relay --outbox billing gaps list";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum GapsCommand {
+    /// List the ranges of messages that a broker deleted before a consumer received them
+    List,
+    /// End the problem messages_lost, once the messages have been sent again or given up
+    Acknowledge {
+        /// Reason to record in the `audit` table
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+}
+
+pub(crate) async fn run(selection: &Selection<'_>, command: GapsCommand, output: Output) -> Result<(), CommandError> {
+    let mut consumers: Vec<&Outbox> =
+        selection.configured().iter().filter(|outbox| outbox.consumer().is_some()).collect();
+    if consumers.is_empty() {
+        // The schema may be that of a Rust consumer.
+        consumers.push(selection.one()?);
+    }
+    match (command, &consumers[..]) {
+        (GapsCommand::List, _) => list(&consumers, output).await,
+        (GapsCommand::Acknowledge { reason }, [consumer]) => acknowledge(consumer, reason, output).await,
+        (GapsCommand::Acknowledge { .. }, _) => Err(CommandError::Usage(
+            "--outbox NAME is required with several consumers; `gaps list` shows the names".to_owned(),
+        )),
+    }
+}
+
+async fn list(consumers: &[&Outbox], output: Output) -> Result<(), CommandError> {
+    let mut columns = Columns::new(["OUTBOX", "FOUND", "GAP"]);
+    let mut items = Vec::new();
+    for consumer in consumers {
+        let mut connection = consumer.pg()?.connect().await.map_err(|error| CommandError::failed(&error))?;
+        let gaps = Positions::new(consumer.schema().clone()).gaps(&mut connection).await;
+        for gap in gaps.map_err(|error| failed(consumer, &error))? {
+            let found = rfc3339_micros(gap.found_at);
+            let line = format!("{} {found}: {gap}", consumer.name);
+            columns.row_with_line([&consumer.name, &found, &gap.to_string()], &line);
+            items.push(item(consumer, &gap));
+        }
+    }
+    columns.print(output, &json!({ "items": items }))
+}
+
+async fn acknowledge(consumer: &Outbox, reason: Option<String>, output: Output) -> Result<(), CommandError> {
+    let mut operator = Operator::default();
+    operator.os_user = os_user();
+    operator.reason = reason;
+    let mut connection = consumer.pg()?.connect().await.map_err(|error| CommandError::failed(&error))?;
+    let gaps = Positions::new(consumer.schema().clone()).acknowledge_gaps(&mut connection, &operator).await;
+    let gaps = gaps.map_err(|error| failed(consumer, &error))?;
+    let mut lines = vec![format!("gaps acknowledged: {}", gaps.len())];
+    lines.extend(gaps.iter().map(|gap| one_line(&gap.to_string())));
+    let items: Vec<Value> = gaps.iter().map(|gap| item(consumer, gap)).collect();
+    print(output, &lines.join("\n"), &json!({ "affected": gaps.len(), "items": items }))
+}
+
+fn failed(consumer: &Outbox, error: &StoreError) -> CommandError {
+    if error.kind() != StoreErrorKind::Unprepared {
+        return CommandError::failed(error);
+    }
+    CommandError::Failed(format!(
+        "cannot use the table positions of schema {}; for a Rust consumer, add --outbox NAME; \
+         otherwise run `outbox-relay migrate up`, and apply the SQL from `outbox-relay migrate roles`",
+        consumer.schema().quoted()
+    ))
+}
+
+fn item(consumer: &Outbox, gap: &Gap) -> Value {
+    json!({
+        "outbox": consumer.name,
+        "subscription": gap.subscription,
+        "partition": (!gap.partition.is_empty()).then_some(&gap.partition),
+        "from": gap.from.to_string(),
+        "until": gap.until.to_string(),
+        "certain": gap.is_certain,
+        "found_at": rfc3339_micros(gap.found_at),
+    })
+}

@@ -1,0 +1,91 @@
+//! `handlers list` and `handlers expire`, for the local queue of a Rust consumer.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use outbox_core::{StoreError, StoreErrorKind};
+use outbox_pg::inbox::{HandledType, HandledTypes};
+use serde_json::{Value, json};
+
+use crate::admin::failure::CommandError;
+use crate::cli::print::columns::Columns;
+use crate::cli::print::output::{Output, print};
+use crate::cli::settings::Outbox;
+
+/// A running replica records its handlers at least every 30 s.
+const RUNNING_WITHIN: Duration = Duration::from_secs(60);
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay --outbox billing handlers list
+  outbox-relay --outbox billing handlers expire order order.paid";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum HandlersCommand {
+    /// List the event types that any version of the consumer handles
+    List,
+    /// Stop waiting for a handler that was rolled back
+    ///
+    /// Its events become dead letters, so that their aggregates continue. Redrive them after the next deploy. A running
+    /// replica with the handler undoes this within 30 s.
+    Expire {
+        /// Aggregate type of the handler
+        aggregate_type: String,
+        /// Event type of the handler
+        event_type: String,
+    },
+}
+
+pub(crate) async fn run(outbox: &Outbox, command: HandlersCommand, output: Output) -> Result<(), CommandError> {
+    let database = outbox.database.pg.as_ref();
+    let database = database.ok_or_else(|| CommandError::Usage("database.url: is missing".to_owned()))?;
+    let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
+    let table = HandledTypes::new(database.schema.clone(), RUNNING_WITHIN);
+    let failed = |error: StoreError| match error.kind() {
+        StoreErrorKind::Unprepared => CommandError::Failed(format!(
+            "cannot use the table handled_types of schema {}; add --outbox NAME, and log in as the \
+             consumer's role",
+            database.schema.quoted()
+        )),
+        _ => CommandError::failed(&error),
+    };
+    match command {
+        HandlersCommand::List => {
+            let mut types = table.list(&mut connection).await.map_err(failed)?;
+            types.sort_by_key(|known| (known.aggregate_type.clone(), known.event_type.clone()));
+            columns(&types).print(output, &json!({ "items": types.iter().map(item).collect::<Value>() }))
+        }
+        HandlersCommand::Expire { aggregate_type, event_type } => {
+            let types = table.list(&mut connection).await.map_err(failed)?;
+            let is_named =
+                |known: &&HandledType| known.aggregate_type == aggregate_type && known.event_type == event_type;
+            let was_running = types.iter().filter(is_named).any(|known| known.is_live);
+            if !table.expire(&mut connection, (&aggregate_type, &event_type)).await.map_err(failed)? {
+                let unknown = "no version of the consumer has this handler; see `outbox-relay handlers list`";
+                return Err(CommandError::Failed(unknown.to_owned()));
+            }
+            let mut text =
+                "the handler has expired; its waiting events become dead letters, and later events overtake them"
+                    .to_owned();
+            if was_running {
+                text.push_str(
+                    "\nwarning: a replica had the handler within the last minute, and undoes this if it still runs",
+                );
+            }
+            print(output, &text, &json!({ "affected": 1 }))
+        }
+    }
+}
+
+fn columns(types: &[HandledType]) -> Columns<3> {
+    let mut list = Columns::new(["AGGREGATE TYPE", "EVENT TYPE", "STATE"]);
+    for HandledType { aggregate_type, event_type, is_live, .. } in types {
+        let state = if *is_live { "seen within a minute" } else { "not running" };
+        list.row_with_line([aggregate_type, event_type, state], &format!("{aggregate_type} {event_type}: {state}"));
+    }
+    list
+}
+
+fn item(known: &HandledType) -> Value {
+    json!({ "aggregate_type": known.aggregate_type, "event_type": known.event_type, "running": known.is_live })
+}

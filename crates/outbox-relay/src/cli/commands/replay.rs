@@ -1,0 +1,68 @@
+//! `replay`: sends events of the history again.
+
+use clap::Args;
+
+use super::backfill;
+use crate::admin::failure::CommandError;
+use crate::admin::{Action, AdminService, Change};
+use crate::cli::bulk::change::{RepublishArgs, execute, print_result};
+use crate::cli::print::output::Output;
+use crate::cli::settings::Outbox;
+
+pub(crate) const REPLAY_EXAMPLES: &str = "\
+Examples:
+  outbox-relay replay --event-type order.placed --since 2h --dry-run
+  outbox-relay replay --aggregate-type order --aggregate-id 17 --rate 50 --reason 'consumer lost its data'
+  outbox-relay replay --since 2026-12-24T18:00:00Z --before 2026-12-24T19:00:00Z
+  outbox-relay replay --outbox billing --since 2h --new-id
+  outbox-relay replay --into partner --since 7d";
+
+#[derive(Debug, Args)]
+pub(crate) struct ReplayArgs {
+    #[command(flatten)]
+    republish: RepublishArgs,
+    /// Send the events only to this queued destination, before its live events. Start this before you deploy the
+    /// destination: it pauses the queue, waits for the deploy, copies the route's history and resumes the queue
+    #[arg(long, value_name = "DESTINATION", conflicts_with_all = ["new_id", "route", "unrouted"])]
+    into: Option<String>,
+    /// With --into, continue although the destination has received live events; it gets the past ones after those
+    #[arg(long, requires = "into")]
+    late: bool,
+}
+
+pub(crate) async fn run(
+    admin: AdminService,
+    outbox: &Outbox,
+    args: ReplayArgs,
+    output: Output,
+) -> Result<(), CommandError> {
+    let ReplayArgs { republish, into, late } = args;
+    let change = Change::from(republish);
+    if let Some(name) = into {
+        return Box::pin(backfill::run(admin, outbox, &name, change, late, output)).await;
+    }
+    let Change { dry_run, new_id, .. } = change;
+    if new_id && !outbox.is_local_queue() && output == Output::Text {
+        eprintln!("note: every consumer repeats its effects for a new id; --outbox CONSUMER replays to only one");
+    }
+    let (summary, affected) = execute(admin, Action::Replay, change, true).await?;
+    if let Some(hint) = hint(outbox, affected, new_id).filter(|_| output == Output::Text) {
+        eprintln!("note: {hint}");
+    }
+    print_result(output, &summary, affected, dry_run)
+}
+
+fn hint(outbox: &Outbox, affected: u64, new_id: bool) -> Option<&'static str> {
+    if affected == 0 {
+        let no_history = "only events in the history can be replayed; it needs history.keep, or with_history in Rust";
+        return outbox.history.is_none().then_some(no_history);
+    }
+    match (outbox.is_local_queue(), new_id) {
+        (_, true) => None,
+        (true, false) => Some("a handler that records event ids ignores these; use --new-id to avoid that"),
+        (false, false) => Some(
+            "inboxes, and NATS, Redis or FIFO queues and topics within their deduplication window, drop a known event \
+             id; to have one consumer handle events again, use --outbox CONSUMER --new-id",
+        ),
+    }
+}

@@ -1,0 +1,54 @@
+//! `retries list|now`.
+
+use clap::Subcommand;
+
+use crate::admin::failure::CommandError;
+use crate::admin::response::{EventSummary, WaitingEvent};
+use crate::admin::{Action, AdminService};
+use crate::cli::bulk::change::{ChangeArgs, apply};
+use crate::cli::bulk::filter::ListArgs;
+use crate::cli::print::list::print_page;
+use crate::cli::print::notes::mention_others;
+use crate::cli::print::output::Output;
+use crate::cli::selection::Selection;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay retries list --aggregate-type order
+  outbox-relay retries list --since 10m --limit 1000 --output json";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RetriesCommand {
+    /// List events awaiting a retry, ordered by id
+    #[command(after_help = EXAMPLES)]
+    List(ListArgs),
+    /// End the backoff of failed events, keeping their attempt counts
+    #[command(after_help = "Example:\n  outbox-relay retries now --aggregate-type order --reason 'consumer fixed'")]
+    Now(ChangeArgs),
+}
+
+pub(crate) async fn run(
+    mut admin: AdminService,
+    selection: &Selection<'_>,
+    command: RetriesCommand,
+    output: Output,
+) -> Result<(), CommandError> {
+    match command {
+        RetriesCommand::List(args) => {
+            let (filter, page) = args.split();
+            mention_others(selection, output);
+            print_page(output, page, &admin.retries(filter, page).await?, describe)
+        }
+        RetriesCommand::Now(args) => apply(admin, Action::RetryNow, args.into(), output).await,
+    }
+}
+
+pub(crate) fn describe(item: &WaitingEvent) -> (&EventSummary, String) {
+    let WaitingEvent { event, attempts, crashes, kind, error, due_in_seconds } = item;
+    let due = match due_in_seconds {
+        Some(0.0) => "due now".to_owned(),
+        Some(seconds) => format!("due in {} s", seconds.trunc()),
+        None => "postponed indefinitely".to_owned(),
+    };
+    (event, format!("{kind} after {attempts} attempts and {crashes} crashes, {due}: {error}"))
+}

@@ -1,0 +1,54 @@
+//! `scheduled list|cancel`.
+
+use clap::Subcommand;
+
+use crate::admin::failure::CommandError;
+use crate::admin::response::{EventSummary, ScheduledEvent};
+use crate::admin::{Action, AdminService};
+use crate::cli::bulk::change::{ChangeArgs, apply};
+use crate::cli::bulk::filter::{FilterArgs, ListArgs};
+use crate::cli::print::list::print_page;
+use crate::cli::print::output::Output;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay scheduled list --aggregate-type order --aggregate-id 17
+  outbox-relay scheduled cancel --event-type reminder.due --since 2h --reason 'scheduled by mistake'";
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  outbox-relay scheduled list --event-type reminder.due
+  outbox-relay scheduled list --after 4711 --limit 1000 --output json";
+
+const CANCEL_EXAMPLES: &str = "\
+Examples:
+  outbox-relay scheduled cancel --event-id 0191d1a2-0000-7000-8000-000000000001
+  outbox-relay scheduled cancel --event-type reminder.due --since 2h --reason 'scheduled by mistake' --dry-run";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ScheduledCommand {
+    /// List scheduled events in insertion order, without payloads
+    #[command(after_help = LIST_EXAMPLES)]
+    List(ListArgs<FilterArgs>),
+    /// Delete scheduled events; events already moved to the outbox are not affected
+    #[command(after_help = CANCEL_EXAMPLES)]
+    Cancel(ChangeArgs<FilterArgs>),
+}
+
+pub(crate) async fn run(
+    mut admin: AdminService,
+    command: ScheduledCommand,
+    output: Output,
+) -> Result<(), CommandError> {
+    match command {
+        ScheduledCommand::List(args) => {
+            let (filter, page) = args.split();
+            print_page(output, page, &admin.scheduled(filter, page).await?, describe)
+        }
+        ScheduledCommand::Cancel(args) => apply(admin, Action::CancelScheduled, args.into(), output).await,
+    }
+}
+
+pub(crate) fn describe(item: &ScheduledEvent) -> (&EventSummary, String) {
+    (&item.event, format!("due {}", item.due_at))
+}

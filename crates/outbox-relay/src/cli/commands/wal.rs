@@ -1,0 +1,193 @@
+//! `wal`: sets up, inspects and removes change data capture.
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use outbox_pg::operator::Operator;
+use outbox_pg::wal::{CaptureStatus, InitProgress, Start};
+use serde_json::json;
+
+use crate::admin::failure::CommandError;
+use crate::admin::{CaptureService, length_warnings};
+use crate::cli::bulk::change::os_user;
+use crate::cli::print::output::{Output, print, print_report};
+use crate::cli::settings::parse_duration;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay wal sql | psql -v ON_ERROR_STOP=1 app
+  outbox-relay wal init
+  outbox-relay wal status --output json";
+
+const INIT_EXAMPLES: &str = "\
+Examples:
+  outbox-relay wal init --backfill --order-by created_at --since 2026-12-01
+  outbox-relay wal init --after-slot debezium";
+
+/// Minimum time between backfill progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum WalCommand {
+    /// Print the SQL for the publication and privileges without connecting to the database
+    Sql,
+    /// Create the replication slot and turn capture on; safe to run again
+    #[command(after_help = INIT_EXAMPLES)]
+    Init(InitArgs),
+    /// Show the capture state, problems, lag and retained WAL
+    Status,
+    /// Wait until everything committed so far is copied into the outbox
+    #[command(after_help = "Example:\n  outbox-relay wal wait --timeout 1m")]
+    Wait(WaitArgs),
+    /// Resume after a gap, a publication change or a new message prefix; missing events are not recovered
+    #[command(after_help = "Example:\n  outbox-relay wal accept --reason 'added billing.outbox'")]
+    Accept {
+        /// Resume even if events are lost or the mappings do not match the tables
+        #[arg(long)]
+        force: bool,
+        /// Reason to record in the `audit` table
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+    },
+    /// Discard the rest of a transaction that the server cannot send, such as one with an oversized row
+    #[command(after_help = "Example:\n  outbox-relay wal skip --reason 'oversized attachment'")]
+    Skip {
+        /// Reason to record in the `audit` table
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+    },
+    /// Wait for capture to catch up, turn it off and drop the slot; stop the producers first
+    #[command(after_help = "Example:\n  outbox-relay wal drop --reason 'major upgrade'")]
+    Drop {
+        /// Do not wait; events that are not yet copied are lost
+        #[arg(long)]
+        force: bool,
+        /// Reason to record in the `audit` table
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InitArgs {
+    /// Also copy the existing rows, in one transaction
+    #[arg(long, requires = "order_by")]
+    backfill: bool,
+    /// Column that orders the existing rows
+    #[arg(long, value_name = "COLUMN", requires = "backfill")]
+    order_by: Option<String>,
+    /// Copy only rows whose --order-by column is at least VALUE; times default to UTC
+    #[arg(long, value_name = "VALUE", requires = "backfill")]
+    since: Option<String>,
+    /// Take over from the consumer of this slot, such as Debezium; keep it running until asked to stop it
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["backfill", "order_by", "since"])]
+    after_slot: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct WaitArgs {
+    /// Fail if capture has not caught up within this time
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+    timeout: Duration,
+}
+
+pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Output) -> Result<(), CommandError> {
+    match command {
+        WalCommand::Sql => {
+            let sql = service.setup_sql()?;
+            print(output, &sql, &json!({ "sql": sql }))
+        }
+        WalCommand::Init(args) => init(&service, args, output).await,
+        WalCommand::Status => {
+            let status = service.status().await?;
+            print_report(output, &status_text(&status), &status)
+        }
+        WalCommand::Wait(wait) => {
+            service.wait(wait.timeout).await?;
+            print(output, "capture has caught up\n", &json!({ "caught_up": true }))
+        }
+        WalCommand::Accept { force, reason } => {
+            service.accept(force, &operator(Some(reason))).await?;
+            let problem = service.status().await.ok().and_then(|status| status.problem);
+            let note = problem.as_ref().map(|problem| format!("; not yet copying: {problem}")).unwrap_or_default();
+            print(output, &format!("capture is on{note}\n"), &json!({ "state": "on", "problem": problem }))
+        }
+        WalCommand::Skip { reason } => {
+            let commit = service.skip(&operator(Some(reason))).await?;
+            let text = format!("skipped the rest of the transaction that committed at {commit}\n");
+            print(output, &text, &json!({ "skipped": commit }))
+        }
+        WalCommand::Drop { force, reason, wait } => {
+            let changed = service.remove((!force).then_some(wait.timeout), &operator(reason)).await?;
+            let text = if changed { "dropped the slot; the publication remains\n" } else { "capture is already off\n" };
+            print(output, text, &json!({ "state": "off", "changed": changed }))
+        }
+    }
+}
+
+async fn init(service: &CaptureService, args: InitArgs, output: Output) -> Result<(), CommandError> {
+    let start = match (args.order_by, &args.after_slot) {
+        (Some(order_by), _) => Start::Backfill { order_by, since: args.since },
+        (None, Some(slot)) => Start::AfterSlot(slot.clone()),
+        (None, None) => Start::Now,
+    };
+    let (other, mut next_report) = (args.after_slot.unwrap_or_default(), Instant::now());
+    let report = |step| match step {
+        InitProgress::Warning(finding) => eprintln!("{finding}"),
+        InitProgress::CreatingSlot => eprintln!("creating the slot; this waits for open write transactions"),
+        InitProgress::Copied(rows) if Instant::now() >= next_report => {
+            next_report = Instant::now() + PROGRESS_INTERVAL;
+            eprintln!("copied {rows} rows");
+        }
+        InitProgress::AwaitingPosition(lsn) => {
+            eprintln!("waiting for slot {other:?} to confirm {lsn}; keep its connector running and events flowing");
+        }
+        InitProgress::AwaitingStop => {
+            eprintln!("stop the connector now; waiting for slot {other:?} to become inactive")
+        }
+        _ => {}
+    };
+    let copied = service.init(&start, &operator(None), report).await?;
+    let text = match (copied, start) {
+        (None, _) => "capture is already on; nothing was changed or copied\n".to_owned(),
+        (Some(rows), Start::Backfill { .. }) => format!("capture is on; copied {rows} existing rows\n"),
+        (_, Start::AfterSlot(_)) => {
+            format!("capture is on; slot {other:?} retains WAL until you drop it with pg_drop_replication_slot\n")
+        }
+        _ => "capture is on; existing rows were not copied\n".to_owned(),
+    };
+    print(output, &text, &json!({ "state": "on", "changed": copied.is_some(), "backfilled": copied.unwrap_or(0) }))
+}
+
+/// The user and reason to record in the `audit` table. Prints a warning if the reason is long.
+fn operator(reason: Option<String>) -> Operator {
+    for warning in length_warnings(reason.as_deref(), None) {
+        eprintln!("warning: {warning}");
+    }
+    let mut operator = Operator::default();
+    (operator.os_user, operator.reason) = (os_user(), reason);
+    operator
+}
+
+fn status_text(status: &CaptureStatus) -> String {
+    let bytes = |count: Option<u64>| count.map(|count| format!("{count} bytes"));
+    let activity = if status.slot_active { "active" } else { "inactive" };
+    let lines = [
+        ("state", Some(status.state.as_str().to_owned())),
+        ("gap", status.gap_reason.clone()),
+        ("problem", status.problem.clone().filter(|_| status.gap_reason.is_none())),
+        ("clean-up", status.cleanup_problem.clone()),
+        ("slot", status.slot.as_ref().map(|slot| format!("{slot} ({activity})"))),
+        ("message prefix", status.message_prefix.clone()),
+        ("position", status.position.map(|lsn| lsn.to_string())),
+        ("lag", bytes(status.lag_bytes)),
+        ("retained WAL", bytes(status.retained_bytes)),
+        ("safe WAL", bytes(status.safe_bytes)),
+    ];
+    lines
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name}: {}\n", value?.replace(char::is_control, " "))))
+        .collect()
+}

@@ -1,0 +1,34 @@
+//! Prints pages of events, one line per event.
+
+use serde::Serialize;
+
+use super::columns::Columns;
+use super::output::Output;
+use crate::admin::Page;
+use crate::admin::failure::CommandError;
+use crate::admin::response::{EventSummary, Items};
+
+/// Prints a page of events. `describe` returns an item's common fields and the text for the rest of its line.
+pub(crate) fn print_page<T: Serialize>(
+    output: Output,
+    page: Page,
+    found: &Items<T>,
+    describe: fn(&T) -> (&EventSummary, String),
+) -> Result<(), CommandError> {
+    columns(page, found, describe).print(output, found)
+}
+
+pub(crate) fn columns<T>(page: Page, found: &Items<T>, describe: fn(&T) -> (&EventSummary, String)) -> Columns<5> {
+    let mut list = Columns::new(["ID", "EVENT ID", "AGGREGATE", "TYPE", "DETAILS"]);
+    let mut last = 0;
+    for (event, details) in found.items.iter().map(describe) {
+        let EventSummary { id, event_id, aggregate_type, aggregate_id, event_type } = event;
+        let aggregate = format!("{aggregate_type} {aggregate_id}");
+        list.row([&id.to_string(), &event_id.to_string(), &aggregate, event_type, &details]);
+        last = *id;
+    }
+    if found.items.len() >= page.limit as usize {
+        list.note(&format!("there may be more: --after {last}"));
+    }
+    list
+}
