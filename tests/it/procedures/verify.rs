@@ -119,3 +119,21 @@ async fn never_passes_for_what_it_cannot_compare_on_rabbitmq() {
     db.psql("UPDATE outbox.history SET published_at = now() - interval '20 days'; TRUNCATE inbox.processed_events");
     expect(call(config, &long), 1, &["0 missing", "the inbox may have forgotten 1 events"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offers_no_replay_of_events_handled_under_an_earlier_name_on_rabbitmq() {
+    let service = Service::on_rabbitmq().await;
+    let relay = service.config.start_with(&[]).await;
+    place(&service.db, 1);
+    service.until_handled(1).await;
+    assert_eq!(relay.stop().await, Some(0));
+
+    let renamed = service.config.clone().with("consumer.0.name", "invoices");
+    service.migrate(&renamed);
+    let _relay = renamed.start_with(&[]).await;
+    let verify = || call(&renamed, &VERIFY.replace("billing", "invoices"));
+    let cause = "the stopped consumer in schema consumer_billing";
+    until(seconds(90), "it names the earlier consumer", async || verify().1.contains(cause)).await;
+    assert!(!verify().1.contains("outbox-relay replay"));
+    expect(verify(), 1, &["0 missing", "1 unknown"]);
+}

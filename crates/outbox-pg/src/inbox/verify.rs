@@ -11,7 +11,8 @@ use super::{Inbox, MIN_RETENTION};
 use crate::SchemaName;
 use crate::admin::events;
 use crate::admin::operator::{self, Selector, system_time};
-use crate::db::session;
+use crate::db::schema::filled;
+use crate::db::{session, sqlstate};
 
 #[derive(Debug, Clone)]
 pub struct Publication {
@@ -118,6 +119,25 @@ impl Receipts {
     #[must_use]
     pub fn complete_from(&self, now: SystemTime) -> SystemTime {
         self.first_at.unwrap_or(now).min(now - MIN_RETENTION)
+    }
+
+    /// Whether the consumer with this local queue is not running, and has received one of the events.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn is_with_stopped(
+        &self,
+        conn: &mut PgConnection,
+        queue: &SchemaName,
+        events: &[Publication],
+    ) -> sqlx::Result<bool> {
+        let ids: Vec<Uuid> = events.iter().map(|event| event.event_id.as_uuid()).collect();
+        let sql = filled(&queue.sql(include_str!("sql/verify_stopped.sql")), &[("{inbox}", self.inbox.quoted())]);
+        match session::fetch_one(conn, sqlx::query(AssertSqlSafe(sql)).bind(queue.as_str()).bind(ids)).await {
+            // It is another service's consumer.
+            Err(error) if sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => Ok(false),
+            row => row.map(|(is_with_stopped,)| is_with_stopped),
+        }
     }
 
     /// Returns the events that the inbox lacks.

@@ -78,7 +78,7 @@ impl Comparison<'_> {
         }
         let list = |state| tally.listed.iter().take(self.limit).map(|event| Event::new(state, event.clone())).collect();
         let recent = self.count_since(&mut admin, bounds.horizon).await?;
-        if let Some(doubt) = self.doubt(&consumer, &tally, recent).await? {
+        if let Some(doubt) = self.doubt(&mut consumer, &tally, recent).await? {
             report.unknown += overdue;
             report.incomplete.push(doubt);
             report.events = list("unknown");
@@ -178,13 +178,26 @@ impl Comparison<'_> {
     }
 
     /// Returns why the overdue events may not be lost.
-    async fn doubt(&self, consumer: &Consumer<'_>, tally: &Tally, recent: u64) -> Result<Option<String>, CommandError> {
+    async fn doubt(
+        &self,
+        consumer: &mut Consumer<'_>,
+        tally: &Tally,
+        recent: u64,
+    ) -> Result<Option<String>, CommandError> {
         let mut delay = consumer.delay(recent);
         for queue in self.producer.queues.iter().map(|queue| self.producer.queue(queue)) {
             let feeds_broker = queue.destinations().any(is_broker);
             if feeds_broker && for_admin::operator(&queue).counts().await?.pending.oldest_age > Some(self.grace) {
                 delay = Some(format!("events wait in the queue of `{}`", queue.name));
             }
+        }
+        if delay.is_none()
+            && let Some(other) = consumer.predecessor(&tally.listed).await?
+        {
+            return Ok(Some(format!(
+                "the stopped consumer in schema {other} has received some of these events; if it is this one under \
+                 another name, sending them again repeats their effects; otherwise start or remove it"
+            )));
         }
         Ok(match delay {
             Some(delay) => Some(format!("{delay}, so these events may still arrive")),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use outbox_core::mapping::MessageMapping;
 use outbox_core::{SourceReport, StoreErrorKind};
+use outbox_pg::SchemaName;
 use outbox_pg::inbox::verify::{Publication, Receipts};
 use outbox_pg::inbox::{HandledType, HandledTypes};
 
@@ -63,6 +64,16 @@ impl<'a> Consumer<'a> {
         // A Rust consumer's mapping is not recorded. It shows in events that have arrived although they seem to be skipped.
         self.may_change_types |= !self.handled.is_empty() && self.count_skipped(&absent) < unwanted;
         Ok(absent)
+    }
+
+    /// Finds a stopped consumer that has received one of these events. It may be this one under another name.
+    pub(super) async fn predecessor(&mut self, events: &[Publication]) -> Result<Option<SchemaName>, CommandError> {
+        for queue in self.admin.local_queues().await? {
+            if scan(&queue, self.receipts.is_with_stopped(self.admin.connect().await?, &queue, events)).await? {
+                return Ok(Some(queue));
+            }
+        }
+        Ok(None)
     }
 
     fn count_skipped(&self, events: &[Publication]) -> usize {
