@@ -186,7 +186,7 @@ async fn reads_through_a_pooler_are_prepared_once_per_backend() {
         until(seconds(60), "30 reads only execute their plans", async || {
             let statements = statements_of_a_trickle(&pooled.db, &relay, &tap).await;
             let count = |text: &str| statements.iter().filter(|statement| statement.contains(text)).count();
-            count("EXECUTE outbox_") >= 30 && count("AS processes") == 0
+            count("READ ONLY;\nEXECUTE outbox_") >= 30 && count("AS processes") == 0
         })
         .await;
     })

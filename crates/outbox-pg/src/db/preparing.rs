@@ -93,10 +93,11 @@ impl Preparing {
         }
     }
 
-    /// Records any other failure of a prepared read. Some poolers refuse `PREPARE`, or close the connection.
+    /// Records any other failure of a prepared read. Some poolers refuse `PREPARE`, or close the connection. A
+    /// warm-up also needs the privilege to use PL/pgSQL.
     pub(crate) fn failed(&self, now: Instant) {
         let mut state = self.state();
-        if !state.has_worked {
+        if !state.has_worked || state.warm_up_reads > 0 {
             state.paused_until = Some(now + PAUSE);
         }
     }
@@ -126,6 +127,15 @@ mod tests {
             (0..WARM_UP_READS).for_each(|_| preparing.hit());
         }
         assert_eq!([now, now + PAUSE].map(|now| preparing.mode(now)), [Mode::Unprepared, Mode::Pooled]);
+    }
+
+    #[test]
+    fn failed_warm_up_is_not_repeated_at_once() {
+        let (preparing, now) = (Preparing::default(), Instant::now());
+        preparing.hit();
+        preparing.missed(now);
+        preparing.failed(now);
+        assert_eq!(preparing.mode(now), Mode::Unprepared);
     }
 
     #[test]
