@@ -148,7 +148,7 @@ impl Cache {
 #[derive(Debug)]
 pub(crate) struct Server {
     id: u64,
-    connector: Connector,
+    pub(crate) connector: Connector,
     cache: Arc<Cache>,
     pub(crate) preparing: Preparing,
     /// The server that the newest connection reached. Connections to any other are not reused.

@@ -39,8 +39,7 @@ pub struct HandlerPool {
     connector: Arc<Connector>,
     /// The application's pool, which is never replaced.
     given: Option<PgPool>,
-    /// The idle connections of the relay beside an intake.
-    lender: OnceLock<Arc<Server>>,
+    lender: OnceLock<Lender>,
     size: u32,
     limit: Duration,
     current: Mutex<Option<Arc<HandlerHost>>>,
@@ -49,6 +48,15 @@ pub struct HandlerPool {
     created: Instant,
     /// When every open connection was last in use, in seconds since `created`.
     last_busy: AtomicU64,
+}
+
+/// The connections of the relay beside an intake.
+#[derive(Debug)]
+struct Lender {
+    server: Arc<Server>,
+    /// Prefers the same host as the relay. An idle intake would otherwise miss a failover, and later store events on a
+    /// former primary that has come back.
+    connector: Arc<Connector>,
 }
 
 /// The server on which a handler's transaction runs.
@@ -162,13 +170,19 @@ impl HandlerPool {
     /// # Errors
     /// Fails if no host accepts it.
     pub async fn connect(&self) -> Result<PgConnection, StoreError> {
-        dedicated::connect_lasting(&self.connector).await
+        dedicated::connect_lasting(self.connector()).await
     }
 
     /// Lets [`briefly`](Self::briefly) use the idle connections of a store with the same settings.
     #[doc(hidden)]
     pub fn borrow_from(&self, store: &PgStore) {
-        self.lender.get_or_init(|| Arc::clone(&store.pool.server));
+        let server = Arc::clone(&store.pool.server);
+        let connector = Arc::new(server.connector.clone().for_role("intake"));
+        self.lender.get_or_init(|| Lender { server, connector });
+    }
+
+    fn connector(&self) -> &Arc<Connector> {
+        self.lender.get().map_or(&self.connector, |lender| &lender.connector)
     }
 
     /// Runs a periodic check on a borrowed connection, because a new one costs the server more than the check. `call`
@@ -182,13 +196,13 @@ impl HandlerPool {
         call: impl AsyncFnOnce(&mut PgConnection) -> Result<T, E>,
     ) -> Result<T, E> {
         let Some(lender) = self.lender.get() else { return call(&mut self.connect().await?).await };
-        let _turn = lender.turn().await;
-        let (mut open, _slot) = Box::pin(lender.checkout(None)).await?;
-        let watch = FailoverWatch::new(&self.connector, open.reached);
+        let _turn = lender.server.turn().await;
+        let (mut open, _slot) = Box::pin(lender.server.checkout(None)).await?;
+        let watch = FailoverWatch::new(self.connector(), open.reached);
         let output = watch.unless_replaced(call(&mut open.connection)).await??;
         // This also sends the rollback of a transaction that `call` has dropped.
         if watch.unless_replaced(open.connection.ping()).await?.is_ok() {
-            lender.keep(open);
+            lender.server.keep(open);
         }
         Ok(output)
     }
@@ -200,7 +214,7 @@ impl HandlerPool {
             return false;
         }
         match timeout(ACQUIRE_TIMEOUT, primary::identify(connection)).await {
-            Ok(Ok(peer)) => self.connection_check.successor(&self.connector, peer.id).await.is_some(),
+            Ok(Ok(peer)) => self.connection_check.successor(self.connector(), peer.id).await.is_some(),
             _ => true,
         }
     }
@@ -214,9 +228,9 @@ impl HandlerPool {
         let peer = primary::identify(connection).await.map_err(|error| store_error("identifying the server", error))?;
         // After a switch-over, the intake must not return to the old server on a borrowed connection.
         if let Some(lender) = self.lender.get().filter(|_| !peer.is_replica) {
-            lender.set_primary(peer.id);
+            lender.server.set_primary(peer.id);
         }
-        Ok(FailoverWatch::new(&self.connector, peer.id))
+        Ok(FailoverWatch::new(self.connector(), peer.id))
     }
 
     /// Whether a connection from [`Self::connect`] bypasses any transaction pooler.
@@ -224,7 +238,7 @@ impl HandlerPool {
     /// # Errors
     /// Returns the connection's error.
     pub async fn is_direct(&self, connection: &mut PgConnection) -> Result<bool, StoreError> {
-        let is_direct = dedicated::is_direct(connection, &self.connector).await;
+        let is_direct = dedicated::is_direct(connection, self.connector()).await;
         is_direct.map_err(|error| store_error("checking for a pooler", error))
     }
 
@@ -327,7 +341,7 @@ impl HandlerPool {
         if self.given.is_some() || !self.host_check.take_due() {
             return;
         }
-        let connector = Arc::clone(&self.connector);
+        let connector = Arc::clone(self.connector());
         let host = Arc::clone(host);
         let check = Arc::clone(&self.host_check);
         tokio::spawn(async move {
@@ -341,7 +355,7 @@ impl HandlerPool {
         let pool = match &self.given {
             Some(pool) => pool.clone(),
             None => {
-                let (connection, options) = self.connector.select_host().await?;
+                let (connection, options) = self.connector().select_host().await?;
                 connection.close().await.map_err(failed)?;
                 // A closed connection fails at BEGIN, before the handler runs, so a ping for each event is not needed.
                 let pool = PgPoolOptions::new().max_connections(self.size).test_before_acquire(false);
@@ -357,7 +371,7 @@ impl HandlerPool {
             // The role may have no connection to spare. Unnamed statements work everywhere.
             Err(_) => true,
         };
-        let watch = self.given.is_none().then(|| FailoverWatch::new(&self.connector, server));
+        let watch = self.given.is_none().then(|| FailoverWatch::new(self.connector(), server));
         Ok(HandlerHost {
             locks: LockMonitor::beside(&pool),
             pool,
@@ -373,4 +387,34 @@ impl HandlerPool {
 
 fn failed(error: sqlx::Error) -> StoreError {
     store_error("beginning a transaction", error)
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_testkit::proxy::{FaultProxy, Mode};
+    use outbox_testkit::services::postgres::require_database;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_intake_reuses_a_connection_and_does_not_return_to_a_failed_host() {
+        let database = require_database("intake_hosts");
+        let direct = PgConfig::new(&database.url).connect_options().unwrap();
+        let upstream = format!("{}:{}", direct.get_host(), direct.get_port());
+        let former = FaultProxy::start(upstream.clone()).await.unwrap();
+        let current = FaultProxy::start(upstream.clone()).await.unwrap();
+        let config = PgConfig::new(database.url.replace(&upstream, &format!("{},{}", former.addr(), current.addr())));
+        let pool = HandlerPool::for_intake(&config).unwrap();
+        pool.borrow_from(&PgStore::new(&config, "test").unwrap());
+
+        former.apply(Mode::Refuse).await;
+        for _ in 0..3 {
+            pool.briefly(async |_| Ok::<_, StoreError>(())).await.unwrap();
+        }
+        assert_eq!(current.accepted(), 1);
+
+        former.apply(Mode::Pass).await;
+        pool.connect().await.unwrap();
+        assert_eq!(current.accepted(), 2);
+    }
 }

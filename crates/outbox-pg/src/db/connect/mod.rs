@@ -7,6 +7,7 @@ mod target;
 pub(crate) mod tls;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
 /// A connection, and the options that open another one to the same host.
 type Connected = (PgConnection, PgConnectOptions);
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Connector {
     url: SecretSource,
     ca_file: Option<PathBuf>,
@@ -42,8 +43,8 @@ pub(crate) struct Connector {
     /// Appended to the default `application_name`.
     role: Option<&'static str>,
     /// The index of the host to try first. It changes only when that host fails, so after a failover new connections do
-    /// not return to a former primary that comes back.
-    preferred: AtomicUsize,
+    /// not return to a former primary that comes back. Clones share it.
+    preferred: Arc<AtomicUsize>,
 }
 
 impl Connector {
@@ -53,7 +54,7 @@ impl Connector {
         password: Option<PasswordSource>,
         dbname: Option<String>,
     ) -> Self {
-        Self { url, ca_file, password, dbname, role: None, preferred: AtomicUsize::new(0) }
+        Self { url, ca_file, password, dbname, role: None, preferred: Arc::default() }
     }
 
     /// Names the connections' purpose in `pg_stat_activity`, unless the user has set an `application_name`.
