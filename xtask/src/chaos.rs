@@ -10,6 +10,7 @@ const OPTIONS: &str = "  --minutes N  duration of fault injection per seed (defa
   --second-relay FILE
                absolute path of another release's binary, to run as one of the relays
 
+Set OUTBOX_CHAOS_PGBOUNCER=1 to connect the relays through PgBouncer.
 Prints the fault schedule, a timeline and the result of the history check.";
 
 const TEST: &str = "test(=chaos::delivery_guarantees_hold_under_random_faults)";

@@ -152,7 +152,11 @@ async fn run<D: Proxyable>(params: Params, destination: D) {
     let db = Database::own_with(postgres::Options::default().durable()).await;
     // Relay starts and server restarts take time in addition to the schedule.
     within(length * 4 + seconds(200), async {
-        let mut scenario = Scenario::new(db, destination, |url| url).await;
+        let start_pooler =
+            |_| block_in_place(|| postgres::Pooler::start(&db.authority(), &|line| println!("{line}"))).unwrap();
+        let pooler = std::env::var_os("OUTBOX_CHAOS_PGBOUNCER").map(start_pooler);
+        let relay_url = |url| pooler.as_ref().map_or(url, |pooler| pooler.url_of("postgres"));
+        let mut scenario = Scenario::new(db, destination, relay_url).await;
         scenario.play(&schedule).await;
         scenario.judge(&schedule).await;
     })
