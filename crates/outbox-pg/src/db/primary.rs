@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::{Connection as _, Executor as _, PgConnection, Row as _};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -52,7 +53,7 @@ pub(crate) async fn identify(connection: &mut PgConnection) -> Result<Peer, sqlx
 ///
 /// The other hosts of a list are tried only if the current one is read-only. Otherwise one refused connection could
 /// move the relay to a former primary that has come back.
-async fn locate(connector: &Connector) -> Option<ServerId> {
+fn locate(connector: &Connector) -> BoxFuture<'_, Option<ServerId>> {
     let check = async {
         let mut peer = visit(connector.connect_to_preferred().await.ok()?).await?;
         if peer.is_read_only {
@@ -60,7 +61,7 @@ async fn locate(connector: &Connector) -> Option<ServerId> {
         }
         (!peer.is_replica).then_some(peer.id)
     };
-    timeout(CHECK_TIMEOUT, Box::pin(check)).await.ok()?
+    Box::pin(async { timeout(CHECK_TIMEOUT, Box::pin(check)).await.ok()? })
 }
 
 async fn visit(mut connection: PgConnection) -> Option<Peer> {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use outbox_core::{Redactor, SecretSource, StoreError, StoreErrorKind};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::{ConnectOptions as _, Executor as _, PgConnection, Row as _};
@@ -100,7 +101,13 @@ impl Connector {
     }
 
     /// Connects to the first usable host, and also returns its options. Cancel safe.
-    pub(crate) async fn select_host(&self) -> Result<Connected, StoreError> {
+    ///
+    /// The future is boxed, so that the driver's handshake is not compiled again in every caller.
+    pub(crate) fn select_host(&self) -> BoxFuture<'_, Result<Connected, StoreError>> {
+        Box::pin(self.try_hosts())
+    }
+
+    async fn try_hosts(&self) -> Result<Connected, StoreError> {
         let mut target = self.target().map_err(invalid_url)?;
         let count = target.hosts.len();
         let limit = target.connect_timeout.unwrap_or(DEFAULT_TIMEOUT / u32::try_from(count).unwrap_or(u32::MAX));

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::{PgArguments, PgConnection, PgRow};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, FromRow, Postgres, Transaction};
@@ -331,10 +332,16 @@ pub(crate) async fn fetch_all<T: for<'r> FromRow<'r, PgRow>>(
     conn: &mut PgConnection,
     query: Query<'_>,
 ) -> sqlx::Result<Vec<T>> {
-    let mut transaction = begin_query(conn).await?;
-    let rows = query.persistent(false).fetch_all(&mut *transaction).await?;
-    transaction.commit().await?;
-    rows.iter().map(|row| T::from_row(row)).collect()
+    fetch_rows(conn, query).await?.iter().map(|row| T::from_row(row)).collect()
+}
+
+/// Boxed, so that it is compiled once and not for each caller and type of row.
+fn fetch_rows<'a, 'q: 'a>(conn: &'a mut PgConnection, query: Query<'q>) -> BoxFuture<'a, sqlx::Result<Vec<PgRow>>> {
+    Box::pin(async move {
+        let mut transaction = begin_query(conn).await?;
+        let rows = query.persistent(false).fetch_all(&mut *transaction).await?;
+        transaction.commit().await.map(|()| rows)
+    })
 }
 
 /// Like [`fetch_all`], for a query that returns one row.
