@@ -14,8 +14,9 @@ use crate::{PgConfig, PgStore, Sampler};
 /// This many connections stay open without work, so that a commit is read without connecting first.
 const KEPT_IDLE: usize = 2;
 
-/// Any further connection is closed after it has been idle for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Any further connection is closed after it has been idle for this long. Under a light load, calls overlap every few
+/// seconds, and each new backend must plan every statement again.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
