@@ -2,13 +2,14 @@
 -- 0. Sessions, replication slots and prepared transactions count. The second column is the number of dead rows in
 -- events, from the statistics. The table is identified by its row type, because its name in a string literal would need
 -- a second level of quoting.
--- Index: none; reads system views. Locks: none.
+-- Index: none; reads the functions behind the system views, whose joins are costly to plan. Locks: none.
 SELECT coalesce(max(greatest(held.age, 0)), 0)::bigint,
        pg_stat_get_dead_tuples((SELECT t.typrelid FROM pg_type AS t WHERE t.oid = pg_typeof(NULL::{schema}.events)))
-  FROM (SELECT age(backend_xmin) AS age FROM pg_stat_activity
+  FROM (SELECT age(backend_xmin) AS age FROM pg_stat_get_activity(NULL)
          WHERE pid <> pg_backend_pid()
            AND (datid IS NULL OR datid = (SELECT oid FROM pg_database WHERE datname = current_database()))
         UNION ALL
-        SELECT age(xmin) FROM pg_replication_slots
+        SELECT age(xmin) FROM pg_get_replication_slots()
         UNION ALL
-        SELECT age(transaction) FROM pg_prepared_xacts WHERE database = current_database()) AS held
+        SELECT age(transaction) FROM pg_prepared_xact()
+         WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database())) AS held
