@@ -1,14 +1,14 @@
 //! Idle connections, to one database or to many, within a limit on the number of open connections.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::Connection as _;
 use sqlx::postgres::PgConnection;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::db::connect::Connector;
@@ -33,6 +33,10 @@ const TURN_WAIT: Duration = Duration::from_millis(250);
 /// A connection serves at most this many outboxes. Its backend keeps the plans and catalog entries of each.
 const MAX_SCHEMAS: usize = 100;
 
+/// How long a call waits for a busy connection that has served its outbox. Filling another backend's caches takes about
+/// as long.
+const WARM_WAIT: Duration = Duration::from_millis(10);
+
 /// An open connection and its metadata.
 #[derive(Debug)]
 pub(crate) struct Open {
@@ -44,7 +48,7 @@ pub(crate) struct Open {
     /// The process ID of the backend that answered the last read.
     pub(crate) backend: Option<i32>,
     /// The outboxes that the connection has served.
-    schemas: HashSet<SchemaName>,
+    schemas: HashSet<Arc<SchemaName>>,
     /// The names of the statements that it has prepared.
     pub(crate) prepared: HashSet<String>,
 }
@@ -114,7 +118,7 @@ impl Cache {
         let (found, evicted) = {
             let mut state = self.state();
             state.in_use += 1;
-            let find = |fits: &dyn Fn(&HashSet<SchemaName>) -> bool| {
+            let find = |fits: &dyn Fn(&HashSet<Arc<SchemaName>>) -> bool| {
                 state.idle.iter().rposition(|idle| Some(idle.server) == server && fits(&idle.open.schemas))
             };
             let at = find(&|served| schema.is_none_or(|schema| served.contains(schema)))
@@ -156,6 +160,9 @@ pub(crate) struct Server {
     pub(crate) address_check: CheckTimer,
     /// See [`turn`](Self::turn).
     periodic_task: tokio::sync::Mutex<()>,
+    /// The outboxes that an open connection has served, whether it is idle or busy.
+    served: Mutex<HashMap<SchemaName, Weak<SchemaName>>>,
+    returned: Notify,
 }
 
 impl Server {
@@ -169,6 +176,8 @@ impl Server {
             primary: watch::Sender::default(),
             address_check: CheckTimer::new(),
             periodic_task: tokio::sync::Mutex::default(),
+            served: Mutex::default(),
+            returned: Notify::new(),
         })
     }
 
@@ -231,13 +240,16 @@ impl Server {
 
     /// Returns an idle connection that responds, or else a new one. Cancel safe.
     pub(crate) async fn checkout(&self, schema: Option<&SchemaName>) -> Result<(Open, Slot), StoreError> {
+        if let Some(schema) = schema {
+            let _ = timeout(WARM_WAIT, self.warm_connection(schema)).await; // on timeout, any connection will do
+        }
         let (idle, slot) = self.cache.claim(Some(self.id), schema).await;
         if let Some(Idle { since, mut open, .. }) = idle {
             let is_usable = !self.has_left(open.reached)
                 && (since.elapsed() < PING_AFTER_IDLE
                     || matches!(timeout(PING_TIMEOUT, open.connection.ping()).await, Ok(Ok(()))));
             if is_usable {
-                open.schemas.extend(schema.cloned());
+                open.schemas.extend(schema.map(|schema| self.serve(schema)));
                 return Ok((open, slot));
             }
             // The other connections have been idle even longer, so they are probably closed too.
@@ -248,13 +260,46 @@ impl Server {
             StoreError::new(StoreErrorKind::Unavailable, detail)
         };
         let (connection, reached) = timeout(CONNECT_DEADLINE, self.connect()).await.map_err(timed_out)??;
-        let (schemas, prepared) = (schema.into_iter().cloned().collect(), HashSet::new());
+        let schemas = schema.into_iter().map(|schema| self.serve(schema)).collect();
+        let prepared = HashSet::new();
         Ok((Open { connection, connected_at: Instant::now(), reached, backend: None, schemas, prepared }, slot))
+    }
+
+    /// Waits while every connection that has served this outbox is busy, if there are more outboxes than one may serve.
+    /// Otherwise they would spread over all connections, which would keep filling up and being replaced.
+    async fn warm_connection(&self, schema: &SchemaName) {
+        loop {
+            let returned = self.returned.notified();
+            let is_crowded = self.served().len() > MAX_SCHEMAS;
+            let is_served = self.served().get(schema).is_some_and(|entry| entry.strong_count() > 0);
+            let is_warm = |idle: &Idle| idle.server == self.id && idle.open.schemas.contains(schema);
+            if !is_crowded || !is_served || self.cache.state().idle.iter().any(is_warm) {
+                return;
+            }
+            returned.await;
+        }
+    }
+
+    /// Returns the entry that a connection keeps for an outbox.
+    fn serve(&self, schema: &SchemaName) -> Arc<SchemaName> {
+        let mut served = self.served();
+        if let Some(entry) = served.get(schema).and_then(Weak::upgrade) {
+            return entry;
+        }
+        served.retain(|_, entry| entry.strong_count() > 0);
+        let entry = Arc::new(schema.clone());
+        served.insert(schema.clone(), Arc::downgrade(&entry));
+        entry
+    }
+
+    fn served(&self) -> MutexGuard<'_, HashMap<SchemaName, Weak<SchemaName>>> {
+        self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Keeps a connection for reuse. It must not be in a transaction.
     pub(crate) fn keep(&self, open: Open) {
         self.cache.state().idle.push_back(Idle { server: self.id, since: Instant::now(), open });
+        self.returned.notify_waiters();
     }
 
     pub(crate) fn discard_idle(&self) {
@@ -305,5 +350,35 @@ async fn close(connection: PgConnection) {
     // If the Terminate message is not delivered, the server still detects the closed socket.
     if let Ok(Err(error)) = timeout(PING_TIMEOUT, connection.close()).await {
         tracing::debug!(%error, "a database connection did not close cleanly");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use outbox_testkit::services::postgres::require_database;
+
+    use super::*;
+    use crate::db::config::PgConfig;
+
+    #[tokio::test]
+    async fn call_waits_for_the_connection_of_its_outbox_only_among_many() {
+        let database = require_database("cache_warm");
+        let server = Server::new(PgConfig::new(&database.url).connector(), &Cache::new(4));
+        let own = SchemaName::default();
+        let (busy, _slot) = server.checkout(Some(&own)).await.unwrap();
+        assert!(server.warm_connection(&own).now_or_never().is_some());
+
+        for tenant in 0..MAX_SCHEMAS {
+            let schema = SchemaName::new(format!("tenant_{tenant}")).unwrap();
+            server.keep(server.checkout(Some(&schema)).await.unwrap().0);
+        }
+        let mut waiting = pin!(server.warm_connection(&own));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        drop(server.checkout(Some(&own)).await.expect("the wait is bounded"));
+        server.keep(busy);
+        assert!(waiting.now_or_never().is_some());
     }
 }
