@@ -45,7 +45,7 @@ pub(super) static NEEDS: &[Need] = &[
         source: Source::Postgres,
         prerequisite: "PostgreSQL 14 or later",
         tests: Scope(&[
-            ("outbox-pg", "db::primary::* db::session::* store::settle::*"),
+            ("outbox-pg", "db::cache::* db::primary::* db::session::* inbox::pool::* store::settle::*"),
             (PG, "*"),
             ("outbox-relay", "source::simulation::conformance::*"),
             (RELAY, "cli::*"),
