@@ -59,7 +59,7 @@ async fn burst_and_rolling_restart_page_nobody() {
     recording.during(async || scrape(&[("new", &new)]).await, settled).await;
     recording.failure_begins();
     recording.complete(async || scrape(&[("new", &new)]).await).await;
-    recording.assert_pages("healthy", &[]);
+    recording.assert_pages("healthy", &[]).await;
 }
 
 /// Starts a relay on one or many outboxes, breaks something with `sql`, and expects one page for `code`.
@@ -96,7 +96,7 @@ async fn failure_pages_once(
     };
     recording.during(async || scrape(&[("a", &relay)]).await, noticed).await;
     recording.complete(async || scrape(&[("a", &relay)]).await).await;
-    recording.assert_pages(name, &[alert_of(code).unwrap()]);
+    recording.assert_pages(name, &[alert_of(code).unwrap()]).await;
 }
 
 const DISABLE_LOGIN: &str =

@@ -154,7 +154,7 @@ async fn interfaces_agree(is_selected: impl Fn(Kind, Code) -> bool) {
                 .await;
             if let Some(alert) = expected_alert(code, kind) {
                 recording.complete(async || deployment.scrape().await).await;
-                recording.assert_pages(&name, &[alert]);
+                recording.assert_pages(&name, &[alert]).await;
             }
             hold.release();
             deployment.end_warning().await;

@@ -85,7 +85,7 @@ impl Recording {
     }
 
     /// Asserts that each of these critical alerts has fired once during the recording, and no other has.
-    pub(super) fn assert_pages(&self, name: &str, alerts: &[&str]) {
+    pub(super) async fn assert_pages(&self, name: &str, alerts: &[&str]) {
         let names: std::collections::BTreeSet<&String> = self.scrapes.iter().flat_map(BTreeMap::keys).collect();
         let series = names.into_iter().map(|series| {
             let value = |scrape: &BTreeMap<String, f64>| scrape.get(series).map_or("stale".to_owned(), f64::to_string);
@@ -109,8 +109,9 @@ impl Recording {
         // JSON is valid YAML.
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), test.to_string()).unwrap();
-        let mut tool = promtool();
-        let output = tokio::task::block_in_place(|| tool.args(["test", "rules"]).arg(file.path()).output()).unwrap();
+        // Several recordings share one task, so blocking here would make the others' connections time out.
+        let mut tool = tokio::process::Command::from(promtool());
+        let output = tool.args(["test", "rules"]).arg(file.path()).output().await.unwrap();
         assert!(
             output.status.success(),
             "{name}: {}",
