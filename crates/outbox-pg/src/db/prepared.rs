@@ -164,7 +164,7 @@ async fn send(session: &mut Session<'_>, mode: Mode, calls: &[(&Prepared, &[Stri
 pub(crate) fn recorded(session: &Session<'_>, result: sqlx::Result<Vec<PgRow>>) -> sqlx::Result<Vec<PgRow>> {
     match &result {
         Ok(_) => session.preparing().hit(),
-        Err(_) => session.preparing().failed(Instant::now()),
+        Err(error) => session.preparing().failed(Instant::now(), sqlstate::SYNTAX_OR_ACCESS.matches(error)),
     }
     result
 }

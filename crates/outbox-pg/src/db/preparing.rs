@@ -94,10 +94,10 @@ impl Preparing {
     }
 
     /// Records any other failure of a prepared read. Some poolers refuse `PREPARE`, or close the connection. A
-    /// warm-up also needs the privilege to use PL/pgSQL.
-    pub(crate) fn failed(&self, now: Instant) {
+    /// warm-up also needs PL/pgSQL, so `is_denied` says whether a privilege or an object was missing.
+    pub(crate) fn failed(&self, now: Instant, is_denied: bool) {
         let mut state = self.state();
-        if !state.has_worked || state.warm_up_reads > 0 {
+        if !state.has_worked || (is_denied && state.warm_up_reads > 0) {
             state.paused_until = Some(now + PAUSE);
         }
     }
@@ -130,11 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn failed_warm_up_is_not_repeated_at_once() {
+    fn failed_warm_up_pauses_only_if_it_was_denied() {
         let (preparing, now) = (Preparing::default(), Instant::now());
         preparing.hit();
         preparing.missed(now);
-        preparing.failed(now);
+        preparing.failed(now, false);
+        assert_eq!(preparing.mode(now), Mode::WarmingUp);
+        preparing.failed(now, true);
         assert_eq!(preparing.mode(now), Mode::Unprepared);
     }
 
@@ -142,10 +144,10 @@ mod tests {
     fn failure_counts_as_a_refusal_only_if_preparing_has_never_worked() {
         let (preparing, now) = (Preparing::default(), Instant::now());
         assert_eq!(preparing.proven_mode(now), Mode::Unprepared);
-        preparing.failed(now);
+        preparing.failed(now, false);
         assert_eq!(preparing.mode(now), Mode::Unprepared);
         preparing.hit();
-        preparing.failed(now + PAUSE);
+        preparing.failed(now + PAUSE, true);
         assert_eq!(preparing.mode(now + PAUSE), Mode::Direct);
         assert_eq!(preparing.proven_mode(now + PAUSE), Mode::Direct);
     }
