@@ -288,7 +288,7 @@ fn lacks_credentials(error: &(dyn StdError + 'static)) -> bool {
 
 /// Iterates over an error and its sources.
 pub fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source())
+    outbox_core::unstable::causes(error)
 }
 
 /// The underlying cause of an SDK error. Unlike the SDK error, it does not hold the response headers and body.

@@ -25,7 +25,7 @@ const INSUFFICIENT_PRIVILEGE: &str = "42501";
 const DECODE_RETRIES: u32 = 10;
 
 fn causes(error: &HandlerError) -> impl Iterator<Item = &(dyn Error + 'static)> {
-    std::iter::successors(Some(&**error as &(dyn Error + 'static)), |&error| error.source())
+    outbox_core::unstable::causes(&**error)
 }
 
 /// Whether `cause` is a server error with one of these states. Wrappers such as `anyhow` hide a `sqlx::Error`, but not

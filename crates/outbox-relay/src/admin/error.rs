@@ -44,7 +44,7 @@ impl AdminError {
 
     /// Classifies a database error by SQLSTATE, and suggests a fix unless a wrapping error does.
     pub(super) fn database(error: &(dyn Error + 'static), schema: &SchemaName) -> Self {
-        let mut causes = std::iter::successors(Some(error), |&error| error.source());
+        let mut causes = outbox_core::unstable::causes(error);
         let state = causes.find_map(|cause| cause.downcast_ref::<sqlx::Error>()?.as_database_error()?.code());
         let is_migration = error.is::<MigrateError>();
         let role = if is_migration { Role::Migrator } else { Role::Operator }.of(schema);
