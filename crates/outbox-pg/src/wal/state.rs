@@ -40,7 +40,7 @@ impl CaptureState {
 }
 
 /// The status of capture according to the database, independent of any running relay.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct CaptureStatus {
     /// The stored state.
@@ -69,6 +69,20 @@ pub struct CaptureStatus {
     pub cleanup_problem: Option<String>,
 }
 
+const UNUSED: CaptureStatus = CaptureStatus {
+    state: CaptureState::Off,
+    slot: None,
+    message_prefix: None,
+    position: None,
+    lag_bytes: None,
+    slot_active: false,
+    retained_bytes: None,
+    safe_bytes: None,
+    gap_reason: None,
+    problem: None,
+    cleanup_problem: None,
+};
+
 /// Reads the status. Needs the `SELECT` privilege on `capture_position`, and no replication connection.
 ///
 /// # Errors
@@ -77,7 +91,7 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Capt
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/is_unused.sql"))));
     let (is_unused,) = within(CALL_TIMEOUT, async { Ok(fetch_one(conn, query).await?) }).await?;
     if is_unused {
-        return Ok(CaptureStatus::default());
+        return Ok(UNUSED);
     }
     Ok(Observed::load(conn, schema, None).await?.into_status())
 }
