@@ -282,7 +282,7 @@ impl Inbox {
         let micros = i64::try_from(retention.as_micros()).unwrap_or(i64::MAX).min(MAX_RETENTION_MICROS);
         let mut purged = 0;
         loop {
-            let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.purge))).persistent(self.named);
+            let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.purge))).persistent(false);
             let query = query.bind(micros).bind(i64::from(PURGE_BATCH)).bind(consumer);
             let mut tx = conn.begin().await?;
             let done = query.execute(&mut *tx).await.map_err(|error| self.error(error))?.rows_affected();

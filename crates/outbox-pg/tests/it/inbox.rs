@@ -173,6 +173,15 @@ async fn inbox_purge_deletes_only_expired_ids_and_rejects_short_retention() {
     assert_eq!(accept(&mut conn, "billing", young).await, Arrival::Duplicate);
 }
 
+/// Behind a transaction pooler, the name would collide with that of the next purge.
+#[tokio::test]
+async fn inbox_purge_leaves_no_prepared_statement() {
+    let (_database, mut conn) = prepared("inbox_purge_unnamed").await;
+    Inbox::default().purge_consumer(&mut conn, "billing", MIN_RETENTION).await.unwrap();
+    let purges = "SELECT count(*) FROM pg_prepared_statements WHERE statement ~ '[D]ELETE FROM'";
+    assert_eq!(number(&mut conn, purges).await, 0);
+}
+
 /// Claims `schema` for a new replica, and returns the owner if the replica is refused.
 async fn claim_schema(conn: &mut PgConnection, schema: &str, [name, queue, handler]: [&str; 3]) -> Option<String> {
     let replica = Replicas::new(&Inbox::default());

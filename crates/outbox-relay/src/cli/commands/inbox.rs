@@ -54,7 +54,7 @@ pub(crate) async fn run(selection: &Selection<'_>, command: InboxCommand, output
         InboxCommand::Purge { schema, keep } => {
             let mut connection =
                 selection.configured()[0].pg()?.connect().await.map_err(|error| CommandError::failed(&error))?;
-            let purged = Inbox::new(schema).without_named_statements().purge(&mut connection, keep).await;
+            let purged = Inbox::new(schema).purge(&mut connection, keep).await;
             let purged = purged.map_err(|error| match error {
                 InboxError::ShortRetention { .. } => CommandError::Usage(format!("--keep: {error}")),
                 InboxError::Missing { schema, .. } => CommandError::Failed(format!(
