@@ -66,7 +66,7 @@ impl Admission for TypeRecord {
         } else {
             tracing::warn!(
                 "the table handled_types is missing from the consumer's schema or not writable, so a rolling deploy \
-                 that adds a handler loses events; create it as docs/guides/consuming.md shows"
+                 that adds a handler loses events; create it as docs/reference/consumer-tables.sql shows"
             );
         }
         Ok(())

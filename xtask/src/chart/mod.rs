@@ -22,7 +22,7 @@ const CURRENT: &str = env!("CARGO_PKG_VERSION");
 const RELEASED_VALUES: &str = include_str!("released.yaml");
 const CONVENTIONAL_VALUES: &str = include_str!("conventional.yaml");
 
-/// The page whose only YAML block is a pod with a handler and a relay.
+/// The page whose sidecar section has a pod with a handler and a relay.
 const SIDECAR_PAGE: &str = "docs/operations/deploying.md";
 
 pub(crate) fn check() -> Outcome {
