@@ -229,7 +229,8 @@ impl Deployment {
         let mut conn = self.database.connect().await.unwrap();
         for schema in [self.entry(), self.database.schema.as_str()] {
             let pending = format!("SELECT count(*) FROM {schema}.events");
-            until(DEADLINE, "the outbox is empty", async || number(&mut conn, &pending).await == 0).await;
+            let what = format!("{schema} is empty in {}", self.capture.slot);
+            until(DEADLINE, &what, async || number(&mut conn, &pending).await == 0).await;
         }
         let relay = self.relay.as_ref().unwrap();
         until(DEADLINE, "the relay is ready", async || relay.get("/readyz").await.0).await;
@@ -354,11 +355,15 @@ fn is_healthy(metrics: &str) -> bool {
         let mut samples = metrics.lines().filter(|line| line.starts_with(family)).peekable();
         samples.peek().is_some() && samples.all(|line| line.ends_with(" 0"))
     };
+    let problems: String = metrics
+        .split_inclusive('\n')
+        .filter(|line| line.starts_with("outbox_problems") && !line.ends_with(" 0\n"))
+        .collect();
     is_zero("outbox_oldest_pending_age_seconds{")
         // A consumer's relay still runs its own DELETE after the handler has removed the event.
         && is_zero("outbox_events_in_flight{")
         && !metrics.contains("outbox_wal_slot_active{route=\"*\"} 0")
-        && Code::ALL.iter().all(|code| !names(metrics, *code))
+        && Code::ALL.iter().all(|code| !names(&problems, *code))
 }
 
 /// Whether metrics, JSON, a page or the text of `status` has the problem.

@@ -12,6 +12,8 @@ use outbox_relay::OnDead;
 use outbox_relay::problems::Code;
 use outbox_testkit::memory::{Hold, Scripted};
 use outbox_testkit::services::postgres::Options;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
 
 use self::deployment::Kind::{self, Binary, Capture, Consumer, FanOut, Many, One, Queue, Service};
 use self::deployment::{Deployment, LOGIN};
@@ -137,32 +139,38 @@ async fn interfaces_agree(is_selected: impl Fn(Kind, Code) -> bool) {
         let name = format!("{kind:?}_{}", code.as_str()).to_lowercase();
         db.psql(&format!("CREATE DATABASE {name}"));
         let on_dead = if code == Code::Blocked { OnDead::Block } else { OnDead::default() };
-        let mut deployment = Box::pin(Deployment::new(kind, db.server().url_of(&name), &name, on_dead)).await;
-        cases.push(Box::pin(async move {
-            deployment.start().await;
-            deployment.enqueue("order").await;
-            deployment.await_delivery().await;
-            let (hold, mut recording) = (Hold::new(), Recording::default());
-            recording.add(deployment.scrape().await);
-            recording.failure_begins();
-            if code != Code::RoutePaused {
-                deployment.warn_elsewhere().await;
-            }
-            Box::pin(inject(code, &mut deployment, &hold)).await;
-            recording
-                .during(async || deployment.scrape().await, Box::pin(deployment.expect(Some(code), is_ready)))
-                .await;
-            if let Some(alert) = expected_alert(code, kind) {
-                recording.complete(async || deployment.scrape().await).await;
-                recording.assert_pages(&name, &[alert]).await;
-            }
-            hold.release();
-            deployment.end_warning().await;
-            Box::pin(repair(code, &mut deployment)).await;
-            deployment.expect(None, true).await;
-        }));
+        let deployment = Box::pin(Deployment::new(kind, db.server().url_of(&name), &name, on_dead)).await;
+        cases.push((name, deployment, code, is_ready));
     }
-    futures_util::future::join_all(cases).await;
+    // Each case has a thread. In one task, rendering and searching pages would make the others' connections time out.
+    let threads = cases.into_iter().map(|(name, deployment, code, is_ready)| {
+        spawn_blocking(move || Handle::current().block_on(Box::pin(fail_and_repair(&name, deployment, code, is_ready))))
+    });
+    for result in futures_util::future::join_all(threads).await {
+        result.unwrap();
+    }
+}
+
+async fn fail_and_repair(name: &str, mut deployment: Deployment, code: Code, is_ready: bool) {
+    deployment.start().await;
+    deployment.enqueue("order").await;
+    deployment.await_delivery().await;
+    let (hold, mut recording) = (Hold::new(), Recording::default());
+    recording.add(deployment.scrape().await);
+    recording.failure_begins();
+    if code != Code::RoutePaused {
+        deployment.warn_elsewhere().await;
+    }
+    Box::pin(inject(code, &mut deployment, &hold)).await;
+    recording.during(async || deployment.scrape().await, Box::pin(deployment.expect(Some(code), is_ready))).await;
+    if let Some(alert) = expected_alert(code, deployment.kind) {
+        recording.complete(async || deployment.scrape().await).await;
+        recording.assert_pages(name, &[alert]).await;
+    }
+    hold.release();
+    deployment.end_warning().await;
+    Box::pin(repair(code, &mut deployment)).await;
+    deployment.expect(None, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -109,7 +109,6 @@ impl Recording {
         // JSON is valid YAML.
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), test.to_string()).unwrap();
-        // Several recordings share one task, so blocking here would make the others' connections time out.
         let mut tool = tokio::process::Command::from(promtool());
         let output = tool.args(["test", "rules"]).arg(file.path()).output().await.unwrap();
         assert!(
