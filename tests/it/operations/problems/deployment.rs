@@ -17,6 +17,8 @@ use outbox_relay::{Destination, FanOut, Filter, OnDead, Pattern, PgRelay, RouteC
 use outbox_testkit::memory::{MemoryPublisher, MemoryQueue};
 use outbox_testkit::proxy::Mode;
 use serde_json::Value;
+use sqlx::PgConnection;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -74,6 +76,8 @@ pub(super) struct Deployment {
     pub(super) kind: Kind,
     /// Has the schema of the part that fails.
     database: PgConfig,
+    /// Opened in advance, so that the test does not queue behind the connections of all the starting relays.
+    connection: Mutex<PgConnection>,
     config: RelayConfig,
     capture: CaptureConfig,
     on_dead: OnDead,
@@ -116,7 +120,20 @@ impl Deployment {
         };
         let console = Box::pin(console(kind, &database, &config)).await;
         let source = MemoryQueue::new();
-        Self { kind, database, config, capture, on_dead, broker, source, http_consumer, relay: None, console }
+        let connection = Mutex::new(database.connect().await.unwrap());
+        Self {
+            kind,
+            database,
+            connection,
+            config,
+            capture,
+            on_dead,
+            broker,
+            source,
+            http_consumer,
+            relay: None,
+            console,
+        }
     }
 
     pub(super) async fn start(&mut self) {
@@ -196,7 +213,7 @@ impl Deployment {
 
     pub(super) async fn sql(&self, sql: &str) {
         let sql = format!("SET search_path = {}, public; {sql}", self.database.schema.as_str());
-        run(&mut self.database.connect().await.unwrap(), &sql).await;
+        run(&mut *self.connection.lock().await, &sql).await;
     }
 
     /// The schema into which events are written.
@@ -211,12 +228,12 @@ impl Deployment {
 
     /// Causes a harmless warning, by pausing a route that has no events.
     pub(super) async fn warn_elsewhere(&self) {
-        let mut conn = self.database.connect().await.unwrap();
+        let mut conn = self.connection.lock().await;
         assert!(routes::pause(&mut conn, &self.database.schema, "elsewhere", &Operator::default()).await.unwrap());
     }
 
     pub(super) async fn end_warning(&self) {
-        let mut conn = self.database.connect().await.unwrap();
+        let mut conn = self.connection.lock().await;
         routes::resume(&mut conn, &self.database.schema, "elsewhere", &Operator::default()).await.unwrap();
     }
 
@@ -226,7 +243,7 @@ impl Deployment {
     }
 
     pub(super) async fn await_delivery(&self) {
-        let mut conn = self.database.connect().await.unwrap();
+        let mut conn = self.connection.lock().await;
         for schema in [self.entry(), self.database.schema.as_str()] {
             let pending = format!("SELECT count(*) FROM {schema}.events");
             let what = format!("{schema} is empty in {}", self.capture.slot);
