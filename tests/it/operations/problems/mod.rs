@@ -113,7 +113,8 @@ async fn repair(code: Code, deployment: &mut Deployment) {
         Code::Blocked => drop(deployment.command("blocked retry --all").await),
         Code::DeadLetters => drop(deployment.command("dead-letters redrive --all").await),
         Code::CaptureHalted => deployment.remap("aggregateid", "other").await,
-        Code::CleanupFailing => deployment.sql("DROP TABLE child").await,
+        // The clean-up locks the tables in this order, so the two cannot deadlock.
+        Code::CleanupFailing => deployment.sql("LOCK outboxevent; DROP TABLE child").await,
         _ => {}
     }
 }
