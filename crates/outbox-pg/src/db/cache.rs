@@ -1,6 +1,7 @@
 //! Idle connections, to one database or to many, within a limit on the number of open connections.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -158,8 +159,8 @@ pub(crate) struct Server {
     /// The server that the newest connection reached. Connections to any other are not reused.
     primary: watch::Sender<Option<ServerId>>,
     pub(crate) address_check: CheckTimer,
-    /// See [`turn`](Self::turn).
-    periodic_task: tokio::sync::Mutex<()>,
+    /// See [`turn`](Self::turn). It guards no data, and public types that hold a server must stay `UnwindSafe`.
+    periodic_task: AssertUnwindSafe<tokio::sync::Mutex<()>>,
     /// The outboxes that an open connection has served, whether it is idle or busy.
     served: Mutex<HashMap<SchemaName, Weak<SchemaName>>>,
     returned: Notify,
@@ -175,7 +176,7 @@ impl Server {
             preparing: Preparing::default(),
             primary: watch::Sender::default(),
             address_check: CheckTimer::new(),
-            periodic_task: tokio::sync::Mutex::default(),
+            periodic_task: AssertUnwindSafe::default(),
             served: Mutex::default(),
             returned: Notify::new(),
         })
