@@ -178,6 +178,7 @@ async fn inbox_purge_deletes_only_expired_ids_and_rejects_short_retention() {
 async fn inbox_purge_leaves_no_prepared_statement() {
     let (_database, mut conn) = prepared("inbox_purge_unnamed").await;
     Inbox::default().purge_consumer(&mut conn, "billing", MIN_RETENTION).await.unwrap();
+    // The brackets keep this query from matching itself.
     let purges = "SELECT count(*) FROM pg_prepared_statements WHERE statement ~ '[D]ELETE FROM'";
     assert_eq!(number(&mut conn, purges).await, 0);
 }
