@@ -7,13 +7,16 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::db::session;
 
-/// Together, these are less than the default `deadlock_timeout` of 1 s, whose error a handler could catch too.
 const INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_millis(600);
+
+/// How long a check rules out a deadlock error, which a handler could catch too. The default `deadlock_timeout` is 1 s,
+/// and a check ignores a wait's first 100 ms.
+const VALIDITY: Duration = Duration::from_millis(850);
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -45,10 +48,20 @@ impl LockMonitor {
 
     /// Returns once the server process waits for a lock, or that cannot be ruled out. Cancel safe.
     pub async fn until_blocked(&self, process: i32) -> LockWait {
+        let mut checked = Instant::now();
         loop {
-            sleep(INTERVAL).await;
-            match self.ask(include_str!("sql/group_waiting.sql"), process).await {
-                Ok(false) => {}
+            let check = async {
+                sleep(INTERVAL).await;
+                (Instant::now(), self.ask(include_str!("sql/group_waiting.sql"), process).await)
+            };
+            let (asked, answer) = tokio::select! {
+                // After this process has stalled, the handler may already have the error.
+                biased;
+                () = sleep_until(checked + VALIDITY) => return LockWait::Unknown(format!("no check for {VALIDITY:?}")),
+                result = check => result,
+            };
+            match answer {
+                Ok(false) => checked = asked,
                 Ok(true) => return LockWait::Seen,
                 Err(error) => return LockWait::Unknown(error),
             }
@@ -75,5 +88,23 @@ impl LockMonitor {
             Ok(Ok(Ok(answer))) => answer.map(|(is_true,)| is_true).map_err(|error: sqlx::Error| error.to_string()),
             _ => Err(format!("one more connection did not respond within {TIMEOUT:?}")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn group_gives_up_at_once_after_a_stall() {
+        let monitor = LockMonitor::beside(&PgPool::connect_lazy("postgres://127.0.0.1:1/unused").unwrap());
+        let mut blocked = pin!(monitor.until_blocked(1));
+        assert!(blocked.as_mut().now_or_never().is_none());
+        sleep(Duration::from_millis(900)).await;
+        assert!(matches!(blocked.now_or_never(), Some(LockWait::Unknown(_))));
     }
 }
