@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::db::session;
 
@@ -80,11 +80,17 @@ impl LockMonitor {
         // The application may have given its pool a new password.
         self.own.set_connect_options((*self.handlers.connect_options()).clone());
         let pool = self.own.clone();
+        let deadline = Instant::now() + TIMEOUT;
         // A connection that opens too slowly for this check still serves the next one.
         let call = tokio::spawn(timeout(IDLE_TIMEOUT, async move {
-            session::fetch_one(&mut *pool.acquire().await?, sqlx::query(sql).bind(process)).await
+            let mut conn = pool.acquire().await?;
+            // A late cancellation could hit the process's next transaction.
+            if Instant::now() >= deadline {
+                return Err(sqlx::Error::PoolTimedOut);
+            }
+            session::fetch_one(&mut conn, sqlx::query(sql).bind(process)).await
         }));
-        match timeout(TIMEOUT, call).await {
+        match timeout_at(deadline, call).await {
             Ok(Ok(Ok(answer))) => answer.map(|(is_true,)| is_true).map_err(|error: sqlx::Error| error.to_string()),
             _ => Err(format!("one more connection did not respond within {TIMEOUT:?}")),
         }
