@@ -61,6 +61,7 @@ async fn provisioning_without_keys_does_not_widen_the_bindings_of_a_queue_with_m
     subscriber(&["nothing.*"]).provision(Provision::Create).await.unwrap();
     let mut subscriber = subscriber(&[]);
     send(&broker, &broker.exchange, BasicProperties::default(), b"waiting").await;
+    until(|| async { broker.message_count().await == 1 }).await;
     let binding = subscriber.provision(Provision::Create).await.unwrap().pop().unwrap();
     assert!(binding.detail.contains("set `binding_keys`"), "{binding:?}");
     send(&broker, &narrow, BasicProperties::default(), b"unwanted").await;
