@@ -130,10 +130,10 @@ async fn read_shrinks_page_after_transaction_timeout() {
         insert_with(&mut conn, "a", text, "NULL").await;
     }
     let proxy = FaultProxy::start(database.authority()).await.unwrap();
-    // At 16 kB per 10 ms, reading all rows takes 1.3 s.
-    proxy.set_mode(Mode::Latency(Duration::from_millis(10)));
     let url = format!("{}?options[transaction_timeout]=1s", proxy.url_for(database.url()));
     let mut reader = Reader::open(&url).await;
+    // At 16 kB per 10 ms, reading all rows takes 1.3 s.
+    proxy.set_mode(Mode::Latency(Duration::from_millis(10)));
     let (mut found, mut failures) = (Vec::new(), 0);
     while found.len() < 40 {
         match reader.lane.read(forward(1000)).await {
