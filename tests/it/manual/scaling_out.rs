@@ -65,6 +65,7 @@ async fn moved_tenant_keeps_its_events_and_former_places_are_reported() {
     let relay = config.with_short_lease().start_with(&[]).await;
     old.psql(&enqueue(1, 10));
     until(seconds(60), "the first events are published", async || published(&relay).len() == 10).await;
+    until(seconds(60), "they are deleted", async || old.psql("SELECT count(*) FROM acme_outbox.events") == "0").await;
 
     let variables = [("OLD", &*from), ("NEW", &*to), ("CATALOG", &*from), ("OUTBOX__DATABASE__URL", &*from)];
     let step = |commands| shell(commands, &new, directory.path(), &variables);

@@ -49,6 +49,7 @@ async fn copies_of_one_events_headers_on_kafka_are_each_kept_once() {
         publish(&subscription, &[line_of(&original, 1, 0)]).await;
         let id: EventId = printed(&relay, 1, "/event_id").await[0].as_str().unwrap().parse().unwrap();
         assert_eq!(id == original.event_id, !always);
+        super::wait_for(&db, "SELECT count(*) FROM consumer_billing.events", "0").await;
         publish(&subscription, &[(2, 0), (1, 9), (2, 9), (3, 0)].map(|(id, at)| line_of(&original, id, at))).await;
         assert_eq!(printed(&relay, 3, "/payload/id").await, [1, 2, 3]);
         assert_eq!(printed(&relay, 3, "/event_type").await, [if always { "line" } else { "order.placed" }; 3]);
