@@ -11,7 +11,7 @@ use serde_json::Value;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::interval;
+use tokio::time::{Instant, interval};
 use uuid::Uuid;
 
 use super::fixture::Fixture;
@@ -204,7 +204,10 @@ async fn serve(url: String, legacy: &'static Legacy, number: usize, service: Arc
 
 /// Runs a script that has a lock timeout. Returns `false` if it timed out.
 async fn try_script(conn: &mut PgConnection, script: &str) -> bool {
-    let Err(error) = sqlx::raw_sql(AssertSqlSafe(script)).execute(&mut *conn).await else { return true };
+    let started = Instant::now();
+    let result = sqlx::raw_sql(AssertSqlSafe(script)).execute(&mut *conn).await;
+    println!("a script took {:?}: {:?}", started.elapsed(), result.as_ref().map(drop).map_err(ToString::to_string));
+    let Err(error) = result else { return true };
     assert!(is_lock_timeout(&error), "{error}");
     run(conn, "ROLLBACK").await;
     false
@@ -290,6 +293,7 @@ async fn cut_over_and_roll_back(
         let printed: Vec<Value> = relay.output().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let ours: Vec<EventId> = printed.iter().map(ledger_id).collect();
         until(seconds(20), "events accumulate again", async || db.count("events").await > 50).await;
+        println!("rolling back with {} pending events", db.count("events").await);
         until(seconds(20), "the rollback succeeds", async || try_script(&mut conn, &back).await).await;
         until(seconds(20), "the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
 
