@@ -110,7 +110,7 @@ mod tests {
         let monitor = LockMonitor::beside(&PgPool::connect_lazy("postgres://127.0.0.1:1/unused").unwrap());
         let mut blocked = pin!(monitor.until_blocked(1));
         assert!(blocked.as_mut().now_or_never().is_none());
-        sleep(Duration::from_millis(900)).await;
+        tokio::time::advance(Duration::from_millis(900)).await;
         assert!(matches!(blocked.now_or_never(), Some(LockWait::Unknown(_))));
     }
 }
