@@ -54,7 +54,8 @@ jobs:
   full:
     needs: parts
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    # `long-crates` takes over an hour on 2 cores, because its simulations run one at a time.
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
