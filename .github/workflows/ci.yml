@@ -54,8 +54,7 @@ jobs:
   full:
     needs: parts
     runs-on: ubuntu-24.04
-    # `long-crates` takes over an hour on 2 cores, because its simulations run one at a time.
-    timeout-minutes: 120
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:

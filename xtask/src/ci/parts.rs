@@ -28,7 +28,10 @@ pub(super) static REQUIRED: &[Part] = &[
 
 /// The parts that `--full` adds.
 pub(super) static FULL: &[Part] = &[
-    ("long-crates", || tests(NEWEST, "--full -E !package(outbox-tests)")),
+    ("long-crates", || {
+        tests(NEWEST, "--full -E !package(outbox-tests)-(package(outbox-relay)&test(::simulation::slow::))")
+    }),
+    ("simulations", || tests(NEWEST, "--full -p outbox-relay -E test(::simulation::slow::)")),
     ("long-brokers", || long("brokers|consumers|outboxes|queues")),
     ("long-database", || long("database|ownership")),
     ("long-delivery", || long("delivery")),
