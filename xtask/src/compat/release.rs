@@ -18,7 +18,7 @@ pub(super) struct Release {
     pub(super) runs_end_to_end: bool,
 }
 
-pub(super) const RELEASES: [Release; 6] = [
+pub(super) const RELEASES: [Release; 7] = [
     Release {
         version: "0.1.0",
         commit: "e82dd5c",
@@ -57,6 +57,13 @@ pub(super) const RELEASES: [Release; 6] = [
     Release {
         version: "0.1.5",
         commit: "32f59e59",
+        tests: "test(/(^|::)released::/)",
+        has_consumer: true,
+        runs_end_to_end: true,
+    },
+    Release {
+        version: "0.1.6",
+        commit: "7bd917e3",
         tests: "test(/(^|::)released::/)",
         has_consumer: true,
         runs_end_to_end: true,
