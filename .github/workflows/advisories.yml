@@ -8,14 +8,14 @@ on:
       - Cargo.lock
       - deny.toml
       - .github/workflows/advisories.yml
-      - crates/outbox-services/src/install/cargo_tools.rs
+      - tests/services/src/install/cargo_tools.rs
   push:
     branches: [main]
     paths:
       - Cargo.lock
       - deny.toml
       - .github/workflows/advisories.yml
-      - crates/outbox-services/src/install/cargo_tools.rs
+      - tests/services/src/install/cargo_tools.rs
   schedule:
     - cron: "43 4 * * *"
   workflow_dispatch:
@@ -34,7 +34,7 @@ jobs:
           init-shell: none
       - name: Install the pinned cargo-deny
         run: |
-          version=$(sed -n 's/.*("deny", "\([0-9.]*\)").*/\1/p' crates/outbox-services/src/install/cargo_tools.rs)
+          version=$(sed -n 's/.*("deny", "\([0-9.]*\)").*/\1/p' tests/services/src/install/cargo_tools.rs)
           micromamba create --yes --override-channels --channel conda-forge --prefix "$RUNNER_TEMP/deny" \
             "cargo-deny=${version:?cargo_tools.rs pins no version of cargo-deny}"
           echo "$RUNNER_TEMP/deny/bin" >> "$GITHUB_PATH"

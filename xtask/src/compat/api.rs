@@ -20,6 +20,9 @@ const RUSTDOC_FLAGS: &str =
 /// The output of `cargo metadata`, stored next to the rustdoc JSON.
 const METADATA: &str = "metadata.json";
 
+/// The directories of the checked crates, including the unpublished ones for tests.
+const LIBRARIES: [&str; 3] = ["crates", "tests/fixtures", "tests/services"];
+
 /// The `[features]` table of a manifest.
 type Features = BTreeMap<String, Vec<String>>;
 
@@ -78,16 +81,17 @@ fn describe(workspace: &Path, description: &Path) -> Outcome {
     libraries.iter().try_for_each(|(_, file)| copy(file, &docs, description))
 }
 
-/// The packages in a described workspace's `crates` directory, including the unpublished test crates.
+/// The packages in a described workspace's [`LIBRARIES`].
 fn crates(description: &Path) -> Outcome<Vec<Crate>> {
     let path = description.join(METADATA);
     let invalid = |error: serde_json::Error| format!("{} is invalid: {error}", path.display());
     let metadata: Value = fs::read_to_string(&path).map_err(failed("read", &path))?.parse().map_err(invalid)?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let directory = Path::new(&text(&metadata["workspace_root"])).join("crates");
+    let directories = LIBRARIES.map(|directory| Path::new(&text(&metadata["workspace_root"])).join(directory));
     let mut found = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
-        if Path::new(&text(&package["manifest_path"])).starts_with(&directory) {
+        let manifest = text(&package["manifest_path"]);
+        if directories.iter().any(|directory| Path::new(&manifest).starts_with(directory)) {
             let library = package["targets"].as_array().into_iter().flatten().find(|target| target["kind"][0] == "lib");
             found.push(Crate {
                 name: text(&package["name"]),

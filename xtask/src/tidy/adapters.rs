@@ -9,16 +9,14 @@ use super::Finding;
 const FILES: [&str; 6] = ["lib.rs", "config.rs", "publisher.rs", "encode.rs", "error.rs", "docs.md"];
 
 /// The crates that are not publishers. Every other crate is checked.
-const NON_PUBLISHERS: [&str; 11] = [
+const NON_PUBLISHERS: [&str; 9] = [
     "outbox-aws",
     "outbox-consumer",
     "outbox-core",
     "outbox-derive",
-    "outbox-fixtures",
     "outbox-pg",
     "outbox-producer",
     "outbox-relay",
-    "outbox-services",
     "outbox-testkit",
     "outbox-tls",
 ];

@@ -66,6 +66,11 @@ impl<'a> Source<'a> {
 
 /// Whether the path belongs to a file that contains only test code.
 pub(super) fn is_test_path(path: &str) -> bool {
+    // These libraries support the tests, and follow the rules for other libraries.
+    if path.starts_with("tests/fixtures/src/") || path.starts_with("tests/services/src/") {
+        return false;
+    }
+
     let stem = path.rsplit('/').next().unwrap_or(path);
     path.starts_with("tests/") || path.contains("/tests/") || path.contains("/benches/") || stem.contains("_tests")
 }

@@ -9,11 +9,10 @@ use crate::Outcome;
 use crate::cargo::{output, root};
 
 /// Paths that may access environment variables and files: the relay binary and the development tools.
-const MAY_ACCESS_SYSTEM: [&str; 7] = [
+const MAY_ACCESS_SYSTEM: [&str; 6] = [
     "crates/outbox-relay/src/cli/",
     "crates/outbox-relay/src/main.rs",
     "crates/outbox-testkit/",
-    "crates/outbox-services/",
     "xtask/",
     "examples/",
     "tests/",
@@ -132,7 +131,7 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
         if panics
             && !line.explained
             && !path.starts_with("crates/outbox-testkit/")
-            && !path.starts_with("crates/outbox-fixtures/")
+            && !path.starts_with("tests/fixtures/")
             && path != "xtask/src/tidy/sources.rs"
         {
             let remedy = "handle the error, or explain in a comment on the previous line why it can't occur";

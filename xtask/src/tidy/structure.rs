@@ -7,7 +7,7 @@ use super::Finding;
 use super::outline::{Outline, Path};
 
 /// The crates that are checked only for import cycles.
-const UNPUBLISHED: [&str; 4] = ["crates/outbox-fixtures", "crates/outbox-services", "crates/outbox-testkit", "xtask"];
+const UNPUBLISHED: [&str; 4] = ["crates/outbox-testkit", "tests/fixtures", "tests/services", "xtask"];
 
 /// The modules of `outbox-relay`, from the top layer down, as in `ARCHITECTURE.md`.
 const LAYERS: [&[&str]; 5] = [
@@ -48,7 +48,7 @@ fn locate(path: &str) -> Option<(&str, Path<'_>)> {
     let (package, file) = path.strip_suffix(".rs")?.split_once("/src/")?;
     let root = match package {
         "xtask" => "main",
-        _ if package.starts_with("crates/") => "lib",
+        _ if package.starts_with("crates/") || UNPUBLISHED.contains(&package) => "lib",
         _ => return None,
     };
     Some((package, file.split('/').filter(|part| *part != root && *part != "mod").collect()))
@@ -209,8 +209,7 @@ mod tests {
 
     #[test]
     fn unpublished_crates_are_checked_only_for_cycles() {
-        for (package, root) in [("crates/outbox-services", "lib"), ("crates/outbox-testkit", "lib"), ("xtask", "main")]
-        {
+        for (package, root) in [("tests/services", "lib"), ("crates/outbox-testkit", "lib"), ("xtask", "main")] {
             let files = [(root, "use a::A;"), ("a", "use crate::b; struct A; impl A {}"), ("b", "impl crate::A {}")];
             assert_eq!(problems_in(package, &files), ["import cycle: a > b > a"], "{package}");
         }

@@ -32,7 +32,7 @@ const NODE_ORMS: [&str; 6] = [
 ];
 
 /// The Go module of the Watermill consumer. Its `go.mod` pins the versions.
-const WATERMILL_MODULE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it/frameworks/consumers/watermill");
+const WATERMILL_MODULE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../it/frameworks/consumers/watermill");
 
 /// Returns a `node` command that can load NestJS and its RabbitMQ transport.
 ///
