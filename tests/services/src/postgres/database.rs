@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::binaries::any_psql;
 use super::{Options, Postgres, URL_VARIABLE, psql};
+use crate::process::HANG_GUARD;
 use crate::{Result, ServiceError, require, require_or_skip};
 
 /// PostgreSQL truncates identifiers to 63 bytes, and the unique suffix needs up to 24 of them.
@@ -41,6 +42,10 @@ pub struct TestDb {
 /// # Errors
 /// Fails if no server is available or `CREATE DATABASE` fails.
 pub fn test_database(name: &str) -> Result<TestDb> {
+    create(name, "template1")
+}
+
+fn create(name: &str, template: &str) -> Result<TestDb> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let server_url = shared()?;
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -50,7 +55,7 @@ pub fn test_database(name: &str) -> Result<TestDb> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let micros = now.map_or(0, |since| since.as_micros() % 1_000_000_000_000);
     let name = format!("{stem}_{micros:x}_{:x}_{number}", std::process::id());
-    psql::execute(&any_psql(), &server_url, &format!("CREATE DATABASE \"{name}\""))?;
+    psql::execute(&any_psql(), &server_url, &format!("CREATE DATABASE \"{name}\" TEMPLATE \"{template}\""))?;
     Ok(TestDb { url: with_database(&server_url, &name)?, name, server_url })
 }
 
@@ -58,6 +63,48 @@ pub fn test_database(name: &str) -> Result<TestDb> {
 #[track_caller]
 pub fn require_database(name: &str) -> TestDb {
     require("pg", test_database(name))
+}
+
+/// Like [`require_database`], but copies a template, which is faster than migrating each test's database.
+///
+/// If this build of the test program has no template of that name yet, `prepare` gets the URL of an empty database to
+/// fill. It runs on its own thread, so it may start an async runtime. Templates stay on the server.
+#[track_caller]
+pub fn require_copy(name: &str, template: &str, prepare: impl FnOnce(&str) + Send) -> TestDb {
+    require("pg", copy(name, template, prepare))
+}
+
+fn copy(name: &str, template: &str, prepare: impl FnOnce(&str) + Send) -> Result<TestDb> {
+    let template = format!("template_{template}_{:x}", build_time()?);
+    if let Ok(database) = create(name, &template) {
+        return Ok(database);
+    }
+
+    let draft = test_database("draft")?;
+    let prepared = std::thread::scope(|scope| scope.spawn(|| prepare(&draft.url)).join());
+    prepared.map_err(|_| ServiceError::new(format!("preparing {template} panicked")))?;
+
+    // The template gets its name only when it is complete. If another test has been faster, this draft is dropped.
+    let publish = format!(
+        "DO $$ BEGIN
+             ALTER DATABASE \"{draft}\" ALLOW_CONNECTIONS false;
+             PERFORM pg_terminate_backend(pid, {guard}) FROM pg_stat_activity WHERE datname = '{draft}';
+             ALTER DATABASE \"{draft}\" RENAME TO \"{template}\";
+         EXCEPTION WHEN duplicate_database OR unique_violation THEN NULL;
+         END $$",
+        draft = draft.name,
+        guard = HANG_GUARD.as_millis(),
+    );
+    psql::execute(&any_psql(), &draft.server_url, &publish)?;
+
+    create(name, &template)
+}
+
+/// Returns when this program was built, in microseconds, so that a later build never copies an outdated template.
+fn build_time() -> Result<u128> {
+    let modified = std::env::current_exe().and_then(|program| program.metadata()?.modified());
+    let modified = modified.map_err(|error| ServiceError::with_context("can't inspect the test program", error))?;
+    Ok(modified.duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_micros())
 }
 
 /// Fails the test unless the server at `url` runs PostgreSQL `major` or later. See [`require()`].

@@ -9,12 +9,16 @@ pub(crate) mod download;
 mod pooler;
 mod psql;
 mod server;
+mod session;
 mod standby;
 
 pub use binaries::{BIN_VARIABLE, Binaries};
-pub use database::{TestDb, major_of, require_database, require_major, shared, test_database, test_database_or_skip};
+pub use database::{
+    TestDb, major_of, require_copy, require_database, require_major, shared, test_database, test_database_or_skip,
+};
 pub use pooler::Pooler;
 pub use server::{Mode, Options, Postgres};
+pub use session::Session;
 
 pub use crate::process::Detached;
 

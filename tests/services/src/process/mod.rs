@@ -21,4 +21,4 @@ pub(crate) use server::{Server, Spec};
 pub(crate) use user::chown_unprivileged;
 pub use user::{is_root, unprivileged};
 pub(crate) use wait::kill_and_reap;
-pub use wait::wait_until;
+pub use wait::{HANG_GUARD, wait_until};

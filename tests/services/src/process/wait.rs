@@ -4,14 +4,14 @@ use std::io;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+/// The limit for any wait that should succeed. It only guards against hangs, so a slow machine must not reach it.
+pub const HANG_GUARD: Duration = Duration::from_secs(5 * 60);
+
 /// The polling interval, well below the fastest server start-up (0.2 s) and well above the cost of one check.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
 /// Checking a child costs one system call, and every test waits for several.
 const REAP_INTERVAL: Duration = Duration::from_millis(2);
-
-/// Longer than the watchdog needs to stop a server and remove its directory.
-const REAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls until `condition` returns `true`. Returns `false` if `limit` elapses first.
 #[must_use]
@@ -21,7 +21,7 @@ pub fn wait_until(limit: Duration, condition: impl FnMut() -> bool) -> bool {
 
 /// Waits for a child that is about to exit.
 pub(super) fn reap(child: &mut Child) -> io::Result<()> {
-    poll(REAP_INTERVAL, REAP_TIMEOUT, || !matches!(child.try_wait(), Ok(None)));
+    poll(REAP_INTERVAL, HANG_GUARD, || !matches!(child.try_wait(), Ok(None)));
     child.try_wait()?.map(drop).ok_or_else(|| io::ErrorKind::TimedOut.into())
 }
 
